@@ -20,7 +20,7 @@ HEAVY = ("autogen_core", "autogen_agentchat", "zmq", "zeroconf", "google.protobu
 # What importing the runtime may load beyond AutoGen. Every process pays for each module, so import others lazily.
 RUNTIME_LIBRARIES = {"ifaddr", "msgspec", "orjson", "psutil", "pydantic", "zmq", "zmqagents"}
 RUNTIME_PACKAGES = {"discovery", "protocol", "runtime", "state", "transport"}
-MAX_RUNTIME_MODULES = 317
+MAX_RUNTIME_MODULES = 315
 LAZY_MODULES = {
     "sqlite3",
     "zmqagents.discovery.mdns",

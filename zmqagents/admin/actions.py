@@ -17,9 +17,8 @@ from msgspec import Struct
 from zmqagents.admin import durable
 from zmqagents.errors import JobError, JobNotFoundError, NotApproverError
 from zmqagents.runtime.context import User
-from zmqagents.runtime.durable.core.entries import Entry, label_of
+from zmqagents.runtime.durable.core.entries import Entry, FromStep, label_of
 from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Kind, Payload, RetryPolicy
-from zmqagents.runtime.durable.core.redo import FromStep
 from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_all, send_signal
 from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.redo import prepare_redo

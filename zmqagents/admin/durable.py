@@ -17,9 +17,9 @@ from zmqagents.errors import JobError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.summaries import summary_writes
 from zmqagents.runtime.context import user_in
+from zmqagents.runtime.durable.core.entries import FromStep
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
-from zmqagents.runtime.durable.core.redo import FromStep
 from zmqagents.runtime.durable.core.transitions import (
     CancelRequested,
     Retried,

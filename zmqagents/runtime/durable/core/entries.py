@@ -10,7 +10,7 @@ released even then.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -36,6 +36,13 @@ Round: TypeAlias = tuple[EntryKind, str, int]
 A replay identifies a loop iteration (a "round") by a reference to the iteration's first entry. Asyncio tasks are
 identified in the same way.
 """
+
+
+class FromStep(NamedTuple):
+    """The outermost step from which a job is redone. ``number`` counts the steps with this name, from 1."""
+
+    name: str
+    number: int = 1
 
 
 class CallRound(Struct, frozen=True, array_like=True, gc=False):

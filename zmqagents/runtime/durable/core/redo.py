@@ -16,15 +16,8 @@ from msgspec.structs import replace
 
 from zmqagents._text import abridged, closest_first
 from zmqagents.errors import JobError
-from zmqagents.runtime.durable.core.entries import Entry, label_of, unused_failures
+from zmqagents.runtime.durable.core.entries import Entry, FromStep, label_of, unused_failures
 from zmqagents.runtime.durable.core.message import DurableMessage
-
-
-class FromStep(NamedTuple):
-    """The outermost step from which a job is redone. ``number`` counts the steps with this name, from 1."""
-
-    name: str
-    number: int = 1
 
 
 class Cut(NamedTuple):

@@ -29,7 +29,7 @@ from zmqagents.errors import (
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import User, as_user, current_deadline_s, running_handler
 from zmqagents.runtime.durable.attempt.handler import current_attempt, current_steps
-from zmqagents.runtime.durable.core.entries import MAX_STEPS
+from zmqagents.runtime.durable.core.entries import MAX_STEPS, FromStep
 from zmqagents.runtime.durable.core.message import (
     NEVER_MS,
     DurableMessage,
@@ -40,7 +40,6 @@ from zmqagents.runtime.durable.core.message import (
     Wait,
     WaitKind,
 )
-from zmqagents.runtime.durable.core.redo import FromStep
 from zmqagents.runtime.durable.hosts.absent_types import as_final
 from zmqagents.runtime.durable.jobs.client import JobClient, until
 from zmqagents.runtime.durable.jobs.effects import refuse_while_suspending

@@ -21,6 +21,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.attempt.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB, IS_SUBMITTING
+from zmqagents.runtime.durable.core.entries import FromStep
 from zmqagents.runtime.durable.core.life_cycle import allows
 from zmqagents.runtime.durable.core.message import (
     Body,
@@ -32,7 +33,6 @@ from zmqagents.runtime.durable.core.message import (
     decode_body,
     encode_body,
 )
-from zmqagents.runtime.durable.core.redo import FromStep
 from zmqagents.runtime.durable.core.transitions import (
     CancelRequested,
     JobEvent,
@@ -57,7 +57,6 @@ from zmqagents.runtime.durable.store.journal_records import (
     read_journal,
     resumption_of,
 )
-from zmqagents.runtime.durable.store.redo import prepare_redo
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Codec, take_fitting
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec, Responder
@@ -460,6 +459,8 @@ class JobServer:
             return allows(job, Retried) and await self._queue_again(job, Retried())
         if not allows(job, Redone) or job.planned_ms != request.planned_ms:
             return False
+        from zmqagents.runtime.durable.store.redo import prepare_redo  # noqa: PLC0415 - few processes need it
+
         records = self._records
         redo = await prepare_redo(records.store, job, request.from_step, records.clock.now_ms(), force=request.force)
         return await self._queue_again(job, redo.event, redo.writes)

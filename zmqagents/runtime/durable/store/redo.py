@@ -11,9 +11,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from zmqagents.errors import JobError
-from zmqagents.runtime.durable.core.entries import outlasts_requeueing
+from zmqagents.runtime.durable.core.entries import FromStep, outlasts_requeueing
 from zmqagents.runtime.durable.core.message import DurableMessage, decode_body, encode, encode_body
-from zmqagents.runtime.durable.core.redo import Cut, FromStep, cut_at
+from zmqagents.runtime.durable.core.redo import Cut, cut_at
 from zmqagents.runtime.durable.core.transitions import Redone
 from zmqagents.runtime.durable.store.journal_records import (
     current_entries,

@@ -30,7 +30,7 @@ from zmqagents import (
     wait_for_job,
     wait_for_signal,
 )
-from zmqagents.runtime.durable.core.redo import FromStep
+from zmqagents.runtime.durable.core.entries import FromStep
 from zmqagents.runtime.durable.jobs.server import RETRY_JOB, JobRequest
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 
