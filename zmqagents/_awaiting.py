@@ -54,7 +54,7 @@ class _GuardedCoroutine(Coroutine[Any, Any, Any]):
         self._name = name
 
     def __await__(self) -> Generator[Any, None, Any]:
-        """Python's own wrapper has no ``cr_await``, so a stack would end at it."""
+        """Return this proxy. Python's own wrapper has no ``cr_await``, so a stack would end at it."""
         return cast("Generator[Any, None, Any]", self)
 
     def __next__(self) -> Any:
@@ -80,13 +80,16 @@ class _GuardedCoroutine(Coroutine[Any, Any, Any]):
         return getattr(self._coroutine, name)
 
     def __bool__(self) -> bool:
-        """Since Python 3.12, a task's ``repr`` tests its coroutine for truth."""
+        """Raise TypeError, except for a task's ``repr``, which tests its coroutine for truth since Python 3.12."""
         if sys._getframe(1).f_globals.get("__name__") == "asyncio.base_tasks":  # noqa: SLF001
             return True
         raise self._mistake()
 
     def __eq__(self, other: object) -> bool:
-        """``ask(...) != "no"`` is the same mistake. asyncio compares coroutines only with each other."""
+        """Raise TypeError for a string or a number, as in ``ask(...) != "no"``.
+
+        asyncio compares coroutines only with each other.
+        """
         if isinstance(other, (str, int, float)):
             raise self._mistake()
         return self is other

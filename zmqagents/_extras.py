@@ -14,7 +14,7 @@ MIN_PYTHON = {"agent-framework": (3, 11)}
 
 
 def _origin() -> dict[str, Any]:
-    """Where the installer got this package from, as PEP 610 records it; empty if that is unknown."""
+    """Return where the installer got this package from, as PEP 610 records it; empty if that is unknown."""
     from importlib import metadata  # noqa: PLC0415 - slow to import, and needed only for an error
 
     # A clone's own egg-info comes first on the path if the clone is the working directory, and records no origin.
@@ -25,7 +25,7 @@ def _origin() -> dict[str, Any]:
 
 
 def _install_command(extras: str) -> str:
-    """The command names a path or a URL, because the bare name is not ours on PyPI."""
+    """Return the pip command for these extras. It names a path or a URL: the bare name is not ours on PyPI."""
     from urllib.request import url2pathname  # noqa: PLC0415 - as above
 
     origin = _origin()
@@ -38,7 +38,7 @@ def _install_command(extras: str) -> str:
 
 
 def install_hint(*extras: str) -> str:
-    """How to get these extras on this Python."""
+    """Return advice on how to install these extras on this Python."""
     command = _install_command(",".join(extras))
     for extra in extras:
         if sys.version_info < (needed := MIN_PYTHON.get(extra, (3,))):

@@ -25,11 +25,11 @@ _TEXT = "text/plain; charset=utf-8"
 Response = tuple[HTTPStatus, str, bytes]
 """Status, content type and body."""
 Pages = Mapping[str, Callable[[], Response]]
-"""By path."""
+"""The function that responds to each path."""
 
 
 def probe_response(document: object, *, ok: bool) -> Response:
-    """200 or 503, with a JSON body."""
+    """Return a 200 or 503 response with a JSON body."""
     status = HTTPStatus.OK if ok else HTTPStatus.SERVICE_UNAVAILABLE
     return status, "application/json", json.dumps(document).encode() + b"\n"
 
@@ -96,7 +96,7 @@ class HttpServer:
         await writer.drain()
 
     def _respond(self, head: bytes) -> tuple[str, HTTPStatus, str, bytes]:
-        """Method, status, content type and body."""
+        """Return the request's method, and the status, content type and body of its response."""
         line = head.split(b"\r\n", 1)[0].decode("latin-1").split(" ")
         if not head:
             return "", HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, _TEXT, b"the request is too large\n"

@@ -16,7 +16,7 @@ _FLAGS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "
 
 
 def text_decoder(start: bytes) -> codecs.IncrementalDecoder:
-    """The decoder for a file that starts with these four or more bytes: UTF-8, UTF-16 or UTF-32.
+    """Return the decoder for a file that starts with these four or more bytes: UTF-8, UTF-16 or UTF-32.
 
     Windows PowerShell redirects output as UTF-16, or with a byte order mark. Without a mark, the first character must
     be ASCII.
@@ -25,7 +25,7 @@ def text_decoder(start: bytes) -> codecs.IncrementalDecoder:
 
 
 def decode_text(content: bytes) -> str:
-    """The text of a whole file. Raises ValueError, which doesn't quote the content."""
+    """Decode a whole file. Raises ValueError, which doesn't quote the content."""
     try:
         return text_decoder(content).decode(content, final=True).lstrip(BOM)
     except UnicodeDecodeError as error:
@@ -33,7 +33,7 @@ def decode_text(content: bytes) -> str:
 
 
 def read_text(file: BinaryIO, max_bytes: int) -> str | None:
-    """As ``decode_text`` for a stream; None as soon as its text is certain to exceed ``max_bytes`` in UTF-8."""
+    """Read and decode a stream. Returns None as soon as its text is certain to exceed ``max_bytes`` in UTF-8."""
     content = bytearray(chunk := file.read(_CHUNK_BYTES))
     unit_bytes = {"utf-16": 2, "utf-32": 4}.get(json.detect_encoding(chunk)[: len("utf-16")], 1)
     while chunk and len(content) <= (max_bytes + len(codecs.BOM_UTF8)) * unit_bytes:
@@ -42,33 +42,33 @@ def read_text(file: BinaryIO, max_bytes: int) -> str | None:
 
 
 def strip_quotes(text: str) -> str:
-    """Without the spaces and the pair of quotes that ``docker --env-file`` and ``set`` in cmd.exe pass on."""
+    """Strip the spaces and the pair of quotes that ``docker --env-file`` and ``set`` in cmd.exe pass on."""
     text = text.lstrip(BOM).strip()
     return text[1:-1].strip() if is_quoted(text) else text
 
 
 def is_quoted(text: str) -> bool:
-    """Whether the text starts and ends with the same kind of quote."""
+    """Return whether the text starts and ends with the same kind of quote."""
     return len(text) > 1 and text[0] == text[-1] and text[0] in _QUOTES
 
 
 def parse_flag(text: str) -> bool | None:
-    """The meaning of ``1``, ``true``, ``no``, ``off`` and the like; None for anything else."""
+    """Return the meaning of ``1``, ``true``, ``no``, ``off`` and the like; None for anything else."""
     return _FLAGS.get(strip_quotes(text).lower())
 
 
 def split_list(text: str) -> tuple[str, ...]:
-    """The non-empty items of a comma-separated list, without quotes. An item may contain spaces."""
+    """Return the non-empty items of a comma-separated list, without quotes. An item may contain spaces."""
     return _split(text, ",")
 
 
 def split_endpoints(text: str) -> tuple[str, ...]:
-    """The endpoints in a list, with ``tcp://`` before a bare ``host:port``. Spaces and semicolons separate too."""
+    """Split a list of endpoints at commas, spaces and semicolons. A bare ``host:port`` gets ``tcp://``."""
     return tuple(map(_with_scheme, _split(text, r"[\s;,]")))
 
 
 def listen_address(text: str) -> str:
-    """``[tcp://]ADDRESS:PORT`` with a numeric address in place of ``localhost``."""
+    """Return ``[tcp://]ADDRESS:PORT`` with a numeric address in place of ``localhost``."""
     return re.sub(r"(?i)^(tcp://)?localhost:", r"\g<1>127.0.0.1:", strip_quotes(text))
 
 

@@ -16,7 +16,7 @@ _URL_TOKEN = re.compile(r"(?<=[?&]access_token=)[^&\s]+")
 
 
 def get_logger(name: str = "zmqagents") -> logging.Logger:
-    """As ``logging.getLogger``, but each record stays one line, whatever its arguments contain."""
+    """Return a logger whose records each stay one line, whatever their arguments contain."""
     logger = logging.getLogger(name)
     logger.addFilter(_make_harmless if name.startswith("zmqagents") else _make_ours_harmless)  # never added twice
     return logger
@@ -33,7 +33,7 @@ def protect_loggers(*names: str) -> None:
 
 
 def log_to_stderr(line_format: str, *, verbose: bool = False) -> None:
-    """For a process of our own. As ``logging.basicConfig``, but the records of all loggers stay one line."""
+    """Log to standard error, keeping the records of all loggers to one line. Only for a process of our own."""
     handler = logging.StreamHandler()
     handler.addFilter(lambda record: _make_foreign_harmless(record) and _make_harmless(record))
     logging.basicConfig(format=line_format, handlers=[handler])
@@ -42,10 +42,13 @@ def log_to_stderr(line_format: str, *, verbose: bool = False) -> None:
 
 
 def _make_foreign_harmless(record: logging.LogRecord) -> bool:
-    """Handlers may depend on a record's structure: on AutoGen's event objects, or on Uvicorn's five arguments."""
+    """Sanitize another library's record, but keep its structure.
+
+    Handlers may depend on AutoGen's event objects, or on Uvicorn's five arguments.
+    """
     if record.name == "uvicorn.access" and isinstance(record.args, tuple):
         record.args = tuple(
-            printable(_URL_TOKEN.sub(HIDDEN, one)) if isinstance(one, str) else one for one in record.args
+            printable(_URL_TOKEN.sub(HIDDEN, arg)) if isinstance(arg, str) else arg for arg in record.args
         )
         return True
     is_event = not isinstance(record.msg, str | BaseException)
@@ -53,7 +56,7 @@ def _make_foreign_harmless(record: logging.LogRecord) -> bool:
 
 
 def _make_ours_harmless(record: logging.LogRecord) -> bool:
-    """For a logger that we share with AutoGen, whose own records are left alone."""
+    """Sanitize only our own records, on a logger that we share with AutoGen."""
     return not record.pathname.startswith(_PACKAGE) or _make_harmless(record)
 
 

@@ -30,7 +30,7 @@ class SecretFile:
 
     @classmethod
     def read(cls, path: str | os.PathLike[str], max_bytes: int = MAX_BYTES) -> SecretFile:
-        """Raises OSError or FileTooLargeError; ``explain`` describes either without the path."""
+        """Read the file. Raises OSError or FileTooLargeError; ``explain`` describes either without the path."""
         with Path(path).open("rb") as file:
             content = file.read(max_bytes + 1)
         if len(content) > max_bytes:
@@ -38,18 +38,18 @@ class SecretFile:
         return cls(content)
 
     def text(self) -> str:
-        """The content, decoded from UTF-8, UTF-16 or UTF-32. Raises ValueError for another encoding."""
+        """Return the content, decoded from UTF-8, UTF-16 or UTF-32. Raises ValueError for another encoding."""
         return decode_text(self.content)
 
     def as_utf8(self) -> bytes:
-        """The content in UTF-8 without a byte order mark; unchanged if its encoding is unknown."""
+        """Return the content in UTF-8 without a byte order mark; unchanged if its encoding is unknown."""
         try:
             return self.text().encode()
         except ValueError:
             return self.content
 
     def passwords(self) -> list[bytes]:
-        """The distinct readings of a file that holds one password, in the order in which to try them."""
+        """Return the distinct readings of a file that holds one password, in the order in which to try them."""
         literal = self.content.rstrip(b"\r\n")  # a password may be binary, and only look like UTF-16
         text = self.as_utf8().decode(errors="surrogateescape").rstrip("\r\n")
         others = [reading.encode(errors="surrogateescape") for reading in readings(text) if reading]
@@ -57,14 +57,14 @@ class SecretFile:
 
 
 def readings(text: str) -> list[str]:
-    """What a line or field may mean: itself, then without surrounding blanks, then also without its quotes."""
+    """Return what a line or field may mean: itself, then without surrounding blanks, then also without quotes."""
     bare = text.lstrip(BOM).strip()  # concatenated files have byte order marks on later lines
     unquoted = bare[1:-1] if is_quoted(bare) else bare
     return list(dict.fromkeys([text, bare, unquoted, unquoted.strip()]))
 
 
 def explain(error: OSError | ValueError) -> str:
-    """Why a file can't be read. An OSError's own text has the path, where a user may have put the secret itself."""
+    """Return why a file can't be read, without its path, where a user may have put the secret itself."""
     if isinstance(error, OSError):
         return error.strerror or type(error).__name__
     return str(error)

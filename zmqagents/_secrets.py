@@ -35,12 +35,12 @@ _URL_PASSWORD = re.compile(r"(?<=://)[^\s/:@]{0,256}:[^\s/]{1,256}(?=@)")
 
 
 def has_credentials(text: str) -> bool:
-    """Whether the text looks like a URL or connection string with a password."""
+    """Return whether the text looks like a URL or connection string with a password."""
     return _CREDENTIALS.search(text) is not None
 
 
 def may_be_secret(text: str) -> bool:
-    """Whether the value of a setting could be, or contain, a password, key or token."""
+    """Return whether the value of a setting could be, or contain, a password, key or token."""
     if has_credentials(text) or _PRIVATE_URL_PART.search(text) or _GENERATED_KEY.search(text):
         return True
     if any(map(_is_random, _LONG_WORD.findall(text))):
@@ -49,7 +49,7 @@ def may_be_secret(text: str) -> bool:
 
 
 def masked(text: str) -> str:
-    """The value of a setting, or only its URL scheme if it may be a secret."""
+    """Return the value of a setting, or only its URL scheme if it may be a secret."""
     if not may_be_secret(text):
         return text
     scheme = _SCHEME.match(text)
@@ -57,7 +57,7 @@ def masked(text: str) -> str:
 
 
 def quoted(value: object) -> str:
-    """The value of a setting for an error message: its ``repr``, shortened, and masked if it may be a secret."""
+    """Return a setting's ``repr`` for an error message: shortened, and masked if it may be a secret."""
     if isinstance(value, str):
         return repr(masked(value))[:MAX_QUOTED_CHARS]
     text = repr(value)
@@ -66,8 +66,8 @@ def quoted(value: object) -> str:
 
 
 def without_arguments(message: str, arguments: Iterable[str]) -> str:
-    """An argument parser's message, in which the command line arguments that may be secrets are masked."""
-    values = {re.sub(r"^--[\w-]+=", "", one) for one in arguments}
+    """Mask the command line arguments that may be secrets in an argument parser's message."""
+    values = {re.sub(r"^--[\w-]+=", "", argument) for argument in arguments}
     for value in sorted(filter(may_be_secret, values), key=len, reverse=True):
         escaped = ".{1,6}?".join(map(re.escape, _ESCAPED.split(value)))  # parsers escape these, and may lower the case
         message = re.sub(escaped, masked(value), message, flags=re.IGNORECASE | re.DOTALL)
@@ -75,11 +75,11 @@ def without_arguments(message: str, arguments: Iterable[str]) -> str:
 
 
 def redacted(text: str) -> str:
-    """Any text, such as a log line, without generated cluster keys and the passwords of URLs."""
+    """Mask generated cluster keys and the passwords of URLs in any text, such as a log line."""
     return _GENERATED_KEY.sub(HIDDEN, _URL_PASSWORD.sub(HIDDEN, text))
 
 
 def _is_random(word: str) -> bool:
-    """Whether letters alternate with digits, or lower with upper case, more often than in a name."""
+    """Return whether letters alternate with digits, or lower with upper case, more often than in a name."""
     kinds = [char.isdigit() + 2 * char.isupper() for char in word]
     return sum(map(int.__ne__, kinds, kinds[1:])) > len(word) // 4

@@ -22,7 +22,7 @@ timer_owner: ContextVar[object] = ContextVar("zmqagents_timer_owner", default=No
 def create_task(
     work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop | None = None, context: Context | None = None
 ) -> asyncio.Task[T]:
-    """As ``loop.create_task``, in a copy of ``context`` if given, but ``work`` never starts before this returns.
+    """Create a task that never starts before this returns. It runs in a copy of ``context``, if given.
 
     An eager task factory would run it in the middle of its creator, for example while the driver performs effects.
     The factory still creates the task, because tools such as Sentry use theirs to give each task a scope.
@@ -84,7 +84,7 @@ def setting(variable: ContextVar[Any], value: Any) -> Iterator[None]:
 
 
 async def iterate_with(variable: ContextVar[Any], value: Any, items: Any) -> AsyncGenerator[Any, None]:
-    """The variable has this value only while ``items`` produces one, since its reader has the same context."""
+    """Iterate over ``items``, with the variable set only while each is produced: the reader shares the context."""
     iterator = aiter(items)
     async with aclosing(items) if hasattr(items, "aclose") else nullcontext():
         while True:
@@ -130,7 +130,7 @@ class Exit(NamedTuple):
 
 
 async def catch_exit(work: Awaitable[T]) -> T | Exit:
-    """For a task that runs user code on behalf of a caller, who passes the result to ``result_or_exit``."""
+    """Await user code in a task, and return an exit as ``Exit``. Pass the task's result to ``result_or_exit``."""
     try:
         return await work
     except (KeyboardInterrupt, SystemExit) as error:
@@ -138,7 +138,7 @@ async def catch_exit(work: Awaitable[T]) -> T | Exit:
 
 
 def result_or_exit(result: T | Exit) -> T:
-    """The result; raises what ``catch_exit`` has caught."""
+    """Return the result, or raise what ``catch_exit`` has caught."""
     if isinstance(result, Exit):
         raise result.error
     return result

@@ -13,28 +13,28 @@ MAX_LISTED_NAMES = 10
 MAX_COMPARED_CHARS, MAX_COMPARED_NAMES = 64, 200  # the exact comparison is quadratic, and runs in the event loop
 MAX_TEXT_CHARS = 1_024  # SPEC.md section 2, for agent ids; the same for message ids, topics and types
 
-# C0, DEL and C1; separators of lines and paragraphs, and what reverses the direction of writing; lone surrogates, which
-# no file takes.
+# C0, DEL and C1; separators of lines and paragraphs, and bidirectional formatting characters; lone surrogates, which
+# UTF-8 can't encode.
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 _CONTROL_IN_LINES = re.compile("(?![\n\t])" + _CONTROL.pattern)
 
 
 def has_control(text: str) -> bool:
-    """Whether the text could start a new line or control a terminal."""
+    """Return whether the text could start a new line or control a terminal."""
     return _CONTROL.search(text) is not None
 
 
 def printable(text: str, *, lines: bool = False) -> str:
-    """The text with control characters escaped; with ``lines``, line ends and tabs are kept."""
+    """Escape the text's control characters. With ``lines``, line ends and tabs are kept."""
     return (_CONTROL_IN_LINES if lines else _CONTROL).sub(_escaped, text)
 
 
 def traceback_of(error: BaseException, *, margin: str = "") -> str:
-    """As ``traceback.format_exception``, with long messages shortened and ``margin`` after their line breaks."""
+    """Format a traceback, with long messages shortened and ``margin`` after their line breaks."""
     shown = traceback.TracebackException(type(error), error, error.__traceback__, compact=True)
     chain = [shown]
-    for one in chain:
-        fields = vars(one)
+    for exception in chain:
+        fields = vars(exception)
         for name in fields.keys() & {"_str", "msg"}:  # a SyntaxError has the latter
             fields[name] = _shortened(fields[name], margin)
         notes = fields.get("__notes__")
@@ -42,13 +42,13 @@ def traceback_of(error: BaseException, *, margin: str = "") -> str:
             fields["__notes__"] = [
                 f"{margin}{_shortened(note, margin)}" if isinstance(note, str) else note for note in notes
             ]
-        linked = (one.__cause__, one.__context__, *(fields.get("exceptions") or ()))
+        linked = (exception.__cause__, exception.__context__, *(fields.get("exceptions") or ()))
         chain += [other for other in linked if other is not None]
     return "".join(shown.format())
 
 
 def abridged(text: str, max_chars: int) -> str:
-    """The text, or as many of its words as fit together with an ellipsis. Only a very long word is split."""
+    """Shorten the text to ``max_chars``, including an ellipsis. Only a very long word is split."""
     if len(text) <= max_chars:
         return text
     limit = max_chars - len(" ...")
@@ -57,13 +57,13 @@ def abridged(text: str, max_chars: int) -> str:
 
 
 def counted(number: int, noun: str) -> str:
-    """Such as "1 process" or "2,000 agents"."""
+    """Return a number with its noun, such as "1 process" or "2,000 agents"."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}{'es' if noun.endswith('s') else 's'}"
 
 
 @lru_cache(maxsize=16)  # many calls fail alike
 def closest_first(unknown: str, known: frozenset[str]) -> str:
-    """A few of the known names, sorted by their similarity to one that may be a typo."""
+    """Return a few of the known names, sorted by their similarity to one that may be a typo."""
     from difflib import SequenceMatcher  # noqa: PLC0415 - only for errors
 
     matcher = SequenceMatcher(b=unknown[:MAX_COMPARED_CHARS].lower())
@@ -77,7 +77,7 @@ def closest_first(unknown: str, known: frozenset[str]) -> str:
 
 
 def check_text(what: str, text: str) -> str:
-    """Returns ``text`` if it is valid on the wire. Raises SerializationError, naming ``what``, otherwise."""
+    """Return ``text`` if it is valid on the wire. Raises SerializationError, naming ``what``, otherwise."""
     if not isinstance(text, str):
         raise SerializationError(f"{what} must be a string, not {type(text).__name__}")
     if len(text) > MAX_TEXT_CHARS:

@@ -78,7 +78,7 @@ class Placement:
     """
 
     policy: str | None = None
-    """One of ``POLICIES``. None means that of the agent's class, or else ``"by_key"``."""
+    """The policy, one of ``POLICIES``. None means that of the agent's class, or else ``"by_key"``."""
     weight: int | None = None
     """This process's share, relative to others: twice the weight gets twice the agents or messages, and 0 gets none
     while another process has weight. None means that of the agent's class, or else the setting ``weight``."""
@@ -90,7 +90,7 @@ class Placement:
             check_weight(self.weight)
 
     def over(self, other: Placement) -> Placement:
-        """This placement, with unset fields taken from ``other``."""
+        """Return this placement, with unset fields taken from ``other``."""
         return Placement(
             other.policy if self.policy is None else self.policy, other.weight if self.weight is None else self.weight
         )
@@ -105,17 +105,17 @@ class Concurrency:
     """
 
     per_agent: int | None = None
-    """For each agent. With 1, an agent handles one message at a time."""
+    """The limit for each agent. With 1, an agent handles one message at a time."""
     per_process: int | None = None
-    """For all agents of the type in one process."""
+    """The limit for all agents of the type in one process."""
     per_cluster: int | None = None
-    """For all agents of the type. It is divided among the type's hosts, and each gets at least one."""
+    """The limit for all agents of the type. It is divided among the type's hosts, and each gets at least one."""
     max_queued: int | None = None
     """How many messages for the type may wait in one process before calls are refused with BackpressureError."""
     per_minute: int | None = None
     """How many handlers of the type may start in any minute, in all processes together. Starts are spaced evenly."""
     fair_by: Callable[[Any], Hashable] | None = None
-    """Returns the tenant of an ``AgentId``. Slots go to tenants in rotation; by default, to agents."""
+    """A function from an ``AgentId`` to its tenant. Slots go to tenants in rotation; by default, to agents."""
 
     def __post_init__(self) -> None:
         fair_by: object = self.fair_by
@@ -129,11 +129,11 @@ class Concurrency:
                 check_number(name, value, minimum, math.inf, f"write a whole number, at least {minimum}", whole=True)
 
     def over(self, other: Concurrency) -> Concurrency:
-        """These limits, with unset fields taken from ``other``."""
+        """Return these limits, with unset fields taken from ``other``."""
         return replace(other, **self._set_fields())
 
     def _set_fields(self) -> dict[str, Any]:
-        return {one.name: value for one in fields(self) if (value := getattr(self, one.name)) is not None}
+        return {limit.name: value for limit in fields(self) if (value := getattr(self, limit.name)) is not None}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,13 +152,13 @@ class RuntimeConfig:
     """
 
     cluster: str = "default"
-    """Only processes with the same cluster name see each other. Environment: ``ZMQAGENTS_CLUSTER``."""
+    """The cluster's name. Only processes with the same one see each other. Environment: ``ZMQAGENTS_CLUSTER``."""
     instance_id: str = ""
     """This process's name in logs and ``peers()``. A process that restarts with the same name replaces its
     predecessor, so no two running processes may share one. The default is unique: host name, process id and a
     random part. Environment: ``INSTANCE_ID``."""
     discovery: str = "mdns"
-    """``"mdns"``, or ``"none"`` to use only ``seeds``. Environment: ``ZMQAGENTS_DISCOVERY``."""
+    """How peers are found: ``"mdns"``, or ``"none"`` to use only ``seeds``. Environment: ``ZMQAGENTS_DISCOVERY``."""
     interfaces: tuple[str, ...] = ()
     """The interfaces that mDNS uses: ``"loopback"``, ``"all"``, or names or addresses of interfaces. By default
     those of ``listen``. Environment: ``ZMQAGENTS_INTERFACES``, separated by commas."""
@@ -184,8 +184,11 @@ class RuntimeConfig:
     mapping: addresses or host names, which are looked up at the start. Add the port if it differs
     (``"203.0.113.7:7000"``). Environment: ``ZMQAGENTS_ADVERTISE``, separated by commas."""
     insecure_lan: bool = False
-    """Allow ``listen`` beyond loopback without a cluster key. Anyone who can connect can then call every agent, so
-    use it only on a trusted network. Environment: ``ZMQAGENTS_INSECURE_LAN=1``."""
+    """Whether to allow ``listen`` beyond loopback without a cluster key.
+
+    Anyone who can connect can then call every agent, so use it only on a trusted network. Environment:
+    ``ZMQAGENTS_INSECURE_LAN=1``.
+    """
     cluster_key: str | None = field(default=None, repr=False)
     """The key shared by all processes of the cluster; ``zmqagents keygen`` prints one. With it, everything is
     encrypted, only processes with the key can connect, and other hosts can connect by default. It is never logged.
@@ -293,11 +296,14 @@ class RuntimeConfig:
     It doesn't stop the clean-up of a cancelled job.
     """
     always_replay: bool = False
-    """For tests: a job runs again from the top after each outermost step, unless another step is running.
-    A step that changes persisted state without ``commit=True`` gets a warning. Without ``per_agent=1``, that misses
-    changes in threads and other tasks, including the task that a step's ``timeout_s`` creates."""
+    """Whether a job runs again from the top after each outermost step, unless another step is running.
+
+    It is meant for tests. A step that changes persisted state without ``commit=True`` gets a warning. Without
+    ``per_agent=1``, that misses changes in threads and other tasks, including the task that a step's ``timeout_s``
+    creates.
+    """
     cancel_grace_s: float = 0.5
-    """A cancelled call cancels its handler's token at once, and the handler's task after this time."""
+    """How long after a call is cancelled its handler's task is cancelled. Its token is cancelled at once."""
     max_message_bytes: int = DEFAULT_MESSAGE_BYTES
     """The largest serialized message. Use the same value in all processes of a cluster."""
     heartbeat_s: float = 1.0
@@ -354,14 +360,14 @@ class RuntimeConfig:
         check_number("max_idle_bytes", self.max_idle_bytes, 0, math.inf, rule, whole=True)
 
     def _apply_listen_defaults(self) -> None:
-        """Defaults that depend on other settings: ``listen`` on the key, and ``interfaces`` on ``listen``."""
+        """Set the defaults that depend on other settings: ``listen`` on the key, and ``interfaces`` on ``listen``."""
         keyed = self.cluster_key is not None
         if not self.listen:
             object.__setattr__(self, "listen", ALL if keyed else LOOPBACK)
         _check_listen(self.listen, open_to_all=self.insecure_lan or keyed)
         if not self.interfaces:
-            places = ["loopback" if _is_loopback(one) else one for one in self.listen]
-            everywhere = any(one in ALL or _is_wildcard(one) for one in places)
+            places = ["loopback" if _is_loopback(place) else place for place in self.listen]
+            everywhere = any(place in ALL or _is_wildcard(place) for place in places)
             object.__setattr__(self, "interfaces", ALL if everywhere else tuple(dict.fromkeys(places)))
 
     def _check_flags(self) -> None:
@@ -390,7 +396,7 @@ class RuntimeConfig:
         self.forwarders()
 
     def forwarders(self) -> tuple[str, ...]:
-        """The endpoints in ``broker_url``, without duplicates.
+        """Return the endpoints in ``broker_url``, without duplicates.
 
         Raises:
             ConfigError: One of them is invalid.
@@ -407,7 +413,7 @@ class RuntimeConfig:
         return tuple(dict.fromkeys(given))
 
     def curve_secrets(self) -> tuple[bytes, ...]:
-        """The secret CURVE keys, the one to listen with first; none without a cluster key."""
+        """Return the secret CURVE keys, the one to listen with first; none without a cluster key."""
         keys = [key for key in (self.cluster_key, self.other_cluster_key) if key is not None]
         return tuple(curve_secret(key, self.cluster) for key in dict.fromkeys(keys))
 
@@ -418,18 +424,18 @@ class RuntimeConfig:
         return all(map(_is_loopback, self.listen)) and all(_LOOPBACK_ENDPOINT.match(place) for place in places)
 
     def exposed(self) -> tuple[str, ...]:
-        """The entries of ``listen`` that other hosts can reach, if no key protects them."""
+        """Return the entries of ``listen`` that other hosts can reach, if no key protects them."""
         if self.cluster_key is not None:
             return ()
-        return tuple(one for one in self.listen if not _is_loopback(one))
+        return tuple(place for place in self.listen if not _is_loopback(place))
 
     def placement(self, agent_type: str) -> Placement:
-        """The placement that the settings give to an agent type."""
+        """Return the placement that the settings give to an agent type."""
         placed = self.placements.get(agent_type, Placement())
         return placed if isinstance(placed, Placement) else Placement(placed)
 
     def labelled(self) -> RuntimeConfig:
-        """The same settings, with a unique instance id if there was none."""
+        """Return the same settings, with a unique instance id if there was none."""
         return self if self.instance_id else replace(self, instance_id=new_instance_id())
 
 
@@ -477,7 +483,7 @@ class Settings(TypedDict, total=False):
 
 
 def new_instance_id() -> str:
-    """A label that no other runtime has.
+    """Return a label that no other runtime has.
 
     Host name and process id are not enough: containers may share both, and a process may have several runtimes.
     """
@@ -485,7 +491,7 @@ def new_instance_id() -> str:
 
 
 def make_config(settings: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> RuntimeConfig:
-    """The settings from keyword arguments and the environment. Raises ConfigError, naming what is wrong."""
+    """Build the settings from keyword arguments and the environment. Raises ConfigError, naming what is wrong."""
     known = {item.name for item in fields(RuntimeConfig)}
     unknown = sorted(settings.keys() - known)
     if unknown:
@@ -511,12 +517,12 @@ def make_config(settings: Mapping[str, Any], environment: Mapping[str, str] | No
 
 
 def stretch_of(zmtp_heartbeat_s: float) -> float:
-    """The factor for time limits that span round trips. A longer heartbeat declares that these may be longer."""
+    """Return the factor for time limits that span round trips. A longer heartbeat declares that these may be longer."""
     return min(max(zmtp_heartbeat_s / DEFAULT_ZMTP_HEARTBEAT_S, 1.0), MAX_STRETCH)
 
 
 def _normalized(config: RuntimeConfig) -> dict[str, Any]:
-    """The canonical spelling of the settings that have several. Invalid values are left to the checks."""
+    """Return the canonical spelling of the settings that have several. Invalid values are left to the checks."""
     found: dict[str, Any] = {name: strip_quotes(key) for name in _KEYS if isinstance(key := getattr(config, name), str)}
     for name in ("discovery", "traces"):
         if isinstance(word := getattr(config, name), str):
@@ -549,13 +555,16 @@ def warn_of_literal_name(cluster: str) -> None:
 
 @cache  # once per variable
 def _warn_of_comment(variable: str) -> None:
-    """Removing it would select another store or cluster than the running processes have. The value may be secret."""
+    """Warn that a variable ends in a comment, without its value, which may be secret.
+
+    Removing the comment would select another store or cluster than the running processes have.
+    """
     text = "%s ends in a # comment, which is part of its value: in an env file, put comments on their own lines"
     logger.warning(text, variable)
 
 
 def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
-    """The settings of the environment, except for the keys. Raises ConfigError, naming the variable."""
+    """Read all settings but the keys from the environment. Raises ConfigError, naming the variable."""
     given = {
         name: text for name, variable in VARIABLES.items() if (text := strip_quotes(environment.get(variable, "")))
     }
@@ -582,7 +591,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
 
 
 def insecure_lan_from(environment: Mapping[str, str]) -> bool:
-    """The setting in the environment. Raises ConfigError if it is not a boolean."""
+    """Read ``insecure_lan`` from the environment. Raises ConfigError if it is not a boolean."""
     text = strip_quotes(environment.get("ZMQAGENTS_INSECURE_LAN", ""))
     insecure = parse_flag(text or "0")
     if insecure is None:
@@ -591,7 +600,7 @@ def insecure_lan_from(environment: Mapping[str, str]) -> bool:
 
 
 def keys_from_environment(environment: Mapping[str, str]) -> dict[str, str]:
-    """``cluster_key`` and ``other_cluster_key``, if they are set. Raises ConfigError for an invalid file."""
+    """Read ``cluster_key`` and ``other_cluster_key``, if they are set. Raises ConfigError for an invalid file."""
     given = {name: key for name in _KEYS if (key := strip_quotes(environment.get(VARIABLES[name], "")))}
     path = strip_quotes(environment.get("ZMQAGENTS_CLUSTER_KEY_FILE", ""))
     if not path:
@@ -602,7 +611,7 @@ def keys_from_environment(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def keys_from_file(path: str, setting: str) -> dict[str, str]:
-    """The one or two keys in a file. Lines that start with ``#`` and a space are comments.
+    """Read the one or two keys in a file. Lines that start with ``#`` and a space are comments.
 
     Raises ConfigError, naming ``setting``.
     """
@@ -626,7 +635,7 @@ def keys_from_file(path: str, setting: str) -> dict[str, str]:
 
 
 def check_weight(weight: object) -> None:
-    """Raises ConfigError unless it is a valid weight."""
+    """Raise ConfigError unless the weight is valid."""
     check_number("weight", weight, 0, MAX_WEIGHT, f"write a whole number from 0 to {MAX_WEIGHT:,}", whole=True)
 
 
@@ -657,7 +666,7 @@ def _concurrency(by_type: object) -> dict[str, Concurrency]:
         try:
             found[agent_type] = limits if isinstance(limits, Concurrency) else Concurrency(**limits)
         except TypeError:
-            names = ", ".join(one.name for one in fields(Concurrency))
+            names = ", ".join(limit.name for limit in fields(Concurrency))
             raise ConfigError(f"concurrency[{agent_type!r}]={quoted(limits)}: write a dictionary of {names}") from None
         except ConfigError as error:
             raise ConfigError(f"concurrency[{agent_type!r}]: {error}") from None
@@ -673,14 +682,14 @@ def _texts(name: str, value: object) -> tuple[str, ...]:
 
 
 def check_number(name: str, value: object, minimum: float, maximum: float, rule: str, *, whole: bool = False) -> None:
-    """Raises ConfigError unless ``value`` is a number in the range; NaN never is."""
+    """Raise ConfigError unless ``value`` is a number in the range; NaN never is."""
     number = isinstance(value, int if whole else (int, float)) and not isinstance(value, bool)
     if not number or not minimum <= value <= maximum:  # type: ignore[operator]  # it is a number there
         raise ConfigError(f"{name}={quoted(value)}: {rule}")
 
 
 def takes_arguments(function: object, count: int) -> bool:
-    """Whether it can be called with this many positional arguments, as far as its signature shows."""
+    """Return whether it can be called with this many positional arguments, as far as its signature shows."""
     if not callable(function):
         return False
     try:
@@ -702,15 +711,15 @@ def _check_text(name: str, value: str, *, empty: bool) -> None:
 
 
 def _check_listen(listen: tuple[str, ...], *, open_to_all: bool) -> None:
-    for one in listen:
-        if ip_or_none(one) is None and (not one or any(mark in one for mark in ":/ ")):
+    for place in listen:
+        if ip_or_none(place) is None and (not place or any(mark in place for mark in ":/ ")):
             raise ConfigError(
-                f"listen={quoted(one)}: write an address without port, such as '127.0.0.1' or '::1', the name of an"
+                f"listen={quoted(place)}: write an address without port, such as '127.0.0.1' or '::1', the name of an"
                 " interface, or 'all'"
             )
-        if not open_to_all and not _is_loopback(one):
+        if not open_to_all and not _is_loopback(place):
             raise ConfigError(
-                f"listen={quoted(one)}: without a cluster key the runtime listens on loopback only, because anyone"
+                f"listen={quoted(place)}: without a cluster key the runtime listens on loopback only, because anyone"
                 " who can connect can call every agent; set cluster_key to one that `zmqagents keygen` prints, the same"
                 " for all processes, or write 'loopback' or '::1', or, on a trusted network, insecure_lan=True"
             )

@@ -1,4 +1,4 @@
-"""``tcp://host:port`` texts: parsed, with errors that say what to write, and formatted."""
+"""Parses and formats ``tcp://host:port``, with errors that say what to write."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Endpoint(NamedTuple):
 
 
 def parse_endpoint(text: str) -> Endpoint:
-    """The endpoint that a user has written. Raises ConfigError, whose text says what to write instead."""
+    """Parse an endpoint that a user has written. Raises ConfigError, whose text says what to write instead."""
     try:
         return _parse(text)
     except ConfigError:
@@ -64,9 +64,10 @@ def _parse(text: str) -> Endpoint:
 
 
 def parse_numeric(text: str) -> Endpoint:
-    """An endpoint that a peer has announced. Its host must be an address, and is returned in its shortest form.
+    """Parse an endpoint that a peer has announced.
 
-    ValueError, with the reason, if it can't be dialled.
+    Its host must be an address, and is returned in its shortest form. Raises ValueError, with the reason, if it can't
+    be dialled.
     """
     if len(text) > _MAX_NUMERIC_CHARS:
         raise ValueError(f"endpoint {text[:_MAX_NUMERIC_CHARS]!r}... is longer than any numeric one")
@@ -78,7 +79,7 @@ def parse_numeric(text: str) -> Endpoint:
 
 
 def parse_address(text: str, *, wildcard: bool = False) -> IPAddress:
-    """A numeric address that one machine can have, or a wildcard if that will do. ValueError, with the reason, else."""
+    """Parse one machine's numeric address, or a wildcard if allowed. Raises ValueError with the reason."""
     address = ip_or_none(text)
     if address is None:
         raise ValueError(f"{quoted(text)} is not a numeric address such as 127.0.0.1 or ::1")
@@ -91,7 +92,7 @@ def parse_address(text: str, *, wildcard: bool = False) -> IPAddress:
 
 
 def ip_or_none(host: str) -> IPAddress | None:
-    """The address that ``host`` spells, None if it is a name."""
+    """Return ``host`` as an IP address, or None if it is a name."""
     try:
         return ipaddress.ip_address(host)
     except ValueError:
@@ -99,7 +100,7 @@ def ip_or_none(host: str) -> IPAddress | None:
 
 
 def _split(text: str, rest: str) -> tuple[str, str]:
-    """Host and port text; the port text is empty where there is none."""
+    """Split into the host and the port's text, which is empty if there is no port."""
     if rest.startswith("["):
         host, bracket, tail = rest[1:].partition("]")
         if not bracket or (tail and not tail.startswith(":")):
@@ -138,13 +139,13 @@ def _is_name(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches the address. Of names, only ``localhost`` is sure to be one."""
+    """Return whether only this machine reaches the address. Of names, only ``localhost`` is sure to be one."""
     address = ip_or_none(host)
     return host.lower() == "localhost" if address is None else address.is_loopback
 
 
 def split_bind(bind: str, example: str) -> tuple[str, int]:
-    """Host and port of a server's ``--bind``; an IPv6 address loses its brackets. Raises ConfigError."""
+    """Split a server's ``--bind`` into host and port. An IPv6 address loses its brackets. Raises ConfigError."""
     host, _, port = bind.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]

@@ -51,7 +51,7 @@ class ZmqAgentsError(Exception):
     """Base class of all zmqagents exceptions."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickled and copied by what it keeps, as subclasses ask for other arguments than ``args``."""
+        """Pickle and copy without the constructor, since subclasses take other arguments than ``args``."""
         args: Any = super().__reduce__()[1]  # an OSError keeps some elsewhere
         return _restored, (type(self), args), vars(self)
 
@@ -72,7 +72,7 @@ class SerializationError(ZmqAgentsError, ValueError):
     unreadable_type: str | None = None
     """The type name of a payload that its class has rejected."""
     reason: str | None = None
-    """Why it has, such as the message of a validator."""
+    """Why the class rejected the payload, such as the message of a validator."""
 
 
 class MessageTooLargeError(ZmqAgentsError, ValueError):

@@ -51,18 +51,18 @@ _SCRYPT_COST = {"n": 1 << 14, "r": 8, "p": 5, "maxmem": 32 << 20}  # takes 16 Mi
 
 
 def make_key() -> str:
-    """A new key, with 256 bits from the operating system's random source."""
+    """Return a new key, with 256 bits from the operating system's random source."""
     return _encode(secrets.token_bytes(_SECRET_BYTES))
 
 
 def is_self_chosen(key: str) -> bool:
-    """Whether the key lacks the prefix of generated keys."""
+    """Return whether the key lacks the prefix of generated keys."""
     return not key.startswith(PREFIX)
 
 
 @cache
 def canonical_key(key: str, cluster: str) -> str:
-    """The ``zak1-`` key that is equivalent to a valid key in this cluster."""
+    """Return the ``zak1-`` key that is equivalent to a valid key in this cluster."""
     if not is_self_chosen(key):
         return key
     salt = _SCRYPT_SALT + cluster.encode()
@@ -70,7 +70,7 @@ def canonical_key(key: str, cluster: str) -> str:
 
 
 def check_key(key: object, setting: str) -> str:
-    """Returns ``key`` if it is valid. Raises ConfigError, which names ``setting`` and doesn't contain the key."""
+    """Return ``key`` if it is valid. Raises ConfigError, which names ``setting`` and doesn't contain the key."""
     if isinstance(key, str) and is_self_chosen(key) and _GENERATED.search(key):
         raise ConfigError(
             f"{setting} contains a key made by `zmqagents keygen`, but must start with {PREFIX!r} in lower case:"
@@ -90,12 +90,12 @@ def check_key(key: object, setting: str) -> str:
 
 
 def key_file_path(path: str) -> Path:
-    """The path without quotes and with ``~`` expanded, which no shell has done if it is from an environment file."""
+    """Strip the path's quotes and expand ``~``, which no shell has done if it is from an environment file."""
     return Path(os.path.expanduser(strip_quotes(path)))  # noqa: PTH111 - Path.expanduser raises for an unknown user
 
 
 def readers_of(path: str) -> str:
-    """Who else can read or write the key file; "" if nobody.
+    """Return who else can read or write the key file; "" if nobody.
 
     A group may if the file belongs to another user: that is how containers get it.
     """
@@ -119,7 +119,7 @@ def warn_if_key_file_exposed(path: str) -> None:
 
 
 def curve_secret(key: str, cluster: str) -> bytes:
-    """The secret half of the key pair that all processes of the cluster share."""
+    """Return the secret half of the key pair that all processes of the cluster share."""
     if is_self_chosen(key):
         _warn_of_self_chosen_key()
     return hkdf_sha256(canonical_key(key, cluster).encode(), salt=_SALT, info=_INFO + cluster.encode())
@@ -134,7 +134,7 @@ def _warn_of_self_chosen_key() -> None:
 
 
 def hkdf_sha256(material: bytes, *, salt: bytes, info: bytes) -> bytes:
-    """The first 32 bytes that RFC 5869 gives with SHA-256, as many as a CURVE key has."""
+    """Return the first 32 bytes that RFC 5869 gives with SHA-256, as many as a CURVE key has."""
     pseudorandom = hmac.digest(salt, material, hashlib.sha256)
     return hmac.digest(pseudorandom, info + b"\x01", hashlib.sha256)
 
@@ -153,5 +153,5 @@ def _is_whole(key: str) -> bool:
 
 
 def _check(secret: bytes) -> bytes:
-    """CRC-32 detects every change of up to four consecutive bytes, and so of any five consecutive characters."""
+    """Return the key's CRC-32, which detects any change within four consecutive bytes, or five characters."""
     return zlib.crc32(PREFIX.encode() + secret).to_bytes(_CHECK_BYTES, "big")

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 OWN_GROUP: dict[str, Any]
-"""Arguments of ``Popen``."""
+"""The arguments of ``Popen`` that start a child in its own process group."""
 if sys.platform == "win32":
     OWN_GROUP = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
 else:
@@ -34,7 +34,7 @@ def kill_own_group() -> NoReturn:
 def reap_orphans(own: Container[int | None]) -> None:
     """Collect the exited processes that this one has adopted as PID 1 or as a subreaper, which only Linux has.
 
-    The children in ``own`` are left to whoever waits for their status. Those behind one are collected by the next call.
+    The children in ``own`` are left to whoever awaits their status. Orphans queued behind them wait for a later call.
     """
     if sys.platform == "linux":
         with suppress(ChildProcessError):
@@ -43,7 +43,7 @@ def reap_orphans(own: Container[int | None]) -> None:
 
 
 def hold_lifeline() -> None:
-    """On Linux, have the kernel kill this process group when standard input, a pipe without data, is closed.
+    """Have Linux kill this process group when standard input, a pipe without data, is closed.
 
     Unlike a thread, that works while a C extension holds the GIL. Unlike PR_SET_PDEATHSIG, it includes process pools.
     Standard input becomes the null device.
@@ -67,7 +67,7 @@ def is_sigkill(status: int) -> bool:
 
 
 def describe_exit(status: int) -> str:
-    """``Popen.returncode`` in words."""
+    """Describe ``Popen.returncode`` in words."""
     with suppress(ValueError):
         return f"was killed by {signal.Signals(-status).name}"
     return f"exited with status {status}"

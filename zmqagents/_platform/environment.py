@@ -15,24 +15,24 @@ from random import Random, SystemRandom
 
 
 class Environment:
-    """That of the operating system."""
+    """The operating system's clocks, randomness and host name."""
 
     def __init__(self) -> None:
         self.entropy: Random = SystemRandom()
-        """For ids, which nobody may guess."""
+        """Secure randomness for ids, which nobody may guess."""
         self.random = Random()
-        """For jitter and versions. It makes no system call."""
+        """Fast randomness for jitter and versions. It makes no system call."""
 
     def token_hex(self, size_bytes: int) -> str:
-        """A random id."""
+        """Return a random id."""
         return self.entropy.randbytes(size_bytes).hex()
 
     def wall_us(self) -> int:
-        """This host's clock, in microseconds since 1970."""
+        """Return this host's clock, in microseconds since 1970."""
         return time.time_ns() // 1_000
 
     def uptime_us(self) -> int:
-        """A monotonic clock that also advances while the machine is suspended, which ``time.monotonic`` need not do."""
+        """Read a monotonic clock that also advances while the machine is suspended, as ``time.monotonic`` may not."""
         if sys.platform == "win32":
             uptime_ns = time.perf_counter_ns()
         elif sys.platform == "linux":
@@ -42,7 +42,7 @@ class Environment:
         return uptime_ns // 1_000
 
     def host_name(self) -> str:
-        """The name of this machine."""
+        """Return the name of this machine."""
         return socket.gethostname()
 
 

@@ -31,15 +31,16 @@ def after_fork(callback: Callable[[], None]) -> None:
 
 
 def close_in_children(owner: T, descriptors: Callable[[T], Iterable[int]]) -> None:
-    """Forked children lose ``descriptors(owner)``, which is called in the child and must list only open ones.
+    """Close ``descriptors(owner)`` in every forked child.
 
-    ``owner`` is referenced weakly, so ``descriptors`` must not refer to it.
+    ``descriptors`` is called in the child, and must list only open ones. It must not refer to ``owner``, which is
+    referenced weakly.
     """
     _owners[owner] = descriptors
 
 
 def tcp_sockets(bound: Collection[Address], dialled: Collection[Address] = ()) -> list[int]:
-    """The descriptors that listen at ``bound``, were accepted there, or are connected to ``dialled``.
+    """Return the descriptors that listen at ``bound``, were accepted there, or are connected to ``dialled``.
 
     For libraries that don't reveal theirs. Call it only in a new child, where no other thread opens sockets.
     """
@@ -47,7 +48,7 @@ def tcp_sockets(bound: Collection[Address], dialled: Collection[Address] = ()) -
         names = os.listdir("/proc/self/fd" if sys.platform == "linux" else "/dev/fd")  # noqa: PTH208
     except OSError:
         return []
-    bound, dialled = {_unscoped(one) for one in bound}, {_unscoped(one) for one in dialled}
+    bound, dialled = {_unscoped(address) for address in bound}, {_unscoped(address) for address in dialled}
     timeout_s = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)  # with a timeout, wrapping the application's sockets would make them non-blocking
     try:

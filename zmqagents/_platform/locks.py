@@ -56,12 +56,12 @@ class FileLock:
         _unlock(self._descriptor)
 
     def read(self) -> bytes:
-        """The short note that a holder has left in the file. Hold the lock."""
+        """Return the short note that a holder has left in the file. The caller must hold the lock."""
         os.lseek(self._descriptor, 0, os.SEEK_SET)
         return os.read(self._descriptor, _MAX_NOTE_BYTES)
 
     def write(self, note: bytes) -> None:
-        """Replace the note. Hold the lock."""
+        """Replace the note. The caller must hold the lock."""
         os.lseek(self._descriptor, 0, os.SEEK_SET)
         os.ftruncate(self._descriptor, os.write(self._descriptor, note))
 

@@ -18,7 +18,7 @@ _DEFAULT_THRESHOLDS = {(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)}  # until 
 
 
 def has_default_collector() -> bool:
-    """False if the application has configured the collector itself."""
+    """Return whether the application has left the garbage collector at its defaults."""
     return gc.isenabled() and gc.get_threshold() in _DEFAULT_THRESHOLDS
 
 

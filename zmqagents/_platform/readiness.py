@@ -28,7 +28,11 @@ class _Selector:
 
     @classmethod
     def acquire(cls, loop: asyncio.AbstractEventLoop) -> _Selector:
-        usable = (one for one in _selectors.copy() if one.loop is loop and one.watches < _SOCKETS_PER_THREAD)
+        usable = (
+            candidate
+            for candidate in _selectors.copy()
+            if candidate.loop is loop and candidate.watches < _SOCKETS_PER_THREAD
+        )
         selector = next(usable, None) or cls(loop)
         selector.watches += 1
         return selector
@@ -40,7 +44,7 @@ class _Selector:
             self.thread.close()
 
     def run(self, context: contextvars.Context, callback: Callable[[], None]) -> None:
-        """As asyncio runs a callback. An exception that reached Tornado would end the polling of all sockets."""
+        """Run a callback as asyncio does. An exception that reached Tornado would end the polling of all sockets."""
         try:
             context.run(callback)
         except Exception as error:  # noqa: BLE001
@@ -68,7 +72,7 @@ class SocketWatch:
         self._remove = partial(poller.remove_writer if writable else poller.remove_reader, descriptor)
 
     def cancel(self) -> None:
-        """Call it once, before the socket is closed."""
+        """Stop watching. Call it once, before the socket is closed."""
         if self._selector is not None:
             self._remove()
             self._selector.release()

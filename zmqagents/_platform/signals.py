@@ -39,7 +39,7 @@ class _Waiter:
         self._wake()
 
     def offer(self, number: int) -> bool:
-        """Returns whether it has taken the signal. Runs in the main thread, between any two bytecodes."""
+        """Offer a signal, and return whether it was taken. Runs in the main thread, between any two bytecodes."""
         if number not in self.signals or self._done or self._loop.is_closed():
             return False
         if self._signalled_s is not None:
@@ -109,7 +109,7 @@ def _awaited() -> set[int]:
 
 
 def _restore(signals: Iterable[int]) -> None:
-    """A handler that the application has installed meanwhile stays."""
+    """Restore the previous handlers, except where the application has installed its own meanwhile."""
     for number in signals:
         with suppress(ValueError):  # as when installing
             current = signal.getsignal(number)
@@ -121,7 +121,10 @@ if sys.platform != "win32":
     _forking = threading.local()
 
     def _block() -> None:
-        """Python discards signals that reach a child before its fork hooks, such as an immediate ``terminate()``."""
+        """Block the awaited signals during a fork.
+
+        Python discards those that reach a child before its fork hooks, such as an immediate ``terminate()``.
+        """
         awaited = _awaited()
         _forking.blocked = awaited - signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
 

@@ -21,7 +21,7 @@ AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
 
 
 async def in_daemon_thread(call: Callable[[], T], name: str) -> T:
-    """As ``asyncio.to_thread``, but in a new thread, which doesn't keep the process from exiting."""
+    """Run ``call`` in a new thread, which doesn't keep the process from exiting."""
     outcome: Future[T] = Future()
     outcome.set_running_or_notify_cancel()
 
@@ -36,6 +36,6 @@ async def in_daemon_thread(call: Callable[[], T], name: str) -> T:
 
 
 async def resolve_tcp(host: str | None, port: int | None, *, flags: int = 0) -> list[AddressInfo]:
-    """As ``loop.getaddrinfo`` for TCP, without the default executor. Raises OSError or UnicodeError."""
+    """Resolve a TCP address without the default executor. Raises OSError or UnicodeError."""
     lookup = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM, flags=flags)
     return list(await in_daemon_thread(lookup, "zmqagents-resolver"))

@@ -43,7 +43,7 @@ class StoreRequest:
 
 
 def expected_bytes(read: Read) -> int:
-    """How much of a batch a read takes up."""
+    """Estimate how much of a batch's size a read takes up."""
     if isinstance(read, GetRecords):
         return len(read.keys) * _VALUE_BYTES
     if isinstance(read, GetOutcomes):
@@ -68,11 +68,14 @@ class Batches:
         return chain(*self._halves, self._parked, *self._parked.values(), self._waiting)
 
     def has_small_batch(self) -> bool:
-        """Whether some items wait, but fewer than SMALL_BATCH. One request may have the states of many agents."""
+        """Return whether some items wait, but fewer than SMALL_BATCH. One request may have many agents' states."""
         return 0 < sum(len(request.items) for request in islice(self._waiting, SMALL_BATCH)) < SMALL_BATCH
 
     def take(self) -> list[StoreRequest]:
-        """The first request, and those for the same method that have other keys, up to the limits; or nothing."""
+        """Take the next batch, if any.
+
+        It has the first request, and others for the same method with distinct keys, up to the limits.
+        """
         if self._halves:
             return self._halves.pop()
         batch: list[StoreRequest] = []
@@ -108,7 +111,7 @@ class Batches:
     def resume(self, request: StoreRequest) -> None:
         """Retry a parked request in a batch of its own."""
         behind = self._parked.pop(request)
-        for key in chain(request.keys, *(one.keys for one in behind)):
+        for key in chain(request.keys, *(later.keys for later in behind)):
             if self._parked_keys.get(key) is request:
                 del self._parked_keys[key]
         self._waiting.extendleft(reversed(behind))

@@ -34,26 +34,26 @@ class ChunkedRows:
         self._held: dict[str, Callable[[str], bool]] = {}
 
     def hold(self, key: str, may_chunk: Callable[[str], bool]) -> None:
-        """As in ``Engine``."""
+        """Track a live agent's row. ``may_chunk(key)`` says whether all readers support chunks."""
         self._held[key] = may_chunk
 
     def release(self, key: str) -> None:
-        """As in ``Engine``."""
+        """Stop tracking the row, and free its cached chunks."""
         self._held.pop(key, None)
         self._chunks.pop(key, None)
 
     def invalidate(self, key: str) -> None:
-        """The store may have lost the row's chunks, so the next write must not build on them."""
+        """Forget the row's chunks: the store may have lost them, so the next write must not build on them."""
         self._chunks.pop(key, None)
 
     def share(self, key: str, value: bytes) -> None:
-        """The row's agent has encoded an unchanged state. Retain that object, rather than an equal one beside it."""
+        """Retain the agent's new encoding of an unchanged state, rather than an equal copy beside it."""
         known = self._chunks.get(key)
         if known is not None and known.value == value:
             self._chunks[key] = known._replace(value=value)
 
     def needs_rewrite(self, key: str) -> bool:
-        """As in ``Engine``."""
+        """Return whether the row is in chunks although it no longer may be."""
         return key in self._chunks and not self._may_chunk(key)
 
     def _may_chunk(self, key: str) -> bool:
@@ -68,25 +68,30 @@ class ChunkedRows:
     # -- writing -----------------------------------------------------------------------------------------------
 
     def are_involved(self, transactions: Sequence[Transaction]) -> bool:
-        """Whether the transactions need ``plan``."""
-        return any(map(self._involves, [change for one in transactions for change in one.changes]))
+        """Return whether the transactions need ``plan``."""
+        return any(map(self._involves, [change for transaction in transactions for change in transaction.changes]))
 
     async def plan(self, transactions: Sequence[Transaction]) -> list[Plan]:
-        """A plan for each transaction. Pass those that the store has applied to ``applied``."""
+        """Return a plan for each transaction. Pass those that the store has applied to ``applied``."""
         chunks = {
-            change.key: self._split(change) for one in transactions for change in one.changes if self._involves(change)
+            change.key: self._split(change)
+            for transaction in transactions
+            for change in transaction.changes
+            if self._involves(change)
         }
         # A failover, or an import by an older release, may have left chunks behind that this process doesn't know.
         unknown = [key for key, wanted in chunks.items() if wanted.chunks and key not in self._chunks]
         listings = await self._read([ListRecords(chunk_prefix(key), "", ALL) for key in unknown]) if unknown else []
         leftovers = {
-            key: {one.key for one in records if one.queue == INTERNAL_QUEUE}  # the others are the row's summaries
+            key: {
+                record.key for record in records if record.queue == INTERNAL_QUEUE
+            }  # the others are the row's summaries
             for key, records in zip(unknown, listings, strict=True)
         }
         return [self._plan(transaction, chunks, leftovers) for transaction in transactions]
 
     def applied(self, plan: Plan) -> None:
-        """The store has committed the plan's transaction."""
+        """Remember the chunks of a plan that the store has committed."""
         for key, chunks in plan.chunks.items():
             # If the agent has left during the commit, no ``release`` would follow to free its chunks.
             self._remember(key, chunks if key in self._held else _NO_CHUNKS)
@@ -95,7 +100,7 @@ class ChunkedRows:
         return change.value is not None and (len(change.value) >= LARGE_BYTES or change.key in self._chunks)
 
     def _split(self, change: Change) -> ChunkedState:
-        """The chunks of the new state; none if it is stored whole."""
+        """Return the chunks of the new state; none if it is stored whole."""
         value = change.value or b""
         if len(value) >= LARGE_BYTES and self._may_chunk(change.key):
             return split(value, self._chunks.get(change.key, _NO_CHUNKS))
@@ -123,14 +128,17 @@ class ChunkedRows:
     # -- reading -----------------------------------------------------------------------------------------------
 
     async def claimed(self, rows: Sequence[Row]) -> list[Row]:
-        """As ``assemble``, for rows that this process has just claimed: its next writes build on their chunks."""
+        """Assemble rows that this process has just claimed, and remember their chunks for its next writes."""
         assembled = await self._assemble(rows)
         for row, chunks in assembled:
             self._remember(row.key, ChunkedState(row.value or b"", chunks))
         return [row for row, _ in assembled]
 
     async def assemble(self, rows: Sequence[Row]) -> list[Row]:
-        """The rows with their whole states. If a chunk is lost or damaged, the manifest stays: no agent can load it."""
+        """Return the rows with their whole states.
+
+        If a chunk is lost or damaged, the manifest stays: no agent can load it.
+        """
         return [row for row, _ in await self._assemble(rows)]
 
     async def _assemble(self, rows: Sequence[Row]) -> list[tuple[Row, list[Chunk]]]:
@@ -171,12 +179,12 @@ class ChunkedRows:
                     found[key][digest_of(record.body)] = record.body
 
     async def _values(self, rows: dict[int, Row]) -> list[bytes | None]:
-        """What the rows hold now."""
+        """Return what the rows hold now."""
         keys = [row.key for row in rows.values()]
         pages = await self._read([ListRows(key, "", 1) for key in keys]) if keys else []
         return [page[0].value if page and page[0].key == key else None for key, page in zip(keys, pages, strict=True)]
 
 
 def chunk_prefix(key: str) -> str:
-    """What the record keys of a row's chunks start with. ``forget`` deletes them with the row."""
+    """Return the key prefix of a row's chunks. ``forget`` deletes them with the row."""
     return f"{CHUNKS}{digest_of(key.encode()).hex()}/"

@@ -47,7 +47,7 @@ class ChunkedState(NamedTuple):
 
 
 def digest_of(data: bytes) -> bytes:
-    """The name of a chunk, which also reveals damage."""
+    """Return the digest that names a chunk, and also reveals damage."""
     return hashlib.blake2b(data, digest_size=_DIGEST_BYTES).digest()
 
 
@@ -83,12 +83,12 @@ def _cut(data: bytes) -> Iterator[Chunk]:
 
 
 def manifest_of(chunks: Sequence[Chunk]) -> bytes:
-    """What the row holds in place of the state."""
+    """Return what the row holds in place of the state."""
     return _MAGIC + b"".join(chunk.digest for chunk in chunks)
 
 
 def digests_in(value: bytes | None) -> list[bytes]:
-    """The chunks that a row names; none if it holds the state itself."""
+    """Return the digests in a row's manifest; none if the row holds the state itself."""
     if value is None or not value.startswith(_MAGIC):
         return []
     return [value[start : start + _DIGEST_BYTES] for start in range(len(_MAGIC), len(value), _DIGEST_BYTES)]

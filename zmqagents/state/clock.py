@@ -17,7 +17,7 @@ _STEP_US = 1_000_000  # a larger change is a step of a clock, not drift
 
 
 def host_now_us() -> int:
-    """This host's clock, in microseconds since 1970."""
+    """Return this host's clock, in microseconds since 1970."""
     return environment.current.wall_us()
 
 
@@ -35,11 +35,11 @@ class SkippedTime:
             has_skipped.set()
 
     def pause_ends_ms(self, owner: str) -> list[int]:
-        """When the owner's pauses end."""
-        return [end_ms for one, end_ms in self._pauses.values() if one == owner]
+        """Return when the owner's pauses end."""
+        return [end_ms for pause_owner, end_ms in self._pauses.values() if pause_owner == owner]
 
     async def pause(self, owner: str, end_ms: int, now_ms: Callable[[], int]) -> None:
-        """Sleep until a time, however that is reached."""
+        """Sleep until ``end_ms``, whether time passes or is skipped."""
         has_skipped = asyncio.Event()
         self._pauses[has_skipped] = owner, end_ms
         try:
@@ -64,15 +64,15 @@ class StoreClock:
         self._floor_us = 0
         self._measured_us = self.uptime_us() - MAX_AGE_US
         self.skipped: SkippedTime | None = None
-        """Set only in tests."""
+        """The time that a test has skipped; None outside of tests."""
 
     def now_us(self) -> int:
-        """Microseconds since 1970. It goes back only if the store's clock is set back by more than a second."""
+        """Return microseconds since 1970. They go back only if the store's clock is set back by more than a second."""
         now_us = max(self.uptime_us() + self._offset_us, self._floor_us)
         return now_us if self.skipped is None else now_us + self.skipped.total_us
 
     def now_ms(self) -> int:
-        """As ``now_us``, in milliseconds."""
+        """Return the store's time in milliseconds since 1970."""
         return self.now_us() // 1_000
 
     @property
@@ -83,7 +83,10 @@ class StoreClock:
         return has_stepped or uptime_us - self._measured_us >= MAX_AGE_US
 
     def observe(self, store_us: int, sent_us: int, resolution_us: int = 1) -> None:
-        """A response has just arrived with the time ``store_us``, for a request sent at the uptime ``sent_us``."""
+        """Adjust to the time ``store_us`` in a response that has just arrived.
+
+        Its request was sent at the uptime ``sent_us``.
+        """
         received_us = self._measured_us = self.uptime_us()
         self._host_offset_us = self._host_now_us() - received_us
         offset_us = min(max(self._offset_us, store_us - received_us), store_us + resolution_us - sent_us)

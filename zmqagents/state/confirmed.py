@@ -48,7 +48,7 @@ class LostRow:
 
 
 class ConfirmedWrites:
-    """Those of one session. ``now_s`` is a monotonic clock."""
+    """The confirmed writes of one session. ``now_s`` is a monotonic clock."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
@@ -61,7 +61,7 @@ class ConfirmedWrites:
     # -- what the server has applied ---------------------------------------------------------------------------
 
     def claimed(self, number: int, at_us: int, row: Row, *, is_live: bool) -> None:
-        """``row`` is as it is stored."""
+        """Log a claim. ``row`` is as it is stored."""
         if (former := self.rows.pop(row.key, None)) is not None:
             self._log_state(former, at_us)
         base = digest_of(row.value or b"")
@@ -70,7 +70,7 @@ class ConfirmedWrites:
             self.rows[row.key] = ConfirmedRow(*row, number, number, base=base)
 
     def committed(self, number: int, at_us: int, transactions: Iterable[Transaction]) -> None:
-        """``transactions`` are as they are stored, with the chunks of large states."""
+        """Log the transactions that have records or outcomes. They are as stored, with the chunks of large states."""
         logged = []
         for transaction in transactions:
             is_logged = bool(transaction.writes) or any(change.outcomes for change in transaction.changes)
@@ -83,7 +83,7 @@ class ConfirmedWrites:
             self._log.add(number, Committed(at_us, logged), self._now_s())
 
     def changed(self, number: int, at_us: int, transaction: Transaction) -> None:
-        """``transaction`` has whole states."""
+        """Remember the live agents' new states, which ``transaction`` has whole."""
         for key, _, value, _ in transaction.changes:
             if value is not None and (row := self.rows.get(key)) is not None:
                 row.value = value
@@ -93,25 +93,25 @@ class ConfirmedWrites:
                     row.coupled = number
 
     def forgot(self, number: int, at_us: int, keys: Sequence[str]) -> None:
-        """Rows were deleted."""
+        """Log the deletion of rows."""
         self._log.add(number, Forgot(at_us, keys), self._now_s())
         for key in keys:
             self.rows.pop(key, None)
 
     def release(self, key: str) -> None:
-        """The row stays repairable until the next response: a failover is a common reason for an agent to end."""
+        """Release a row, which stays repairable until the next response: agents often end because of a failover."""
         if key in self.rows:
             self._released.add(key)
 
     def drop_released(self, held: set[str], now_us: Callable[[], int]) -> None:
-        """The store has responded, and has thus lost nothing."""
+        """Drop the released rows, once a response has shown that the store has lost nothing."""
         while self._released:
             key = self._released.pop()
             if key not in held and (row := self.rows.pop(key, None)) is not None:
                 self._log_state(row, now_us())
 
     def _log_state(self, row: ConfirmedRow, now_us: int) -> None:
-        """The agent's next claim builds on this state. A large one is in chunks, which are logged."""
+        """Log a recent state, on which the agent's next claim builds. A large one's chunks are logged already."""
         is_recent = now_us - row.written_us < MAX_LAG_S * 1_000_000
         if is_recent and not row.is_logged and len(row.value or b"") < LARGE_BYTES:
             state = Transaction((), [Change(row.key, row.version, row.value)])
@@ -119,7 +119,7 @@ class ConfirmedWrites:
             row.is_logged = True
 
     def renumber(self) -> None:
-        """A new session begins, and nothing before it will be repaired."""
+        """Begin a new session. Nothing before it will be repaired."""
         self._log = TransactionLog()
         for row in self.rows.values():
             row.claimed = row.written = row.coupled = 0
@@ -127,7 +127,7 @@ class ConfirmedWrites:
     # -- what it has lost --------------------------------------------------------------------------------------
 
     def evicted(self, keys: Iterable[str]) -> None:
-        """Redis has dropped these rows."""
+        """Mark rows that Redis has evicted as lost."""
         self.lost.update((key, LostRow(self.rows[key])) for key in keys)
 
     def lose_after(self, number: int, now_us: int) -> list[LoggedWrite] | None:
@@ -151,11 +151,11 @@ class ConfirmedWrites:
         return writes
 
     def replicated_us(self, number: int) -> int:
-        """A store that has this request has the writes of all processes until this time."""
+        """Return the time until which a store that has this request has the writes of all processes."""
         return self._log.time_of(number)
 
     def reinstated(self, number: int, key: str) -> None:
-        """A lost row has its version again."""
+        """Record that a lost row has its version again."""
         row = self.rows[key]
         row.is_logged = False  # a rewrite follows, which another failover may lose
         if row.is_claim_lost:
@@ -163,24 +163,28 @@ class ConfirmedWrites:
             row.is_claim_lost = False
 
     def repaired(self, key: str, rewritten: int = 0) -> None:
-        """A lost row has its state again, from the replay or from the request ``rewritten``."""
+        """Record that a lost row has its state again, from the replay or from the request ``rewritten``."""
         row = self.lost.pop(key).row
         row.written = rewritten or row.written
         row.is_claim_lost = False
 
     def drop(self, key: str) -> None:
-        """The row can't be repaired, or is no longer this process's."""
+        """Forget a row that can't be repaired, or is no longer this process's."""
         self.lost.pop(key, None)
         self.rows.pop(key, None)
 
 
 def _final_digests(writes: Iterable[LoggedWrite]) -> dict[tuple[str, int], bytes]:
-    """By key and version: the digest of the value that the writes leave."""
+    """Return the digests of the values that the writes leave, by key and version."""
     digests = {}
     for write in writes:
         if isinstance(write, Claimed):
             digests[write.key, write.version] = write.digest
         elif isinstance(write, Committed):
-            changes = (one for transaction in write.transactions for one in transaction.changes)
-            digests.update(((one.key, one.version), digest_of(one.value)) for one in changes if one.value is not None)
+            changes = (change for transaction in write.transactions for change in transaction.changes)
+            digests.update(
+                ((change.key, change.version), digest_of(change.value))
+                for change in changes
+                if change.value is not None
+            )
     return digests

@@ -37,7 +37,7 @@ COUNT_PAGE = 2_048  # records that one request counts: commits wait for it, a fe
 _COUNTED_QUEUES = 256  # in one request
 
 _PROBE = f"{INTERNAL}probe"
-_CLUSTERS = f"{INTERNAL}cluster/"  # only releases before 0.5.0 record their starts here, so that those can be told
+_CLUSTERS = f"{INTERNAL}cluster/"  # only releases before 0.5.0 record their starts here, so that those can be detected
 _STARTS = f"{INTERNAL}start/"
 _STARTS_QUEUE = "@starts"
 _INVALIDATION = f"{INTERNAL}invalidation"
@@ -99,12 +99,12 @@ class Engine(Store, RecordStore):
         self.chunks.hold(key, may_chunk)
 
     def release(self, key: str) -> None:
-        """The agent has left this process."""
+        """Stop tracking the row of an agent that has left this process."""
         self._held.discard(key)
         self.chunks.release(key)
 
     def needs_rewrite(self, key: str) -> bool:
-        """Whether the row is in chunks although it no longer may be."""
+        """Return whether the row is in chunks although it no longer may be."""
         return self.chunks.needs_rewrite(key)
 
     async def register(self, cluster: str) -> list[str]:
@@ -120,7 +120,7 @@ class Engine(Store, RecordStore):
         return sorted({record.key.partition("/")[2] for record in recent} - {cluster})
 
     async def unindexed_until_ms(self, cluster: str, *, is_upgraded: bool) -> int:
-        """Until when release 0.3.0 or an earlier one, which index no jobs, may have stored some; 0 if never.
+        """Return until when releases up to 0.3.0, which index no jobs, may have stored some; 0 if never.
 
         Each start of such a release resets its cluster's record to version 1. That stands until ``is_upgraded`` says
         that none of its processes is left.
@@ -146,15 +146,15 @@ class Engine(Store, RecordStore):
         await self.transact([Transaction([Write(_PROBE, None, StoredRecord(_PROBE, 1, INTERNAL_QUEUE, 0, b""))])])
 
     async def claim(self, keys: Sequence[str]) -> list[Row]:
-        """As in ``Store``."""
+        """Raise the rows' versions, and return the rows with their whole states."""
         return await self.chunks.claimed(await self._claim(keys))
 
     async def commit(self, changes: Sequence[Change]) -> list[bool]:
-        """As in ``Store``."""
+        """Apply each change as a transaction, and return for each whether it was accepted."""
         return await self.transact([Transaction((), (change,)) for change in changes])
 
     async def transact(self, transactions: Sequence[Transaction]) -> list[bool]:
-        """As in ``RecordStore``."""
+        """Apply the transactions whose conditions hold, with large states in chunks, and return which were applied."""
         if not self.chunks.are_involved(transactions):
             return await self._transact(transactions)
         plans = await self.chunks.plan(transactions)
@@ -164,7 +164,7 @@ class Engine(Store, RecordStore):
         return applied
 
     async def read(self, reads: Sequence[Read]) -> list[Any]:
-        """The result of each read. They share one round trip, and states in chunks a second one."""
+        """Return the result of each read. They share one round trip, and states in chunks a second one."""
         results = await self._read(reads)
         whole: list[list[Row]] = []
         for read, result in zip(reads, results, strict=True):
@@ -179,27 +179,27 @@ class Engine(Store, RecordStore):
         return results
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
-        """As in ``Store``."""
+        """Return the stored outcomes, by key and message id."""
         return await self._read_one(GetOutcomes(asked))
 
     async def rows(self, prefix: str, after: str, limit: int) -> list[Row]:
-        """As in ``Store``."""
+        """Return a page of the rows whose keys start with ``prefix``."""
         return await self._read_one(ListRows(prefix, after, limit))
 
     async def get_records(self, keys: Sequence[str]) -> list[StoredRecord | None]:
-        """As in ``RecordStore``."""
+        """Return the records with their bodies, in the order of ``keys``."""
         return await self._read_one(GetRecords(keys))
 
     async def list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]:
-        """As in ``RecordStore``."""
+        """Return a page of the records whose keys start with ``prefix``, without bodies."""
         return await self._read_one(ListRecords(prefix, after, limit))
 
     async def queued_records(self, queue: str, after: tuple[int, str], limit: int) -> list[StoredRecord]:
-        """As in ``RecordStore``."""
+        """Return a page of a queue by due time, without bodies."""
         return await self._read_one(ListQueue(QueueCursor(queue, *after), limit))
 
     async def queue_sizes(self, queues: Sequence[str], until_ms: int) -> list[QueueSize]:
-        """As in ``RecordStore``."""
+        """Count the records of each queue that are due by ``until_ms``."""
         return await measure_queues(self._read_one, queues, until_ms)
 
     async def _read_one(self, read: Read) -> list[Any]:
@@ -222,7 +222,7 @@ class Engine(Store, RecordStore):
 
     @abstractmethod
     async def _read(self, reads: Sequence[Read]) -> list[Any]:
-        """As ``read``, with rows and records as they are stored."""
+        """Return the result of each read, with rows and records as they are stored."""
 
 
 async def measure_queues(
@@ -252,12 +252,15 @@ async def measure_queues(
 
 
 def index_invalidation(now_ms: int) -> Transaction:
-    """Says that states or jobs may have been written without their indexes; see ``GroupCommit.index_invalidations``."""
+    """Return a transaction that notes that states or jobs may have been written without their indexes.
+
+    See ``GroupCommit.index_invalidations``.
+    """
     return Transaction([Write(_INVALIDATION, None, StoredRecord(_INVALIDATION, 1, INTERNAL_QUEUE, now_ms, b""))])
 
 
 def needs_space(transaction: Transaction) -> bool:
-    """Whether a full store should refuse the transaction."""
+    """Return whether a full store should refuse the transaction."""
     writes, changes = transaction
     records = [write.record for write in writes if write.record is not None]
     if any(change.value or change.outcomes for change in changes) or any(record.body for record in records):
@@ -268,7 +271,7 @@ def needs_space(transaction: Transaction) -> bool:
 
 
 def size_of(transaction: Transaction) -> int:
-    """The size of a transaction's states, outcomes and records, in bytes."""
+    """Return the size of a transaction's states, outcomes and records, in bytes."""
     size_bytes = 0
     for _, _, value, outcomes in transaction.changes:
         size_bytes += len(value or b"") + (sum(map(len, outcomes.values())) if outcomes else 0)

@@ -66,7 +66,7 @@ class GroupCommit(Store, RecordStore):
         self.engine = store if isinstance(store, Engine) else None
         """The store, if it is a built-in one."""
         self.recovery = store.recovery if isinstance(store, ServerEngine) else None
-        """Set if the store is a server, which can fail over."""
+        """The repair of failovers, if the store is a server."""
         self.has_records = isinstance(store, RecordStore)
         """Whether the methods of ``RecordStore`` work."""
         self._now_us = host_now_us if self.engine is None else self.engine.clock.now_us
@@ -93,18 +93,18 @@ class GroupCommit(Store, RecordStore):
         return self._worker is not None and not self._worker.done()
 
     def now_us(self) -> int:
-        """The store's time, in microseconds since 1970. Needs no request, and so works during an outage.
+        """Return the store's time, in microseconds since 1970. Needs no request, and so works during an outage.
 
         For a custom store, and until a built-in one is first opened, it is this host's time.
         """
         return self._now_us()
 
     def now_ms(self) -> int:
-        """As ``now_us``, in milliseconds."""
+        """Return the store's time in milliseconds since 1970."""
         return self._now_us() // 1_000
 
     async def open(self) -> str:
-        """As in ``Store``. The other methods open the store automatically."""
+        """Open the store, and return the id of its data. The other methods open it automatically."""
 
         async def identity() -> str:
             return self._identity
@@ -112,7 +112,7 @@ class GroupCommit(Store, RecordStore):
         return await self._call_unbatched(identity)
 
     async def start(self, cluster: str) -> str:
-        """As ``open``, for a runtime: refuses a read-only store, and follows its clock and its failovers."""
+        """Open the store for a runtime: refuse a read-only one, and follow its clock and its failovers."""
         identity = await self.open()
         if self.engine is not None and (others := await self._call_unbatched(self.engine.register, cluster)):
             logger.warning(
@@ -127,13 +127,13 @@ class GroupCommit(Store, RecordStore):
         return identity
 
     async def unindexed_until_ms(self, cluster: str, *, is_upgraded: bool) -> int:
-        """As in ``Engine``. A custom store has no index."""
+        """Return until when jobs may have been stored without an index. A custom store never has one."""
         if (engine := self.engine) is None:
             return MAX_NUMBER
         return await self._call_unbatched(lambda: engine.unindexed_until_ms(cluster, is_upgraded=is_upgraded))
 
     async def index_invalidations(self) -> list[int]:
-        """The times of each cluster's last start by a release before 0.5.0, of a restore, and of an invalidation.
+        """Return the times of each cluster's last start by a release before 0.5.0, a restore, and an invalidation.
 
         They are the store's own records that have a due time. Only a built-in store has them.
         """
@@ -146,7 +146,7 @@ class GroupCommit(Store, RecordStore):
         return [record.due_ms for record in records]
 
     async def check_writable(self) -> None:
-        """Raises StoreError unless a write succeeds now."""
+        """Make a test write, and raise StoreError if it fails."""
         if self.engine is not None:
             await self._call_unbatched(self.engine.check_writable)
         else:
@@ -168,22 +168,22 @@ class GroupCommit(Store, RecordStore):
             request.result()
 
     async def claim(self, keys: Sequence[str]) -> list[Row]:
-        """As in ``Store``."""
+        """Raise the rows' versions, and return the rows."""
         _check_encodable(keys)
         return list(await self._enqueue(self._store.claim, keys, keys))
 
     async def commit(self, changes: Sequence[Change]) -> list[bool]:
-        """As in ``Store``."""
+        """Write the changes, and return for each whether it was accepted."""
         return list(await self.submit([Transaction((), (change,)) for change in changes]))
 
     async def transact(self, transactions: Sequence[Transaction]) -> list[bool]:
-        """As in ``RecordStore``."""
+        """Apply the transactions whose conditions hold, and return for each whether it was applied."""
         return list(await self.submit(transactions))
 
     def submit(
         self, transactions: Sequence[Transaction], *, divisible: bool = False, has_sequel: bool = False
     ) -> asyncio.Future[Sequence[bool]]:
-        """As ``transact``, without needing a task. Every store supports transactions of a single change.
+        """Queue transactions without needing a task. Every store supports transactions of a single change.
 
         If they are ``divisible``, a locked or bad row raises RejectedError at once, and the caller submits each alone.
         ``has_sequel`` says that the caller may write again as soon as it has the result.
@@ -200,59 +200,61 @@ class GroupCommit(Store, RecordStore):
         _check_encodable(keys + texts)
         size_bytes = sum(map(size_of, transactions))
         if self.engine is None and all(not writes and len(changes) == 1 for writes, changes in transactions):
-            return self._enqueue(self._store.commit, [one.changes[0] for one in transactions], keys, size_bytes)
+            return self._enqueue(
+                self._store.commit, [transaction.changes[0] for transaction in transactions], keys, size_bytes
+            )
         transact = self._records().transact
         return self._enqueue(transact, transactions, keys, size_bytes, divisible=divisible, has_sequel=has_sequel)
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
-        """As in ``Store``."""
-        _check_encodable(text for one in asked for text in one)
+        """Return the stored outcomes, by key and message id."""
+        _check_encodable(text for pair in asked for text in pair)
         if self.engine is not None and asked:
             return await self._read(GetOutcomes(asked))
         return list(await self._enqueue(self._store.outcomes, asked))
 
     async def rows(self, prefix: str, after: str, limit: int) -> list[Row]:
-        """As in ``Store``."""
+        """Return a page of the rows whose keys start with ``prefix``."""
         if self.engine is not None:
             _check_encodable((prefix, after))
             return await self._read(ListRows(prefix, after, limit))
         return list(await self._call_unbatched(self._store.rows, prefix, after, limit))
 
     async def forget(self, keys: Sequence[str]) -> None:
-        """As in ``Store``."""
+        """Delete rows and their outcomes."""
         _check_encodable(keys)
         await self._enqueue(self._forget, keys, keys)
 
     async def raw_rows(self, prefix: str, after: str, limit: int) -> list[Row]:
-        """As ``rows``, but a state in chunks is not read: its value is the manifest, which changes with the state."""
+        """Return a page of rows, with manifests in place of chunked states. A manifest changes with its state."""
         if self.engine is not None:
             _check_encodable((prefix, after))
             return await self._read(ListRows(prefix, after, limit, is_raw=True))
         return await self.rows(prefix, after, limit)
 
     async def get_records(self, keys: Sequence[str]) -> list[StoredRecord | None]:
-        """As in ``RecordStore``."""
+        """Return the records with their bodies, in the order of ``keys``."""
         _check_encodable(keys)
         if self.engine is not None and keys:
             return await self._read(GetRecords(keys))
         return list(await self._enqueue(self._records().get_records, keys))
 
     async def list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]:
-        """As in ``RecordStore``."""
+        """Return a page of the records whose keys start with ``prefix``, without bodies."""
         if self.engine is not None:
             _check_encodable((prefix, after))
             return await self._read(ListRecords(prefix, after, limit))
         return await self._call_unbatched(self._records().list_records, prefix, after, limit)
 
     async def queued_records(self, queue: str, after: tuple[int, str], limit: int) -> list[StoredRecord]:
-        """As in ``RecordStore``."""
+        """Return a page of a queue by due time, without bodies."""
         if self.engine is not None:
             _check_encodable((queue, after[1]))
             return await self._read(ListQueue(QueueCursor(queue, *after), limit))
         return await self._call_unbatched(self._records().queued_records, queue, after, limit)
 
     async def queue_sizes(self, queues: Sequence[str], until_ms: int, *, limit: int | None = None) -> list[QueueSize]:
-        """As in ``RecordStore``. A built-in store counts a page at a time, and commits run in between.
+        """Count each queue's due records. A built-in store counts a page at a time, and commits run in between.
 
         With ``limit``, a length of that much or more is only a lower bound, and a longer queue costs no more time.
         """
@@ -307,7 +309,7 @@ class GroupCommit(Store, RecordStore):
         self._check_due_s = min(due_s, now_s + _MAX_POSTPONEMENT * WATCH_S)
 
     async def _purge_outcomes(self, engine: Engine) -> bool:
-        """For a store on which no new outcomes displace the expired ones. Returns whether more are left."""
+        """Delete a page of expired outcomes that no new ones have displaced, and return whether more may be left."""
         with suppress(StoreError):
             return await self._call_unbatched(engine.purge_outcomes, PURGED_OUTCOMES) >= PURGED_OUTCOMES
         return False
@@ -380,7 +382,10 @@ class GroupCommit(Store, RecordStore):
                     self._timer.cancel()
 
     def _awaits_sequels(self, served: list[StoreRequest]) -> bool:
-        """If nothing waits, this task ends instead, and the next one starts after all callers have resumed."""
+        """Return whether a small batch should wait for the served callers' next writes.
+
+        If nothing waits, this task ends instead, and the next one starts after all callers have resumed.
+        """
         return self._batches.has_small_batch() and any(request.has_sequel for request in served)
 
     async def _serve(self, batch: list[StoreRequest]) -> None:
@@ -482,7 +487,7 @@ class GroupCommit(Store, RecordStore):
         if committed is None:
             # A write that is in doubt could still be applied after the queued writes of its keys, so those fail too.
             doubtful = {key for request in requests if _is_write(request) for key in request.keys}
-            after = [one for one in self._batches if _is_write(one) and not doubtful.isdisjoint(one.keys)]
+            after = [queued for queued in self._batches if _is_write(queued) and not doubtful.isdisjoint(queued.keys)]
             self._fail(after, reason, committed=False)
 
     async def _open_store(self) -> None:
@@ -523,7 +528,7 @@ def _reason(error: BaseException) -> str:
 
 
 def _check_encodable(texts: Iterable[str]) -> None:
-    """Raises StoreError for a string that would fail the whole batch."""
+    """Raise StoreError for a string that would fail the whole batch."""
     try:
         "".join(texts).encode()
     except UnicodeEncodeError as error:

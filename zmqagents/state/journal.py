@@ -37,7 +37,7 @@ class Claimed(_Request, tag=2):
     key: str
     version: int
     digest: bytes
-    """That of the value which it had, and which the claimant's writes build on."""
+    """The digest of the value that the row had, on which the claimant's writes build."""
 
 
 class Forgot(_Request, tag=3):
@@ -50,7 +50,7 @@ LoggedWrite: TypeAlias = Committed | Claimed | Forgot
 
 
 def _builtin(value: Any) -> object:
-    """A value of a type that a transaction may hold, and msgspec doesn't encode."""
+    """Convert a value that a transaction may hold, but msgspec doesn't encode, to a built-in type."""
     if isinstance(value, Mapping):
         return dict(value)
     return str.__str__(value) if isinstance(value, str) else list(value)
@@ -78,7 +78,7 @@ class TransactionLog:
         self._trim(now_s)
 
     def after(self, number: int, now_s: float) -> list[LoggedWrite] | None:
-        """The writes of later requests, in order. None if some were dropped: the rest may depend on them."""
+        """Return the writes of later requests, in order. None if some were dropped: the rest may depend on them."""
         self._trim(now_s)
         if self._dropped > number:
             return None
@@ -86,7 +86,7 @@ class TransactionLog:
         return [_decode_write(encoded) for _, _, encoded in later]
 
     def time_of(self, number: int) -> int:
-        """A time of the server's by which it had not applied any later request; 0 if unknown."""
+        """Return a server time by which no later request had been applied; 0 if unknown."""
         earlier = [entry for entry in self._entries if entry[0] <= number]
         return _decode_write(max(earlier)[2]).at_us if earlier else 0
 

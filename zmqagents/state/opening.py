@@ -54,7 +54,7 @@ def open_store(state: str | Store | type[Store], *, timeout_s: float = TIMEOUT_S
 
 
 def describe_store(state: str | Store | type[Store]) -> str:
-    """A description for logs and errors: the URL without user, password and options, or the name of the class."""
+    """Describe a store for logs and errors: its URL without user, password and options, or the name of its class."""
     if isinstance(state, str):
         return urls.describe(state)
     return state.__name__ if inspect.isclass(state) else type(state).__name__

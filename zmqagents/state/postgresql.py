@@ -139,7 +139,7 @@ class PostgresqlStore(ServerEngine):
         """Whether zmqagents_commit exists. A role that may not create it uses the slower zmqagents_transact."""
 
     async def register(self, cluster: str) -> list[str]:
-        """As in ``Engine``."""
+        """Check privileges and replication, purge expired data, and return the other clusters that use the store."""
         [(is_read_only, commit_mode, standbys, is_permitted)] = await self._retrying(self._run, _SETTINGS)
         if is_read_only or self._incomplete:
             raise StoreError(_READ_ONLY if is_read_only else self._incomplete)
@@ -213,7 +213,7 @@ class PostgresqlStore(ServerEngine):
         await self._run(_DELETE_SESSION, bigint(session))
 
     async def purge_outcomes(self, limit: int) -> int:
-        """As in ``Engine``."""
+        """Delete up to ``limit`` expired outcomes, and return how many."""
         return len(await self._retrying(self._run, _PURGE_OUTCOMES, bigint(limit)))
 
     async def _purge_outcomes(self, added: int) -> None:
@@ -255,7 +255,7 @@ class PostgresqlStore(ServerEngine):
     # -- requests ----------------------------------------------------------------------------------------------
 
     async def _call(self, function: str, ticket: Ticket, *arguments: Parameter) -> list[Any]:
-        """Each row of the result ends with the server's time."""
+        """Call a stored function. Each row of the result ends with the server's time."""
         if self._incomplete:
             raise StoreError(self._incomplete, committed=False)
         parameters = [*map(bigint, ticket), *arguments]
@@ -313,7 +313,7 @@ class PostgresqlStore(ServerEngine):
             await client.close()
 
     async def _pending_migrations(self) -> list[str]:
-        """The statements that bring the schema up to date. Raises StoreError for data that must not be used."""
+        """Return the statements that update the schema. Raises StoreError for data that must not be used."""
         [(is_read_only, has_tables, has_additions, self._can_commit_sets, lacks_keys)] = await self._run(_INSPECT)
         statements = [] if has_additions else [ADDITIONS]
         if not self._can_commit_sets:
@@ -379,14 +379,14 @@ def _with_defaults(url: str) -> str:
 
 
 def _synchronous_standbys(names: str) -> int:
-    """How many standbys a commit waits for, by the setting synchronous_standby_names."""
+    """Return how many standbys a commit waits for, by the setting synchronous_standby_names."""
     count = re.match(r"\s*(?:ANY|FIRST)?\s*(\d+)\s*\(", names, re.IGNORECASE)
     return int(count[1]) if count else int(bool(names.strip()))
 
 
 @cache
 def _invocation(function: str, count: int, set_path: str | None) -> str:
-    """Its first argument sets the search path, which thus precedes the call without a statement of its own."""
+    """Return the SQL that calls a function. Its first argument sets the search path, which saves a statement."""
     arguments = [f"${number + 1}" for number in range(count)]
     if set_path is not None:
         arguments[0] = f"CASE WHEN {set_path} IS NOT NULL THEN $1 END"
@@ -396,7 +396,7 @@ def _invocation(function: str, count: int, set_path: str | None) -> str:
 
 
 def _columns(rows: Sequence[tuple[Any, ...]], *kinds: Callable[[Any], Parameter]) -> list[Parameter]:
-    """One array for each column."""
+    """Return one array for each column."""
     if not rows:
         return _empty_columns(kinds)
     return [kind(column) for kind, column in zip(kinds, zip(*rows, strict=True), strict=True)]

@@ -41,24 +41,24 @@ class Statement(NamedTuple):
 
 
 def bigint(number: int) -> Parameter:
-    """A ``bigint``."""
+    """Encode a ``bigint``."""
     return _BIGINT, _bigint(number)
 
 
 def bigints(items: Sequence[int | None]) -> Parameter:
-    """A ``bigint[]``."""
+    """Encode a ``bigint[]``."""
     parts = [_NULL if item is None else _bigint_item(8, item) for item in items]
     return _BIGINT_ARRAY, _header(1, 1, _BIGINT, len(items), 1) + b"".join(parts)
 
 
 def byteas(items: Sequence[bytes | None]) -> Parameter:
-    """A ``bytea[]``."""
+    """Encode a ``bytea[]``."""
     parts = [_NULL if item is None else _length(len(item)) + item for item in items]
     return _BYTEA_ARRAY, b"".join([_header(1, 1, _BYTEA, len(items), 1), *parts])
 
 
 def texts(items: Iterable[str]) -> Parameter:
-    """A ``bytea[]`` of the texts in UTF-8."""
+    """Encode the texts as a ``bytea[]`` in UTF-8."""
     return byteas([item.encode() for item in items])
 
 
@@ -71,17 +71,17 @@ class Client:
         self._decoder = Transformer(connection)
         self._can_pipeline = psycopg.Pipeline.is_supported()
         self._reader: SocketWatch | None = None
-        """It outlasts a request, since each change of the event loop's selector is a system call."""
+        """The socket's watch. It outlasts a request, since each change of the loop's selector is a system call."""
         self._ready: asyncio.Future[None] | None = None
         """What the latest request has waited for."""
 
     @property
     def process_id(self) -> int:
-        """That of the server's process, as the other end has given it when the connection began."""
+        """The server's process id, as the other end reported it when the connection began."""
         return self._libpq.backend_pid
 
     def descriptors(self) -> list[int]:
-        """The socket, unless it is closed."""
+        """Return the socket, unless it is closed."""
         return [] if self._connection.closed else [self._libpq.socket]
 
     async def close(self) -> None:
@@ -90,7 +90,7 @@ class Client:
         await self._connection.close()
 
     async def run(self, statement: Statement) -> list[Any]:
-        """The rows of a statement."""
+        """Run a statement, and return its rows."""
         [result] = await self._request(self._send, statement)
         return self._rows(result)
 
@@ -99,7 +99,7 @@ class Client:
         await self._request(self._libpq.send_query, script.encode())
 
     async def run_together(self, statements: Sequence[Statement]) -> list[list[Any]]:
-        """The rows of each statement. They share a transaction, and a round trip."""
+        """Run statements in one transaction and one round trip, and return the rows of each."""
         if self._can_pipeline:
             return list(map(self._rows, await self._request(self._send_pipeline, statements, is_pipeline=True)))
         if self._libpq.transaction_status != TransactionStatus.IDLE:  # the caller has begun one
@@ -173,7 +173,7 @@ class Client:
             writer.cancel()
 
     def _expect(self) -> asyncio.Future[None]:
-        """A future that is done when more input has been read."""
+        """Return a future that is done when more input has been read."""
         loop = asyncio.get_running_loop()
         if self._ready is not None and self._ready.get_loop() is not loop:  # the store has outlived an event loop
             self._stop_reading()

@@ -21,7 +21,7 @@ from zmqagents.state.server import resolve_addresses
 
 
 async def connect(conninfo: str, **options: Any) -> AsyncConnection[Any]:
-    """As ``AsyncConnection.connect``. If a server refuses the login, the password file's other readings are tried."""
+    """Open a connection. If a server refuses the login, the password file's other readings are tried."""
     conninfo = await _with_addresses(conninfo)
     given = conninfo_to_dict(conninfo)
     passfile = Passfile(given)  # read for each connection, as libpq does, so that a password can be rotated
@@ -83,12 +83,12 @@ async def _with_addresses(conninfo: str) -> str:
 
 
 def _listed(given: Mapping[str, object], name: str) -> list[str]:
-    """The values of a parameter that has one for each host, from the URL or else from the environment."""
+    """Return the values of a parameter that has one for each host, from the URL or else from the environment."""
     return str(given.get(name, os.environ.get(f"PG{name.upper()}", ""))).split(",")
 
 
 def _servers(given: Mapping[str, object]) -> list[dict[str, str]]:
-    """The parameters that select each single server of a list. Without a valid list, one that changes nothing."""
+    """Return the parameters that select each server of a list. Without a valid list, there is one empty set."""
     lists = {name: values for name in ("host", "hostaddr", "port") if len(values := _listed(given, name)) > 1}
     if len(set(map(len, lists.values()))) != 1 or list(lists) == ["port"]:
         return [{}]

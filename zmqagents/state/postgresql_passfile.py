@@ -43,15 +43,15 @@ class Passfile:
         self.may_be_misread = not is_plain_utf8 or any(map(_has_other_readings, self._lines))
 
     def other_passwords(self, refused: PGconn) -> list[str]:
-        """The readings of the first line that matches a refused login, without the password that libpq has sent."""
+        """Return the readings of the first line that matches a refused login, except the password that libpq sent."""
         # Without a host, libpq has used its default socket, which the file calls localhost.
-        is_default_socket = not any(one.val for one in refused.info if one.keyword in (b"host", b"hostaddr"))
+        is_default_socket = not any(option.val for option in refused.info if option.keyword in (b"host", b"hostaddr"))
         host = b"localhost" if is_default_socket else refused.host
-        login = [one.decode(errors="replace") for one in (host, refused.port or b"5432", refused.db, refused.user)]
+        login = [part.decode(errors="replace") for part in (host, refused.port or b"5432", refused.db, refused.user)]
         for line in self._lines:
             entries = filter(None, map(_ENTRY.match, readings(line)))
             if fields := [entry[5] for entry in entries if all(map(_matches, entry.groups()[:4], login))]:
-                passwords = dict.fromkeys(_unescaped(one) for field in fields for one in readings(field))
+                passwords = dict.fromkeys(_unescaped(reading) for field in fields for reading in readings(field))
                 return [
                     password
                     for password in passwords
@@ -67,7 +67,7 @@ def _default_path() -> Path:
 
 
 def _is_private(path: Path) -> bool:
-    """Whether libpq accepts the file: except on Windows, only its owner may have access."""
+    """Return whether libpq accepts the file: except on Windows, only its owner may have access."""
     mode = path.stat().st_mode
     return stat.S_ISREG(mode) and (sys.platform == "win32" or not mode & (stat.S_IRWXG | stat.S_IRWXO))
 

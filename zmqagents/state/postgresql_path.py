@@ -36,7 +36,7 @@ _RESOLVED = [f"zmqagents_{name}" for name in ("data", "sessions", "claim", "comm
 
 
 class SearchPath:
-    """That of one store. Its methods raise psycopg's errors. ``name`` is for the log."""
+    """The search path of one store. Its methods raise psycopg's errors. ``name`` is for the log."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -47,7 +47,7 @@ class SearchPath:
         """An expression that sets it until the transaction ends; None if the connection has it for certain."""
 
     async def connected(self, client: Client, *, is_first: bool) -> None:
-        """Precedes all other statements of a connection."""
+        """Find out whether a new connection needs the path set. Call it before any other statement."""
         [(present, usable, default, process_id)] = await client.run(Statement(_INSPECT))
         if is_first:
             self._literal = usable
@@ -63,7 +63,7 @@ class SearchPath:
         self.setting = f"set_config('search_path', {self._literal}, true)" if must_set else None
 
     async def run(self, client: Client, statement: Statement) -> list[Any]:
-        """The rows of a statement that has this path."""
+        """Run a statement with this path, and return its rows."""
         if self.setting is None:
             return await client.run(statement)
         _, rows = await client.run_together([Statement(f"SELECT {self.setting}"), statement])
@@ -76,7 +76,7 @@ class SearchPath:
         self._first = rows[0][2]
 
     def qualified(self, name: str) -> str:
-        """For a statement that sets the path itself, and so is parsed without it."""
+        """Qualify a name with its schema, for a statement that sets the path itself and so is parsed without it."""
         return f"{self._schemas[name]}.{name}" if name in self._schemas else name
 
     def warn_of_later_schema(self) -> None:

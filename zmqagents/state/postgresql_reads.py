@@ -85,7 +85,7 @@ class Query(NamedTuple):
 
     statement: Statement
     results: Callable[[list[Any]], list[Any]]
-    """Turns the statement's rows into the result of each read."""
+    """A function that turns the statement's rows into the result of each read."""
 
 
 def _get_records(reads: Sequence[GetRecords]) -> Query:
@@ -101,7 +101,7 @@ def _get_outcomes(reads: Sequence[GetOutcomes]) -> Query:
         outcomes = (outcome for (outcome,) in rows)
         return [list(islice(outcomes, len(read.asked))) for read in reads]
 
-    asked = [one for read in reads for one in read.asked]
+    asked = [pair for read in reads for pair in read.asked]
     parameters = [texts(key for key, _ in asked), texts(message_id for _, message_id in asked)]
     return Query(Statement(_GET_OUTCOMES, parameters), results)
 
@@ -144,7 +144,7 @@ QUERIES: dict[type, Callable[[Any], Query]] = {
     ListQueue: _list_queues,
     CountQueues: _count_queues,
 }
-"""By the kind of read."""
+"""The function that builds the query for each kind of read."""
 
 
 def _in_ranges(text: str, reads: Sequence[ListRows | ListRecords]) -> Statement:

@@ -35,7 +35,7 @@ CREATE INDEX zmqagents_outcomes_by_time ON zmqagents_outcomes (kept_until)""",
 
 
 def record_id(key: str) -> str:
-    """SQL for the columns ``head, digest`` of the record whose key is this expression."""
+    """Return SQL for the columns ``head, digest`` of the record whose key is this expression."""
     return f"substr({key}, 1, {HEAD_BYTES}), CASE WHEN length({key}) > {HEAD_BYTES} THEN sha256({key}) ELSE '' END"
 
 
@@ -201,7 +201,7 @@ BEGIN
     END LOOP;
     RETURN zmqagents_end(session, request, array_to_string(applied, ''));
 END $$"""
-"""What release 0.1.0 does not have, and ignores. It is idempotent."""
+"""Idempotent SQL for the tables and functions that release 0.1.0 lacks, and ignores."""
 
 # With a plain equality, a plan from the time when the table was small could scan it and look up the given keys.
 _IS_RECORD = f"""head = ANY (ARRAY[substr(name, 1, {HEAD_BYTES})])
@@ -286,4 +286,4 @@ EXCEPTION WHEN SQLSTATE '{_REFUSED}' OR unique_violation THEN
         record_of, names, expected, new_versions, queues, dues, headers, bodies
     );
 END $$"""
-"""Commits a batch with one statement for each kind of write. Releases before 0.4.0 ignore it."""
+"""The function that commits a batch with one statement for each kind of write. Releases before 0.4.0 ignore it."""

@@ -32,19 +32,19 @@ class QueueCount(NamedTuple):
 
 
 class GetRecords(NamedTuple):
-    """As ``RecordStore.get_records``."""
+    """A read of records by key; see ``RecordStore.get_records``."""
 
     keys: Sequence[str]
 
 
 class GetOutcomes(NamedTuple):
-    """As ``Store.outcomes``."""
+    """A read of outcomes by key and message id; see ``Store.outcomes``."""
 
     asked: Sequence[tuple[str, str]]
 
 
 class ListRecords(NamedTuple):
-    """As ``RecordStore.list_records``."""
+    """A read of a page of records; see ``RecordStore.list_records``."""
 
     prefix: str
     after: str
@@ -52,7 +52,7 @@ class ListRecords(NamedTuple):
 
 
 class ListRows(NamedTuple):
-    """As ``Store.rows``."""
+    """A read of a page of rows; see ``Store.rows``."""
 
     prefix: str
     after: str
@@ -62,7 +62,7 @@ class ListRows(NamedTuple):
 
 
 class ListQueue(NamedTuple):
-    """As ``RecordStore.queued_records``."""
+    """A read of a page of a queue; see ``RecordStore.queued_records``."""
 
     after: QueueCursor
     limit: int
@@ -80,6 +80,9 @@ Read: TypeAlias = GetRecords | GetOutcomes | ListRecords | ListRows | ListQueue 
 
 
 def key_range(prefix: str, after: str = "") -> tuple[bytes, bytes]:
-    """The first key of a listing and the first beyond it. With two lower bounds, a database may seek to the worse."""
+    """Return a listing's first key and the first beyond it.
+
+    With two lower bounds, a database may seek to the worse one.
+    """
     first = after + "\0" if after and after >= prefix else prefix
     return first.encode(), prefix.encode() + b"\xff"  # UTF-8 has no such byte

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 from zmqagents.state.store import Change
 
 ABSENT = 0
-"""As ``Write.expected``: there must be no record under the key."""
+"""The value of ``Write.expected`` that requires that no record has the key."""
 MAX_NUMBER = (1 << 53) - 1
 """The greatest version and due time: Redis holds them as doubles."""
 
@@ -23,14 +23,17 @@ class StoredRecord(NamedTuple):
 
     key: str
     version: int
-    """Positive. The writer picks a new one for each write; the store only compares it for equality."""
+    """A positive number. The writer picks a new one for each write; the store only compares it for equality."""
     queue: str
     due_ms: int
     """The position in the queue, in milliseconds since 1970; not negative."""
     header: bytes
-    """Small, and rewritten with each change."""
+    """The record's small part, which is rewritten with each change."""
     body: bytes | None = None
-    """May be large. None in scans, which don't read it. In a write, None leaves it as it is (empty if it is new)."""
+    """The part that may be large.
+
+    None in scans, which don't read it. In a write, None leaves it as it is (empty if it is new).
+    """
 
 
 class Write(NamedTuple):
@@ -40,7 +43,7 @@ class Write(NamedTuple):
     expected: int | None
     """The version that the record must have, ``ABSENT``, or None for no condition."""
     record: StoredRecord | None
-    """Has the same key. None deletes the record."""
+    """The new record, with the same key. None deletes the record."""
 
 
 class Transaction(NamedTuple):
@@ -56,7 +59,7 @@ class QueueSize(NamedTuple):
 
     length: int
     oldest_due_ms: int | None
-    """None if ``length`` is 0."""
+    """The earliest due time; None if ``length`` is 0."""
 
 
 @runtime_checkable
@@ -70,16 +73,16 @@ class RecordStore(Protocol):
         """
 
     async def get_records(self, keys: Sequence[str]) -> list[StoredRecord | None]:
-        """The records with their bodies, in this order. A key may occur twice."""
+        """Return the records with their bodies, in this order. A key may occur twice."""
 
     async def list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]:
-        """As ``Store.rows``, for records; without bodies."""
+        """Return a page of records without bodies, selected and sorted as in ``Store.rows``."""
 
     async def queued_records(self, queue: str, after: tuple[int, str], limit: int) -> list[StoredRecord]:
-        """The first ``limit`` records of a queue whose ``(due_ms, key)`` is greater than ``after``; without bodies.
+        """Return a queue's first ``limit`` records whose ``(due_ms, key)`` is greater than ``after``; without bodies.
 
         They are sorted by that pair. The cost depends on ``limit`` alone, also if many records have one due time.
         """
 
     async def queue_sizes(self, queues: Sequence[str], until_ms: int) -> list[QueueSize]:
-        """For each queue, the records with ``due_ms <= until_ms``."""
+        """Count the records of each queue with ``due_ms <= until_ms``."""

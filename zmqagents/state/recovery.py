@@ -66,22 +66,22 @@ class LogsAdoptedError(StoreError):
 
 
 class _Header(NamedTuple):
-    """That of a posted log."""
+    """The header of a posted log."""
 
     size_bytes: int
     replicated_us: int
-    """The store has lost no write from before this time."""
+    """The time before which the store has lost no write."""
 
 
 class Requests(NamedTuple):
     """What a repair asks of its store. Nothing is logged: if another failover loses it, the posted logs are back."""
 
     read: Reader
-    """Returns rows and records as they are stored."""
+    """A function that returns rows and records as they are stored."""
     forgotten: Callable[[Sequence[str]], Awaitable[list[int]]]
-    """The time at which each row was forgotten, or 0."""
+    """A function that returns the time at which each row was forgotten, or 0."""
     reinstate: Callable[[Mapping[str, int]], Awaitable[object]]
-    """Gives rows the versions of their lost claims, unless they were claimed or forgotten since."""
+    """A function that restores the versions of rows' lost claims, unless they were claimed or forgotten since."""
     transact: Callable[[Sequence[Transaction]], Awaitable[list[bool]]]
 
 
@@ -90,14 +90,17 @@ async def _without_peers() -> bool:
 
 
 class Recovery:
-    """One process's part in it. ``name`` is for the log."""
+    """One process's part in the repair of a failover. ``name`` is for the log."""
 
     def __init__(self, name: str, clock: StoreClock, requests: Requests) -> None:
         self._name = name
         self._clock = clock
         self._requests = requests
         self.ask_peers: Callable[[], Awaitable[bool]] = _without_peers
-        """Has each peer check its session within ASK_S, and returns whether all have. A runtime sets it."""
+        """A function that has each peer check its session within ASK_S, and returns whether all have.
+
+        A runtime sets it.
+        """
         self.is_suspected = False
         """Whether others may have lost writes, so that ``await_others`` must precede the next request."""
         self._must_ask = False
@@ -122,12 +125,12 @@ class Recovery:
         return self.is_merging and _now_s() < self._replays_until_s
 
     def connected(self, *, is_first: bool) -> None:
-        """The new connection may lead to another server."""
+        """Suspect a failover, since a new connection may lead to another server."""
         self.is_suspected = True
         self._must_ask = not is_first
 
     def peer_ended(self, label: str) -> None:
-        """Nobody can repeat its writes, or even tell whether some are lost."""
+        """Record that a peer has ended. Nobody can repeat its writes, or even tell whether some are lost."""
         self._departures.append((self._clock.now_us(), label))
 
     # -- a process that has lost nothing -----------------------------------------------------------------------
@@ -162,7 +165,10 @@ class Recovery:
     # -- a process that has lost writes ------------------------------------------------------------------------
 
     def posting(self, name: str, lost: Sequence[LoggedWrite], replicated_us: int) -> Transaction:
-        """The transaction that posts a log under a unique name. ``merge`` must follow, even if it is in doubt."""
+        """Return the transaction that posts a log under a unique name.
+
+        ``merge`` must follow, even if the post is in doubt.
+        """
         key = self._merging = _LOGS + name
         self._complete_s = None
         body = encode_log(lost)
@@ -171,7 +177,7 @@ class Recovery:
         return Transaction([Write(key, None, record)])
 
     def abandon(self) -> None:
-        """The store was restored from a backup, which must not be repaired. Peers learn that from a notice in it."""
+        """Abandon the repair, because the store was restored from a backup. Peers learn that from a notice in it."""
         self._merging = ""
         self.is_suspected = self._must_ask = False
 
@@ -204,7 +210,7 @@ class Recovery:
             await _pause(started_s)
 
     async def _replay(self, keys: list[str]) -> bool:
-        """False if the store has changed meanwhile, as when another process was faster."""
+        """Replay and delete the logs. Returns False if the store has changed, as when another process was faster."""
         requests = self._requests
         logs = [log for key in keys if (log := (await self._records([key]))[key]) is not None]
         if len(logs) < len(keys):
@@ -267,14 +273,14 @@ class Recovery:
 
 
 async def stored_rows(read: Reader, keys: Sequence[str]) -> list[Row]:
-    """The rows as they are stored. A missing one has version 0."""
+    """Return the rows as they are stored. A missing one has version 0."""
     pages = [await read([ListRows(key, "", 1) for key in page]) for page in _pages(keys)]
     found = {row.key: row for listing in itertools.chain(*pages) for row in listing}
     return [found.get(key) or Row(key, 0, None) for key in keys]
 
 
 def examples(keys: Sequence[str]) -> str:
-    """The first few, to follow their count in the log."""
+    """Format the first few keys, to follow their count in the log."""
     return f" ({printable(', '.join(keys[:5]))})" if keys else ""
 
 

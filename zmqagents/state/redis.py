@@ -69,11 +69,11 @@ class RedisStore(ServerEngine):
         self._topology = Topology(url)
         self._connection: Any = None
         self._watch: ReplicaWatch | None = None
-        """Set while sentinels have named the server, and this user may read its ``ROLE``."""
+        """The failover watch, while sentinels have named the server and this user may read its ``ROLE``."""
         self._warned = False
 
     async def open(self) -> str:
-        """As in ``Store``. Warns once if the server can lose what it has confirmed."""
+        """Connect, and return the id of the data. Warns once if the server can lose what it has confirmed."""
         identity = await super().open()
         if not self._warned:
             self._warned = True
@@ -82,7 +82,7 @@ class RedisStore(ServerEngine):
         return identity
 
     async def register(self, cluster: str) -> list[str]:
-        """As in ``Engine``."""
+        """Check the user's permissions, and return the other clusters that use the store."""
         await self._run(scripts.PROBE, [], [f"{TAG}:probe"])
         return await super().register(cluster)
 
@@ -133,7 +133,7 @@ class RedisStore(ServerEngine):
         await self._run(scripts.DELETE_SESSION, str(session), [])
 
     async def purge_outcomes(self, limit: int) -> int:  # noqa: ARG002
-        """As in ``Engine``. Redis expires them itself."""
+        """Return 0, since Redis expires outcomes itself."""
         return 0
 
     async def _delete_outcomes(self, keys: Sequence[str]) -> None:
@@ -143,7 +143,7 @@ class RedisStore(ServerEngine):
         return self.clock.now_us() // 1_000_000 // OUTCOMES_KEPT_S
 
     def _outcomes_keys(self, key: str) -> list[str]:
-        """The hashes that may hold a row's outcomes. Also the next period's: another process may be a little ahead."""
+        """Return the hashes that may hold a row's outcomes, including the next period's: a peer may be ahead."""
         period = self._period()
         return [_outcomes_key(key, period + step) for step in (0, -1, 1)]
 
@@ -189,7 +189,7 @@ class RedisStore(ServerEngine):
         return result
 
     async def _check_primary(self, watch: ReplicaWatch) -> None:
-        """Raises UnavailableError if the sentinels are replacing the server, which it doesn't know for some time."""
+        """Raise UnavailableError if the sentinels are replacing the server, which it doesn't know for some time."""
         now_s = asyncio.get_running_loop().time
         if not watch.is_due(now_s()):
             return
@@ -229,7 +229,7 @@ class RedisStore(ServerEngine):
         return await connection.read_response()
 
     async def _optional(self, *words: str) -> Any:
-        """The command's response. None if the server refuses it, as managed ones and restricted users may."""
+        """Return the command's response. None if the server refuses it, as managed ones and restricted users may."""
         with suppress(exceptions.ResponseError):
             return await self._command(*words)
         return None
@@ -363,7 +363,7 @@ def _queue_position(queue: str, due_ms: int) -> str:
 
 
 def _or_false(value: bytes | None) -> bytes | bool:
-    """The value, with False for None: a nil would end a list in Lua."""
+    """Return the value, with False for None: a nil would end a list in Lua."""
     return False if value is None else value
 
 
@@ -387,7 +387,7 @@ def _encode_read(read: Read) -> tuple[object, ...]:
 
 
 def _decode_result(read: Read, found: list[Any]) -> list[Any]:
-    """The result of a read; for a listing of rows, their keys."""
+    """Decode the result of a read; for a listing of rows, their keys."""
     if isinstance(read, GetOutcomes):
         return [None if outcome is False else outcome for outcome in found]
     if isinstance(read, ListRows):
@@ -397,7 +397,7 @@ def _decode_result(read: Read, found: list[Any]) -> list[Any]:
             QueueCount(length, int(oldest.partition(b"\0")[2][:_DUE_DIGITS]) if oldest else None, None)
             for length, oldest in found
         ]
-    return [_decode_record(*one) if one else None for one in found]
+    return [_decode_record(*fields) if fields else None for fields in found]
 
 
 def _decode_row(key: str, version: bytes, value: bytes | None) -> Row:

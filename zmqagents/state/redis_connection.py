@@ -41,7 +41,10 @@ class TlsConnection(TcpConnection, SSLConnection):
     """Checks the certificate against the host's name, not its address."""
 
     async def disconnect(self, nowait: bool = False, *args: Any, **kwargs: Any) -> None:  # noqa: FBT001, FBT002
-        """With ``nowait``, also close the socket, which would leak if the loop ended before the TLS shutdown did."""
+        """Disconnect, and with ``nowait`` close the socket at once.
+
+        It would leak if the loop ended before the TLS shutdown did.
+        """
         writer = getattr(self, "_writer", None)  # redis-py has no public access to its socket
         open_transport = None if writer is None or writer.is_closing() else writer.transport
         await super().disconnect(nowait, *args, **kwargs)

@@ -33,7 +33,7 @@ class FailoverInProgressError(MasterNotFoundError):
 
 
 async def primary_of(service: str, sentinels: Sequence[Address], options: dict[str, Any]) -> Address:
-    """The primary in the latest configuration that a sentinel has. Raises what redis-py does."""
+    """Return the primary in the latest configuration that a sentinel has. Raises what redis-py does."""
     clients: list[Any] = [Redis(host=host, port=port, **options) for host, port in sentinels]
     try:
         responses = await asyncio.gather(*(_state_at(client, service) for client in clients))
@@ -66,7 +66,7 @@ async def _state_at(client: Any, service: str) -> dict[str, Any] | Exception | N
 
 
 class ReplicaWatch:
-    """For one connection to a primary: decides when to read its ``ROLE``, and when to ask the sentinels."""
+    """Decides when one connection reads its primary's ``ROLE``, and when it asks the sentinels."""
 
     def __init__(self, address: Address) -> None:
         self.address = address
@@ -76,7 +76,7 @@ class ReplicaWatch:
         self._ask_at_s = -math.inf
 
     def is_due(self, now_s: float) -> bool:
-        """Whether the next request has to wait for a check."""
+        """Return whether the next request has to wait for a check."""
         return now_s - self._checked_s >= CHECK_S
 
     def must_ask(self, role: Sequence[Any], now_s: float) -> bool:
@@ -91,5 +91,8 @@ class ReplicaWatch:
         return self._ask_at_s <= now_s < self._suspicious_until_s
 
     def has_asked(self, now_s: float) -> None:
-        """The sentinels still name this server, or are silent. A slow one must not hold up most requests."""
+        """Postpone the next query, as the sentinels still name this server or are silent.
+
+        A slow one must not hold up most requests.
+        """
         self._ask_at_s = now_s + max(ASK_S, 4 * (now_s - self._checked_s))

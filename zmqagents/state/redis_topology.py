@@ -94,7 +94,7 @@ class Topology:
             self._nodes = [(name or ip or own, int(port)) for ip, port, name in found]
 
     async def discover(self) -> Address:
-        """The current primary. Raises what redis-py does."""
+        """Find the current primary. Raises what redis-py does."""
         options = {name: value for name, value in self._options.items() if name.startswith("ssl_")}
         options.update(ssl=self._is_tls, socket_timeout=_DISCOVERY_S, socket_connect_timeout=_DISCOVERY_S)
         options.update(retry=Retry(NoBackoff(), 0))
@@ -144,7 +144,7 @@ async def _log_in(options: dict[str, Any], attempt: Callable[[dict[str, Any]], A
 
 
 def _may_be_refusal(error: Exception) -> bool:
-    """Whether another password could succeed."""
+    """Return whether another password could succeed."""
     if isinstance(error, FailoverInProgressError):
         return False
     # Discovery doesn't say reliably: a cluster client reports only the error of the last node that it tried.

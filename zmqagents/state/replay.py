@@ -27,19 +27,19 @@ from zmqagents.state.store import Change, Row
 
 
 def in_order(logs: Iterable[Sequence[LoggedWrite]]) -> list[LoggedWrite]:
-    """The writes of all logs by time. Those of one log stay in order, whatever the server's clock has done."""
+    """Merge the logs by time. Each log's writes stay in order, whatever the server's clock has done."""
     return list(heapq.merge(*logs, key=attrgetter("at_us")))
 
 
 def keys_in(writes: Sequence[LoggedWrite]) -> tuple[list[str], list[str]]:
-    """The keys of the rows and of the records that the writes name."""
+    """Return the keys of the rows and of the records that the writes name."""
     rows: set[str] = set()
     records: set[str] = set()
     for write in writes:
         if isinstance(write, Committed):
             for transaction in write.transactions:
                 rows.update(change.key for change in transaction.changes)
-                records.update(one.key for one in transaction.writes)
+                records.update(record_write.key for record_write in transaction.writes)
         else:
             rows.update([write.key] if isinstance(write, Claimed) else write.keys)
     return sorted(rows), sorted(records)
@@ -48,7 +48,7 @@ def keys_in(writes: Sequence[LoggedWrite]) -> tuple[list[str], list[str]]:
 @dataclass(slots=True)
 class _ReplayedRow:
     stored: Row
-    """With version 0 if the row is missing."""
+    """The row as it is stored, with version 0 if it is missing."""
     value: bytes | None
     fence: int
     """The latest claim or deletion that the store knows. It outranks the lost writes from before it."""
@@ -73,7 +73,7 @@ class _ReplayedRow:
         return self.stored.version in self.lost_claims
 
     def is_outranked(self, time_us: int) -> bool:
-        """Versions are times, too."""
+        """Return whether the store knows a claim or deletion after this time. Versions are times, too."""
         return self.fence > time_us and not self.is_reinstated
 
     def write(self, value: bytes) -> None:
@@ -99,9 +99,9 @@ class Replay:
         self._rows = {row.key: _ReplayedRow(row, row.value, max(row.version, forgotten[row.key])) for row in rows}
         self._stored = records
         self._records: dict[str, StoredRecord | None] = {}
-        """Those that were written."""
+        """The records that the replay has written or deleted."""
         self._chunks: defaultdict[str, list[str]] = defaultdict(list)
-        """By ``chunk_prefix``: the keys of the records that go with a row."""
+        """The keys of the records that go with a row, by ``chunk_prefix``."""
         for key in records:
             if key.startswith(CHUNKS):
                 self._chunks[key[: len(chunk_prefix(""))]].append(key)
@@ -117,11 +117,11 @@ class Replay:
             self._replay(write)
 
     def claims(self) -> dict[str, int]:
-        """The versions that rows must be given before ``transaction``."""
+        """Return the versions that rows must be given before ``transaction``."""
         return {key: row.claimed for key, row in self._rows.items() if row.claimed}
 
     def transaction(self) -> Transaction:
-        """All that was applied. It is refused if the store has changed since it was read."""
+        """Return all applied writes as one transaction. It is refused if the store has changed since it was read."""
         return Transaction(list(self._record_writes()), list(self._changes()))
 
     def _record_writes(self) -> Iterator[Write]:
@@ -165,7 +165,7 @@ class Replay:
     def _transact(self, transaction: Transaction) -> None:
         writes, changes = transaction
         self.total += 1
-        if all(map(self._holds, writes)) and all(self._rows[one.key].accepts(one.version) for one in changes):
+        if all(map(self._holds, writes)) and all(self._rows[change.key].accepts(change.version) for change in changes):
             self._apply(transaction)
             return
         self.refused += 1

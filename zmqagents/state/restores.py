@@ -25,7 +25,7 @@ _SAMPLE_US = 5_000_000  # between the writes whose times are remembered
 
 
 def notice(now_us: int) -> Transaction:
-    """Tells the other processes that the data was restored before this time."""
+    """Return a transaction that tells the other processes that the data was restored before this time."""
     return Transaction([Write(NOTICE_KEY, None, StoredRecord(NOTICE_KEY, 1, INTERNAL_QUEUE, now_us // 1_000, b""))])
 
 
@@ -43,13 +43,13 @@ class RestoreDetector:
         self._written_us = 0
 
     def connected(self, origin: object) -> None:
-        """A new connection has found the data. ``origin`` is the same on a replica, and None if it says nothing."""
+        """Record the origin that a new connection has found. It is the same on a replica, and None if unknown."""
         if None not in (origin, self._origin) and origin != self._origin:
             self.was_replaced = True
         self._origin = origin
 
     def confirmed(self, number: int, sent_us: int) -> None:
-        """The store has confirmed a write."""
+        """Record that the store has confirmed a write."""
         self._written_us = sent_us
         if not self._recent or sent_us - self._recent[-1][1] >= _SAMPLE_US:
             self._recent.append((number, sent_us))
@@ -57,7 +57,7 @@ class RestoreDetector:
             self._settled, _ = self._recent.popleft()
 
     def is_restore(self, number: int, stored_notice: StoredRecord | None, used_us: int | None) -> bool:
-        """Whether a store whose latest write of this session is ``number`` was restored.
+        """Return whether a store whose latest write of this session is ``number`` was restored.
 
         ``used_us`` is the time of its latest write of any session.
         """
@@ -69,6 +69,6 @@ class RestoreDetector:
         return not number and used_us is not None and self._written_us - used_us > _MAX_LAG_US
 
     def rewind(self, number: int) -> None:
-        """The session continues from this write."""
+        """Continue the session from this write."""
         self._settled = min(self._settled, number)
         self._recent = deque(write for write in self._recent if write[0] <= number)

@@ -78,7 +78,7 @@ class Ticket(NamedTuple):
 
     session: int
     number: int
-    """Its number; 0 if the session is not updated: the request only checks, or deletes on a full store."""
+    """The request's number; 0 if the session is not updated: the request only checks, or deletes on a full store."""
     confirmed: int
 
 
@@ -114,23 +114,23 @@ class ServerEngine(Engine):
         return self.recovery.is_merging or bool(self._writes.lost)
 
     def release(self, key: str) -> None:
-        """As in ``Engine``."""
+        """Stop tracking the row of an agent that has left. It stays repairable until the next response."""
         super().release(key)
         self._writes.release(key)
 
     async def open(self) -> str:
-        """As in ``Store``."""
+        """Connect anew, and return the id of the data."""
         await self.close()
         await self._reconnect()
         return self._identity
 
     async def close(self) -> None:
-        """As in ``Store``."""
+        """Disconnect."""
         self._is_connected = False
         await self._disconnect()
 
     async def claim(self, keys: Sequence[str]) -> list[Row]:
-        """As in ``Store``."""
+        """Raise the rows' versions and return the rows, repairing lost writes first."""
         rows = await self._repairing(super().claim, keys)
         self._outdated.difference_update(keys)
         for row in rows:
@@ -139,7 +139,7 @@ class ServerEngine(Engine):
         return rows
 
     async def transact(self, transactions: Sequence[Transaction]) -> list[bool]:
-        """As in ``RecordStore``. Without transactions, it checks that no write was lost."""
+        """Apply the transactions whose conditions hold. Without any, only check that no write was lost."""
         applied = await self._repairing(self._transact_unless_outdated, transactions)
         for transaction in itertools.compress(transactions, applied):
             if transaction.changes:
@@ -147,15 +147,15 @@ class ServerEngine(Engine):
         return applied
 
     async def read(self, reads: Sequence[Read]) -> list[Any]:
-        """As in ``Engine``. Lost writes are repaired first: a lost outcome, for one, would run a call twice."""
+        """Return the result of each read, repairing lost writes first: a lost outcome would run a call twice."""
         return await self._repairing(super().read, reads)
 
     async def measure_clock(self) -> None:
-        """As in ``Engine``. The response to any reads has the time."""
+        """Update ``clock`` with an empty read, since every response has the time."""
         await self.read([])
 
     async def forget(self, keys: Sequence[str]) -> None:
-        """As in ``Store``."""
+        """Delete rows and their outcomes, and leave markers so that no repair restores them."""
         await self._repairing(self._forget, [*keys, *map(_alias, keys)])
         self._writes.forgot(self._confirmed, self._applied_us, keys)
         try:
@@ -286,7 +286,7 @@ class ServerEngine(Engine):
                 return result
 
     async def _read_once(self, reads: Sequence[Read], *, is_patient: bool) -> list[Any]:
-        """A read that precedes another request, and so leaves no doubt about that one."""
+        """Read without retrying, ahead of another request. A failure leaves no doubt about that request."""
         reading = self._send_reads(self._ticket(writes=False), reads)
         try:
             return await (reading if is_patient else within(SILENCE_S, reading))
@@ -324,7 +324,7 @@ class ServerEngine(Engine):
                 return result
 
     async def _repair(self, loss: WritesLostError | None) -> None:
-        """Without ``loss``, this resumes a repair that was interrupted."""
+        """Repair lost writes. Without ``loss``, resume a repair that was interrupted."""
         try:
             if loss is not None:
                 await self._note_loss(loss)
@@ -376,7 +376,10 @@ class ServerEngine(Engine):
             await self._transact([notice(self.clock.now_us())])
 
     async def _post_lost_writes(self, loss: WritesLostError) -> None:
-        """Only the post advances the session. Until it is applied, every request notices the loss again."""
+        """Post the log of this process's lost writes.
+
+        Only the post advances the session. Until it is applied, every request notices the loss again.
+        """
         requests = f"{self._confirmed - loss.number:,}"
         writes = self._writes.lose_after(loss.number, self.clock.now_us())
         text = "%s has lost committed writes, as when a lagging replica takes over: this process's last %s requests"
@@ -398,7 +401,7 @@ class ServerEngine(Engine):
         await self._send(self._send_transactions, self._ticket()._replace(confirmed=loss.number), [post])
 
     async def _drop_diverged_rows(self) -> None:
-        """Find the live agents that have had a write refused. Their memory includes it."""
+        """Give up the live agents that have had a write refused, since their memory includes it."""
         unchecked = {key: lost for key, lost in self._writes.lost.items() if lost.expected is not None}
         stored = await stored_rows(self._read, list(unchecked))
         self._give_up(row.key for row in stored if digest_of(row.value or b"") != unchecked[row.key].expected)
@@ -465,7 +468,7 @@ class ServerEngine(Engine):
 
     @abstractmethod
     async def _last_used_us(self) -> int | None:
-        """The time of the latest write of any session."""
+        """Return the time of the latest write of any session."""
 
     @abstractmethod
     async def _send_reads(self, ticket: Ticket, reads: Sequence[Read]) -> list[Any]: ...
@@ -484,7 +487,7 @@ class ServerEngine(Engine):
 
     @abstractmethod
     async def _send_transactions(self, ticket: Ticket, transactions: Sequence[Transaction]) -> str:
-        """Returns "1" for each that was applied, and "0" for each that was refused."""
+        """Send transactions, and return "1" for each that was applied, and "0" for each that was refused."""
 
     @abstractmethod
     async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
@@ -492,7 +495,7 @@ class ServerEngine(Engine):
 
 
 async def within(timeout_s: float, request: Awaitable[T]) -> T:
-    """Raises UnavailableError if the request takes longer."""
+    """Await the request, and raise UnavailableError after ``timeout_s``."""
     try:
         if sys.version_info >= (3, 11):  # without the task that wait_for creates
             async with asyncio.timeout(timeout_s):
@@ -504,12 +507,12 @@ async def within(timeout_s: float, request: Awaitable[T]) -> T:
 
 
 async def resolve_addresses(host: str) -> list[str]:
-    """The IP addresses of a host, found without the event loop's default executor. Raises OSError."""
+    """Return the IP addresses of a host, found without the event loop's default executor. Raises OSError."""
     try:
         found = [address for *_, address in await resolve_tcp(host, None)]
     except UnicodeError as error:
         raise OSError(f"invalid host name: {error}") from None
-    return list(dict.fromkeys(f"{one[0]}%{one[3]}" if any(one[3:]) else one[0] for one in found))
+    return list(dict.fromkeys(f"{address[0]}%{address[3]}" if any(address[3:]) else address[0] for address in found))
 
 
 def _now_s() -> float:
@@ -517,21 +520,26 @@ def _now_s() -> float:
 
 
 def _alias(key: str) -> str:
-    """The key under which a forgotten row leaves its ``FORGOTTEN`` outcome, so that nothing stored names the agent."""
+    """Return the key for a forgotten row's ``FORGOTTEN`` outcome, hashed so that nothing stored names the agent."""
     return f"{INTERNAL}forgotten/{hashlib.blake2b(key.encode(), digest_size=16).hexdigest()}"
 
 
 def _version_in(marker: bytes | None) -> int:
-    """PostgreSQL writes a ``FORGOTTEN`` outcome as 8 bytes, and Redis as 16 digits."""
+    """Decode a ``FORGOTTEN`` outcome, which PostgreSQL writes as 8 bytes, and Redis as 16 digits."""
     if marker is None:
         return 0
     return int.from_bytes(marker, "big") if len(marker) == 8 else int(marker)
 
 
 def _is_repeatable_deletion(transaction: Transaction) -> bool:
-    """Deleting a given version of a record is harmless if it is repeated or arrives late, so it needs no session."""
+    """Return whether the transaction only deletes given versions of records.
+
+    That is harmless if it is repeated or arrives late, so it needs no session.
+    """
     return not transaction.changes and all(write.expected and not write.record for write in transaction.writes)
 
 
 def _writes(transaction: Transaction) -> bool:
-    return bool(transaction.writes) or any(one.value is not None or one.outcomes for one in transaction.changes)
+    return bool(transaction.writes) or any(
+        change.value is not None or change.outcomes for change in transaction.changes
+    )

@@ -46,7 +46,7 @@ LAYOUTS: tuple[tuple[str, ...], ...] = (
 )
 """Migrations: each creates its layout from the previous one. The file's ``user_version`` holds the current number."""
 
-_GUEST_LAYOUT = "zmqagents_layout"  # a table that holds it instead in an application's file, whose user_version that is
+_GUEST_LAYOUT = "zmqagents_layout"  # the table with the layout number in an application's file, which owns user_version
 
 # Release 0.1.0 ignores these. Bodies have a table of their own, as SQLite rewrites a whole row to change a column.
 _ADDITIONS = (
@@ -99,10 +99,10 @@ class SqliteStore(Engine):
         self._thread: SqliteThread | None = None
         self._file = DatabaseFile(path, "", self._prepare)
         self._live: dict[str, tuple[int, int]] = {}
-        """For each live agent, the version of its row and the hash of the value that was last committed."""
+        """The row version of each live agent, and the hash of the value that was last committed."""
 
     async def open(self) -> str:
-        """As in ``Store``."""
+        """Start the thread, open the file, and return the id of its data."""
         file, prepare = (ReadOnlyFile, _prepare_reading) if self.is_read_only else (DatabaseFile, self._prepare)
         self._file = file(self._path, self._identity, prepare)
         self._thread = SqliteThread(f"zmqagents {self._path.name}")
@@ -125,12 +125,12 @@ class SqliteStore(Engine):
             logger.warning(text, self._path, f"{len(outdated):,}")
 
     def release(self, key: str) -> None:
-        """As in ``Engine``."""
+        """Stop tracking the row of an agent that has left this process."""
         super().release(key)
         self._live.pop(key, None)
 
     async def measure_clock(self) -> None:
-        """As in ``Engine``."""
+        """Update ``clock`` from SQLite's time."""
         sent_us = self.clock.uptime_us()
         [(now_ms,)] = await self._in_thread(partial(self._file.read, lambda db: db.execute(NOW_MS).fetchall()))
         self.clock.observe(now_ms * 1_000, sent_us, resolution_us=1_000)
@@ -165,7 +165,7 @@ class SqliteStore(Engine):
         return await self._in_thread(partial(self._file.read, lambda db: [_result(db, read) for read in reads]))
 
     async def forget(self, keys: Sequence[str]) -> None:
-        """As in ``Store``."""
+        """Delete rows with their outcomes and chunks."""
 
         def forget(db: sqlite3.Connection) -> None:
             db.executemany("DELETE FROM agents WHERE key = ?", [(key,) for key in keys])
@@ -177,7 +177,7 @@ class SqliteStore(Engine):
         await self._in_thread(partial(self._file.write, forget, durable=self._durable, needs_space=False))
 
     async def purge_outcomes(self, limit: int) -> int:
-        """As in ``Engine``."""
+        """Delete up to ``limit`` expired outcomes, and return how many."""
         now_s = self.clock.now_us() // 1_000_000
 
         def has_expired(db: sqlite3.Connection) -> bool:
@@ -192,7 +192,7 @@ class SqliteStore(Engine):
         return await self._in_thread(partial(self._file.write, purge, durable=False, needs_space=False))
 
     async def close(self) -> None:
-        """As in ``Store``."""
+        """Close the file, and end the thread."""
         thread = self._thread
         self._thread = None
         if thread is not None:
@@ -210,7 +210,7 @@ def _result(db: sqlite3.Connection, read: Read) -> list[Any]:
             found = {row[0]: StoredRecord(*row) for key in keys for row in db.execute(_GET_RECORD, (key,))}
             return [found.get(key) for key in keys]
         case GetOutcomes(asked):
-            return [(db.execute(_GET_OUTCOME, one).fetchone() or (None,))[0] for one in asked]
+            return [(db.execute(_GET_OUTCOME, pair).fetchone() or (None,))[0] for pair in asked]
         case ListRows(prefix, after, limit):
             return list(map(Row._make, db.execute(_LIST_ROWS, (*key_range(prefix, after), limit))))
         case ListRecords(prefix, after, limit):
@@ -230,8 +230,10 @@ def _count_queued(db: sqlite3.Connection, cursor: QueueCursor, until_ms: int, li
 def _apply(transactions: Sequence[Transaction], now_s: int, db: sqlite3.Connection) -> list[bool]:
     """Apply the transactions whose conditions hold, and return for each whether it was applied."""
     # No key occurs twice in a call, so all conditions can be checked first, and each kind of write batched.
-    rows = _versions(db, _AGENTS, [change.key for one in transactions for change in one.changes])
-    conditional = [key for one in transactions for key, expected, _ in one.writes if expected is not None]
+    rows = _versions(db, _AGENTS, [change.key for transaction in transactions for change in transaction.changes])
+    conditional = [
+        key for transaction in transactions for key, expected, _ in transaction.writes if expected is not None
+    ]
     records = _versions(db, _RECORDS, conditional)
     applied = [True] * len(transactions)
     for number, (writes, changes) in enumerate(transactions):
@@ -241,13 +243,13 @@ def _apply(transactions: Sequence[Transaction], now_s: int, db: sqlite3.Connecti
         for key, expected, _ in writes:
             if expected is not None and expected != records.get(key, ABSENT):
                 applied[number] = False
-    changes = [change for one in compress(transactions, applied) for change in one.changes]
+    changes = [change for transaction in compress(transactions, applied) for change in transaction.changes]
     # A value of None leaves the row as it is, and an empty one deletes it.
     values = [(change.key, change.version, change.value) for change in changes if change.value]
     _for_all(db, "INSERT INTO agents VALUES {} ON CONFLICT (key) DO UPDATE SET value = excluded.value", values)
     _delete(db, _AGENTS, [change.key for change in changes if change.value == b""])
     _write_outcomes(db, changes, now_s)
-    if writes := [write for one in compress(transactions, applied) for write in one.writes]:
+    if writes := [write for transaction in compress(transactions, applied) for write in transaction.writes]:
         _write_records(db, writes)
     return applied
 

@@ -79,7 +79,7 @@ class DatabaseFile:
         self._is_open = False
 
     def open(self) -> str:
-        """Returns the identity of the data."""
+        """Connect, prepare the file, and return the identity of the data."""
 
         def prepare(db: sqlite3.Connection) -> tuple[str, int]:
             self._prepare(db)
@@ -129,12 +129,15 @@ class DatabaseFile:
                 self._lock.write(b" ".join(self._inodes()))
 
     def _inodes(self) -> list[bytes]:
-        """Of the database, its log and the lock file. A device's number may change with each boot."""
+        """Return the inodes of the database, its log and the lock file. A device's number may change with each boot."""
         ids = _file_id(self._path), _file_id(self._log_path), _file_id(self._lock_path)
         return [b"%d" % (file_id[1] if file_id else 0) for file_id in ids]
 
     def _refuse_foreign_log(self) -> None:
-        """If the folder was copied or the log was restored too, more than the database has changed."""
+        """Raise StoreError if the database alone was replaced, and its former log remains.
+
+        If the folder was copied or the log was restored too, more than the database has changed.
+        """
         noted = self._lock.read().split()
         present = self._inodes()
         is_replaced_alone = noted[1:] == present[1:] and noted[0] != present[0]
@@ -176,7 +179,7 @@ class DatabaseFile:
                 return result
 
     def _is_in_place(self) -> bool:
-        """Whether the open database and its write-ahead log are those that a new connection would use."""
+        """Return whether the open database and its write-ahead log are those that a new connection would use."""
         return self._is_open and _file_id(self._path) == self._file_id and _file_id(self._log_path) == self._log_id
 
     def _write(self, work: Callable[[sqlite3.Connection], T], *, durable: bool, needs_space: bool) -> T:
@@ -266,7 +269,7 @@ def _schema_version(db: sqlite3.Connection) -> int:
 
 
 def _identity_of(db: sqlite3.Connection) -> str:
-    """Empty if the file has no store."""
+    """Return the identity of the data; empty if the file has no store."""
     if not db.execute("SELECT 1 FROM pragma_table_info('data') WHERE name = 'identity'").fetchall():
         return ""
     identities = [str(identity) for (identity,) in db.execute("SELECT identity FROM data ORDER BY rowid")]
@@ -278,7 +281,7 @@ def _identity_of(db: sqlite3.Connection) -> str:
 
 
 def _file_system(folder: Path) -> str:
-    """The type of the file system, as mount(8) calls it; empty if it isn't known."""
+    """Return the type of the file system, as mount(8) calls it; empty if it isn't known."""
     device = folder.stat().st_dev
     with suppress(OSError):  # only Linux has the file
         for line in Path("/proc/self/mountinfo").read_text().splitlines():

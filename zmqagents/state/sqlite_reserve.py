@@ -31,7 +31,7 @@ class DiskReserve:
         self.size_bytes = RESERVE_BYTES
 
     def permits_growth(self) -> bool:
-        """Whether the database may grow. Creates the reserve if it is needed and fits."""
+        """Return whether the database may grow. Creates the reserve if it is needed and fits."""
         if time.monotonic() - self._checked_s >= _CHECK_S:
             self._checked_s = time.monotonic()
             if self._measure() < _LOW_BYTES and not self._exists():

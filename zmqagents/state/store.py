@@ -27,7 +27,7 @@ class Row(NamedTuple):
     """``type/key`` of an agent. Keys that start with ``@`` belong to the runtime."""
     version: int
     value: bytes | None
-    """None if the row was claimed, but never written."""
+    """The stored state; None if the row was claimed, but never written."""
 
 
 class Change(NamedTuple):
@@ -37,7 +37,7 @@ class Change(NamedTuple):
     version: int
     """The version of the latest claim. The change is rejected if the row's version differs."""
     value: bytes | None
-    """None leaves the value as it is. An empty one deletes the row, and leaves its outcomes."""
+    """The new value. None leaves it as it is. An empty one deletes the row, and leaves its outcomes."""
     outcomes: Mapping[str, bytes] = MappingProxyType({})
     """Responses to persist with the change, by message id."""
 
@@ -71,10 +71,10 @@ class Store(Protocol):
         """
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
-        """The persisted outcomes, by key and message id."""
+        """Return the persisted outcomes, by key and message id."""
 
     async def rows(self, prefix: str, after: str, limit: int) -> list[Row]:
-        """The first ``limit`` rows whose keys start with ``prefix`` and are greater than ``after``, sorted by key.
+        """Return the first ``limit`` rows whose keys start with ``prefix`` and are greater than ``after``, in order.
 
         Keys compare by code points, as Python's do.
         """
@@ -101,7 +101,7 @@ def next_version(former: int = 0) -> int:
 
 
 def check_layout(found: int, known: int) -> None:
-    """Raises StoreError if the data has the layout of a newer release."""
+    """Raise StoreError if the data has the layout of a newer release."""
     if found > known:
         raise StoreError(
             f"its layout ({found}) is from a newer zmqagents, and this one supports up to {known}: upgrade it"

@@ -31,13 +31,13 @@ _MISPLACED_SECRET = re.compile(rf"{_KEYWORD}|(?<!\b[a-z]):.*@|:[^/\\].*@", re.IG
 
 
 def normalize(text: str) -> str:
-    """Without the spaces and quotes that environment files leave, and without SQLAlchemy's name of a driver."""
+    """Strip the spaces and quotes that environment files leave, and SQLAlchemy's driver name."""
     scheme, colon, rest = strip_quotes(text).partition(":")
     return re.sub(r"^(postgres(?:ql)?|sqlite)\+\w+$", r"\1", scheme.lower()) + colon + rest
 
 
 def is_well_formed(url: str) -> bool:
-    """Whether a database client will take the password of a normalized URL for the password."""
+    """Return whether a database client will take the password of a normalized URL for the password."""
     parts = _URL.fullmatch(url)
     if parts is None or "\0" in url:  # libpq stops reading there
         return False
@@ -55,7 +55,7 @@ def is_well_formed(url: str) -> bool:
 
 
 def without_secrets(url: str) -> str | None:
-    """A normalized URL without user and password, and the options from a password on. None if those can't be found."""
+    """Strip a normalized URL's user, password, and options from a password on. None if those can't be found."""
     if url.startswith("sqlite:"):
         place = url.partition("?")[0]
         is_suspect = _MISPLACED_SECRET.search(url[len("sqlite:") :]) or re.match(r"sqlite://[^/]*[:@][^/\\]", place)
@@ -70,7 +70,7 @@ def without_secrets(url: str) -> str | None:
 
 
 def describe(text: str) -> str:
-    """The scheme, hosts and database; less if the URL is malformed."""
+    """Return the scheme, hosts and database; less if the URL is malformed."""
     url = normalize(text)
     if (public := without_secrets(url)) is not None:
         return public.partition("?")[0]
@@ -79,7 +79,7 @@ def describe(text: str) -> str:
 
 
 def take_option(url: str, name: str) -> tuple[str, str | None]:
-    """The URL without an option, and the option's value."""
+    """Return the URL without an option, and the option's value."""
     place, _, query = url.partition("?")
     options = query.split("&")
     values = [option.partition("=")[2] for option in options if option.startswith(f"{name}=")]
@@ -88,14 +88,14 @@ def take_option(url: str, name: str) -> tuple[str, str | None]:
 
 
 def replica_count(text: str) -> int:
-    """The value of the option ``replicas``. Raises ValueError."""
+    """Parse the value of the option ``replicas``. Raises ValueError."""
     if not text.isdecimal():
         raise ValueError("replicas= is the number of replicas that must acknowledge a write, such as 1")
     return int(text)
 
 
 def default_url(cluster: str) -> str:
-    """The store that ``create_distributed_runtime`` uses for this user and cluster by default.
+    """Return the store that ``create_distributed_runtime`` uses for this user and cluster by default.
 
     Creates the file's folder. Raises OSError or RuntimeError if that is impossible.
     """
@@ -106,18 +106,18 @@ def default_url(cluster: str) -> str:
 
 
 def url_of(file: Path) -> str:
-    """The SQLite URL of an absolute path."""
+    """Return the SQLite URL of an absolute path."""
     return "sqlite" + file.as_uri().removeprefix("file")
 
 
 def file_of(text: str) -> Path | None:
-    """The file that an SQLite URL names; None for other stores. Raises ValueError if it names none."""
+    """Return the file that an SQLite URL names; None for other stores. Raises ValueError if it names none."""
     url = normalize(text)
     return (misread_file(text) or _intended_file(url)) if url.startswith("sqlite:") else None
 
 
 def misread_file(text: str) -> Path | None:
-    """The file that release 0.1.0 took an SQLite URL for, if that exists and is not the intended one."""
+    """Return the file that release 0.1.0 took an SQLite URL for, if that exists and is not the intended one."""
     literal = re.match(r"\s*sqlite:(?://(?=/)|(?!//))([^?]+)", re.sub("[\t\r\n]", "", text), re.IGNORECASE)
     if literal is None:
         return None

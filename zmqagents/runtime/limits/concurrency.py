@@ -39,7 +39,7 @@ def concurrency(
     max_queued: int | None = None,
     fair_by: Callable[[AgentId], Hashable] | None = None,
 ) -> Callable[[AgentClassT], AgentClassT]:
-    """Class decorator: limit how many handlers run at once, and how often they start.
+    """Limit how many handlers of the decorated class run at once, and how often they start.
 
     The arguments are those of ``Concurrency``. What is left out is inherited from the base class.
 
@@ -78,7 +78,7 @@ def concurrency(
 
 
 def interleave(handler: HandlerT) -> HandlerT:
-    """Handler decorator: its messages skip the queue of ``@concurrency``, and count against no limit.
+    """Let the decorated handler's messages skip the queue of ``@concurrency``, and count against no limit.
 
     Use it for status, cancellation and approval, above or below ``@message_handler``, ``@rpc`` or ``@event``.
 
@@ -118,7 +118,7 @@ class TypeLimits:
         return self.concurrency != Concurrency()
 
     def group_of(self, key: AgentKey) -> Hashable:
-        """Who shares capacity with whom: the agent's tenant according to ``fair_by``, or else ``default_group``."""
+        """Return the group that shares capacity: the agent's tenant by ``fair_by``, or else ``default_group``."""
         fair_by = self.concurrency.fair_by
         if fair_by is None:
             return default_group(key)
@@ -134,7 +134,7 @@ class TypeLimits:
         return key if tenant is None else tenant
 
     def interleaves(self, message: Any, context: MessageContext) -> bool:
-        """Whether the handler that ``RoutedAgent`` will choose for the message is marked ``@interleave``."""
+        """Return whether the handler that ``RoutedAgent`` will choose for the message is marked ``@interleave``."""
         for handler in self._handlers.get(type(message), ()):
             if handler.router(message, context):
                 return _is_marked(handler)
@@ -142,7 +142,7 @@ class TypeLimits:
 
 
 def default_group(key: AgentKey) -> Hashable:
-    """The agents of one HTTP user share capacity. Any other agent is a group of its own."""
+    """Return the group that shares capacity: all agents of one HTTP user, or else the agent alone."""
     of_user = _USER_PREFIX.match(key)
     return key if of_user is None else of_user[0]
 
@@ -152,7 +152,7 @@ def _is_marked(handler: object) -> bool:
 
 
 def _interleaving_handlers(cls: type[Any]) -> dict[type[Any], list[Any]]:
-    """All handlers of the message classes that have a marked one, in the order in which AutoGen tries them."""
+    """Return all handlers of the message classes that have a marked one, in the order that AutoGen tries them."""
     handlers: dict[type[Any], list[Any]] = {}
     for name in dir(cls):
         handler: Any = getattr(cls, name, None)

@@ -39,12 +39,12 @@ class Limiter:
     def __init__(self, node: Node, limits: Mapping[str, TypeLimits]) -> None:
         self._node = node
         self.limits = limits
-        """By agent type; empty if no type has any, and then ``take`` need not be called."""
+        """The limits by agent type; empty if no type has any, and then ``take`` need not be called."""
         self.pools: dict[str, Pool] = {}
         self.awaited_jobs: Counter[tuple[Lineage, int]] = Counter()
         """The lineages of handlers that await a job, each with that job's marker."""
         self.on_nested_wait: list[Callable[[], None]] = []
-        """Called when a message is queued that others wait for, which is how a deadlock can begin."""
+        """Callbacks for when a message that others wait for is queued, which is how a deadlock can begin."""
         self.on_queued: list[Callable[[Pool], None]] = []
         self._leaving = False
 
@@ -106,7 +106,7 @@ class Limiter:
 
     @asynccontextmanager
     async def awaiting_job(self, marker: int) -> AsyncIterator[None]:
-        """Wraps the wait for a job: a handler that waits gives up its slot meanwhile."""
+        """Give up the running handler's slot while it waits for a job."""
         handler = running_handler()
         if handler is None or not handler.lineage:
             yield
@@ -122,12 +122,12 @@ class Limiter:
                 del self.awaited_jobs[edge]
 
     def is_serial(self, key: AgentKey) -> bool:
-        """Whether the agent has ``per_agent=1``."""
+        """Return whether the agent has ``per_agent=1``."""
         limits = self.limits.get(agent_type_of(key))
         return limits is not None and limits.concurrency.per_agent == 1
 
     def group_of(self, key: AgentKey) -> Hashable:
-        """The agent's tenant (``fair_by``), or else ``default_group``."""
+        """Return the agent's tenant (``fair_by``), or else ``default_group``."""
         limits = self.limits.get(agent_type_of(key))
         return default_group(key) if limits is None else limits.group_of(key)
 
@@ -140,7 +140,7 @@ class Limiter:
             self._share(pool)
 
     def shared_pool(self, agent_type: str) -> Pool | None:
-        """The queue of a type with ``per_cluster``. None while stopping: the other hosts have divided this share."""
+        """Return the queue of a type with ``per_cluster``. None while stopping: other hosts have taken this share."""
         limits = self.limits.get(agent_type)
         if limits is None or limits.concurrency.per_cluster is None or self._leaving:
             return None
@@ -153,7 +153,7 @@ class Limiter:
         return pool
 
     def _share(self, pool: Pool) -> None:
-        """All hosts sort themselves alike, so they agree on who gets the remainder."""
+        """Set this host's share of ``per_cluster``. All hosts sort alike, so they agree on who gets the remainder."""
         if pool.limits.per_cluster is not None:
             hosts = sorted({self._node.node_id, *self._node.directory.hosts(pool.agent_type)})
             share, remainder = divmod(pool.limits.per_cluster, len(hosts))
@@ -161,7 +161,7 @@ class Limiter:
             pool.resize()
 
     def _can_redirect(self, contender: Contender) -> bool:
-        """Whether another process can take the message, and no handler that has to end here waits for it."""
+        """Return whether another process can take the message, and no handler that has to end here waits for it."""
         node = self._node
         if not contender.movable or contender.key in node.record.pinned or node.agents.chains.is_here(contender.chain):
             return False
@@ -169,7 +169,7 @@ class Limiter:
 
 
 def job_marker(agent: AgentKey, job_id: str) -> int:
-    """Stands for a job in the lineage of its handler, so that deadlocks through jobs are found."""
+    """Return the id that stands for a job in its handler's lineage, so that deadlocks through jobs are found."""
     digest = hashlib.blake2b(repr((agent, job_id)).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") >> 1
 
@@ -199,7 +199,7 @@ _LINEAGE_KEY = "zmqagents-lineage"
 
 
 def add_lineage(context: f.Context, lineage: Lineage, receiver: Record) -> f.Context:
-    """The context of a request, with the lineage if its receiver reads that."""
+    """Return the context of a request, with the lineage if its receiver reads that."""
     if LINEAGE not in receiver.features:
         return context
     return {**(context or {}), _LINEAGE_KEY: " ".join(f"{contender_id:x}" for contender_id in lineage)}
@@ -231,12 +231,12 @@ RESPONSE_S = 2.0  # a process that is slower is left out of this round
 
 
 class WaitEdge(msgspec.Struct, frozen=True, array_like=True):
-    """All of ``lineage`` wait until one of ``holders`` ends."""
+    """An edge of the wait-for graph: all of ``lineage`` wait until one of ``holders`` ends."""
 
     kind: str
-    """``"turn"`` for a lock, ``"slot"`` or ``"job"``."""
+    """What is awaited: ``"turn"`` for a lock, ``"slot"`` or ``"job"``."""
     lineage: Lineage
-    """For a queued message, its own id is the last."""
+    """The ids of the waiters. For a queued message, its own id is the last."""
     holders: frozenset[int]
 
 
@@ -244,7 +244,7 @@ WAITS = OperationSpec[None, list[WaitEdge]](Operation.WAITS, NoneType, list[Wait
 
 
 class DeadlockDetector:
-    """Runs only while a message with a lineage is queued in this process."""
+    """Finds and breaks deadlocks. It runs only while a message with a lineage is queued in this process."""
 
     def __init__(self, node: Node, limiter: Limiter, operations: Operations) -> None:
         self._node = node
@@ -254,7 +254,7 @@ class DeadlockDetector:
         self._task: asyncio.Task[None] | None = None
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handler of WAITS."""
         return [WAITS.served_by(self._report)]
 
     def close(self) -> None:
@@ -310,7 +310,7 @@ class DeadlockDetector:
 
 
 def victims(waits: Iterable[WaitEdge]) -> list[WaitEdge]:
-    """The waits to end: of each group that wait for each other, all for a slot, or else one for a lock."""
+    """Return the waits to end: of each group that wait for each other, all for a slot, or else one for a lock."""
     stuck = _stuck(set(waits))
     blocking: dict[int, list[WaitEdge]] = defaultdict(list)
     for wait in stuck:
@@ -332,7 +332,7 @@ def victims(waits: Iterable[WaitEdge]) -> list[WaitEdge]:
 
 
 def _stuck(waits: set[WaitEdge]) -> set[WaitEdge]:
-    """The waits that can't end, because every one of their holders is in such a wait."""
+    """Return the waits that can't end, because every one of their holders is in such a wait."""
     while True:
         blocked = {contender_id for wait in waits for contender_id in wait.lineage}
         remaining = {wait for wait in waits if wait.holders <= blocked}

@@ -13,7 +13,7 @@ children from blocking each other:
   messages may not, or a limit would not bound handlers that reach their model through another agent.
 - A handler that awaits a job gives its slot up, because jobs carry no lineage of their submitters.
 
-A handler that has lent its slot, or given it up, gets the next free one. Other cycles are left to ``contenders.py``.
+A handler that has lent its slot, or given it up, gets the next free one. Other cycles are left to ``limiter.py``.
 
 A job's *dormant* handler (``durable/attempt/dormancy.py``) keeps its lock and its slot, so the limits also bound what
 such handlers hold. Each message that would have to wait for either evicts one.
@@ -61,7 +61,7 @@ class ClusterShare:
         """Slots of other hosts that are granted, or recalled but still in use."""
         self._granted: Counter[NodeId] = Counter()
         self._leased: dict[NodeId, tuple[int, float]] = {}
-        """By tenant: how many slots, and until when."""
+        """The number of leased slots and their expiry, by tenant."""
 
     @property
     def slots(self) -> int:
@@ -81,11 +81,11 @@ class ClusterShare:
         return wanted, self.held[owner]
 
     def accept(self, owner: NodeId, granted: int) -> None:
-        """The owner's response, or 0 if there was none."""
+        """Record the owner's response, or 0 if there was none."""
         self._set(owner, granted=granted, held=self.held[owner])
 
     def grant(self, tenant: NodeId, wanted: int, held: int, *, demand: int, now_s: float) -> int:
-        """Respond to a request: how many slots the tenant may use from now on."""
+        """Answer a request with the number of slots that the tenant may use from now on."""
         self._leased.pop(tenant, None)
         granted = max(min(wanted, self._retained() - max(demand, 1)), 0)
         if count := max(granted, held):
@@ -109,7 +109,7 @@ class ClusterShare:
 # -- pool ----------------------------------------------------------------------------------------------------------
 
 UNKNOWN = 0
-"""In a lineage: the call has passed through a process that drops lineages, so only its chain is known."""
+"""A lineage entry for a call that has passed through a process that drops lineages: only its chain is known."""
 
 _SERIAL_BITS = 43  # of a contender's id; the 20 bits above them identify its agent type
 _TYPE_MASK = (1 << 20) - 1
@@ -136,24 +136,24 @@ class Contender(Struct, eq=False):
     started: bool = False
     queued_s: float = 0.0
     granted: asyncio.Future[None] | None = None
-    """Done when it may start, or resume."""
+    """A future that completes when it may start or resume."""
     awaited: int = 0
     """How many calls and jobs its handler awaits."""
     per_agent: int | None = None
-    """Overrides the pool's limit, for a type that shares the slots of another."""
+    """An override of the pool's limit, for a type that shares the slots of another."""
     first: bool = False
     """Whether it skips the rotation for slots: a job that was interrupted, but not one that has waited."""
 
     def suspend(self, *, give_up_slot: bool) -> bool:
-        """See ``Pool.suspend``."""
+        """Mark the handler as awaiting a call or a job. See ``Pool.suspend``."""
         return self.pool.suspend(self, give_up_slot=give_up_slot)
 
     async def resume(self, *, at_once: bool) -> None:
-        """See ``Pool.resume``."""
+        """Regain a slot after a wait. See ``Pool.resume``."""
         await self.pool.resume(self, at_once=at_once)
 
     def end(self) -> None:
-        """See ``Pool.remove``."""
+        """Leave the pool, releasing any lock and slot."""
         self.pool.remove(self)
 
 
@@ -237,19 +237,19 @@ class Pool:
         self._dormant: dict[Contender, Callable[[], object]] = {}
         """The holders that are dormant, each with the function that evicts it."""
         self.evicted: set[Contender] = set()
-        """Those that are about to end, for a queued message."""
+        """The dormant holders that are about to end, to make room for a queued message."""
         self._resuming: _Queue = OrderedDict()
         self._borrowing: _Queue = OrderedDict()
         self._waiting = _FairQueue(group_of)
         self._permits: float = math.inf if limits.per_minute is None else 0
         self.needs_permits = asyncio.Event()
-        """Set when a message lacks only a permit; see ``cluster_limits.py``."""
+        """An event that is set when a message lacks only a permit; see ``cluster_limits.py``."""
         self._waits = Tally()
         self._immediate = 0
         """How many have started without waiting, and are not yet in ``_waits``."""
         self.refused = 0
         self.share = ClusterShare()
-        """Used only with ``per_cluster``. ``resize`` must follow each change."""
+        """This host's share of ``per_cluster``, if that is set. ``resize`` must follow each change."""
 
     @property
     def running(self) -> int:
@@ -275,7 +275,7 @@ class Pool:
     # -- arriving and leaving ----------------------------------------------------------------------------------
 
     def add(self, contender: Contender, *, interleaves: bool, redirects: bool) -> None:
-        """A message has arrived. It has ``started``, or else is to wait for ``granted``. ``remove`` must follow."""
+        """Start a new message, or queue it to wait for ``granted``. ``remove`` must follow."""
         agent = self._agents.get(contender.key)
         if agent is None:
             agent = self._agents[contender.key] = _Agent(contender.per_agent or self.limits.per_agent)
@@ -305,12 +305,12 @@ class Pool:
             self.redirect([contender])
 
     def is_occupied(self, key: AgentKey) -> bool:
-        """Whether another message would have to wait for the agent's lock."""
+        """Return whether another message would have to wait for the agent's lock."""
         agent = self._agents.get(key)
         return agent is not None and agent.per_agent is not None and len(agent.holders) >= agent.per_agent
 
     def remove(self, contender: Contender) -> None:
-        """The message's handler has ended, or it has given up waiting."""
+        """Remove a message whose handler has ended, or that has given up waiting."""
         agent = self._agents[contender.key]
         agent.contenders -= 1
         if not agent.contenders:
@@ -367,7 +367,9 @@ class Pool:
         is_reentrant = False
         if contender.lineage:
             is_reentrant = any(_descends(contender, holder) for holder in agent.holders)
-            contender.may_borrow = any(one == UNKNOWN or one >> _SERIAL_BITS == self._tag for one in contender.lineage)
+            contender.may_borrow = any(
+                caller == UNKNOWN or caller >> _SERIAL_BITS == self._tag for caller in contender.lineage
+            )
         if per_agent is None or is_reentrant:
             self._request_slot(contender)
         elif len(agent.holders) < per_agent:
@@ -433,7 +435,7 @@ class Pool:
             self.needs_permits.set()
 
     def suspend(self, contender: Contender, *, give_up_slot: bool = False) -> bool:
-        """A handler starts to await a call or a job. Returns whether it has a slot; if so, ``resume`` must follow."""
+        """Mark a handler as awaiting a call or job. Returns whether it has a slot; if so, ``resume`` must follow."""
         if not (contender.awaited or contender in self._holders or contender in self._resuming):
             return False
         contender.awaited += 1
@@ -447,7 +449,7 @@ class Pool:
         return True
 
     async def resume(self, contender: Contender, *, at_once: bool) -> None:
-        """What a handler awaited has ended: wait for a slot, unless ``at_once``, which is for cancellation."""
+        """Regain a slot after a call or job has ended. ``at_once`` skips the wait, for cancellation."""
         contender.awaited -= 1
         if contender.awaited or not contender.started:
             return
@@ -462,29 +464,35 @@ class Pool:
     # -- dormant handlers --------------------------------------------------------------------------------------
 
     def allows_dormancy(self, contender: Contender) -> bool:
-        """Whether it has a slot, and nothing wants that or its agent. With ``per_minute``, it has to queue again."""
+        """Return whether the handler has a slot, and no message wants that slot or its agent.
+
+        Always False with ``per_minute``, under which it has to queue again.
+        """
         is_slot_wanted = self._waiting or self._borrowing or self._resuming or len(self._holders) > self._slots
         is_alone = self._agents[contender.key].contenders == 1
         return self.limits.per_minute is None and contender in self._active and is_alone and not is_slot_wanted
 
     def begin_dormancy(self, contender: Contender, evict: Callable[[], object]) -> None:
-        """``evict`` makes its handler end soon."""
+        """Mark the handler as dormant. ``evict`` must make it end soon."""
         self._dormant[contender] = evict
 
     def end_dormancy(self, contender: Contender) -> None:
-        """Its handler continues, or has ended."""
+        """Unmark a dormant handler that continues or has ended."""
         self._dormant.pop(contender, None)
         self.evicted.discard(contender)
 
     def _evict_one(self, holders: Iterable[Contender]) -> None:
-        if self._dormant and (dormant := next((one for one in holders if one in self._dormant), None)) is not None:
+        if (
+            self._dormant
+            and (dormant := next((holder for holder in holders if holder in self._dormant), None)) is not None
+        ):
             self.evicted.add(dormant)
             self._dormant.pop(dormant)()
 
     # -- for deadlock detection and statistics -----------------------------------------------------------------
 
     def nested_waits(self) -> Iterator[tuple[Contender, list[Contender], bool]]:
-        """The queued messages that have a lineage: each with the holders it waits for, and whether for a slot.
+        """Return the queued messages that have a lineage: each with the holders it waits for, and whether for a slot.
 
         An agent's holder that waits for a slot is included if others wait for that agent.
         """
@@ -504,7 +512,7 @@ class Pool:
             self._request_slot(contender)
 
     def stats(self) -> Queue:
-        """The state of the queue now."""
+        """Return the queue's current statistics."""
         self._waits.add_instant(self._immediate)
         self._immediate = 0
         oldest = next(iter(self.queued), None)

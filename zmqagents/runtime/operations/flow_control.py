@@ -35,7 +35,7 @@ class QueueKind(NamedTuple):
     has_capacity: Callable[[NodeId], bool]
     send: Callable[[NodeId, Any, Sender], None]
     first: bool = False
-    """Whether they go before other kinds. Those may be waiting for the outcome of these."""
+    """Whether this kind is sent before the others, which may be waiting for its outcomes."""
 
 
 class _Waiting(NamedTuple):
@@ -72,12 +72,12 @@ class SendQueues:
         return not self._queues
 
     def waiting(self, type_of: Callable[[Any], str]) -> Iterator[tuple[NodeId, Counter[str]]]:
-        """How many messages wait for each node, by the agent type that ``type_of`` returns for a message."""
+        """Count the messages that wait for each node, by the agent type that ``type_of`` returns."""
         for queue in self._queues.values():
-            yield queue.node_id, Counter(type_of(one.message) for one in queue.waiting if not one.sender.done())
+            yield queue.node_id, Counter(type_of(entry.message) for entry in queue.waiting if not entry.sender.done())
 
     def must_wait(self, node_id: NodeId, kind: QueueKind) -> bool:
-        """Whether a message has to wait: the node has no capacity, or others are already waiting."""
+        """Return whether a message has to wait: the node has no capacity, or others are already waiting."""
         return not kind.has_capacity(node_id) or (bool(self._queues) and (node_id, kind) in self._queues)
 
     def wait(self, node_id: NodeId, kind: QueueKind, message: Any, sender: Sender) -> None:
@@ -161,21 +161,21 @@ _EXPIRE_S = 0.01  # at most this often, even if the first ones have been sent me
 
 
 def limit_bytes(own_limit_bytes: int, reader: Record | None) -> int:
-    """The limit for messages to ``reader``. Larger ones would break the connection."""
+    """Return the limit for messages to ``reader``. Larger ones would break the connection."""
     if reader is None or not reader.max_payload_bytes:
         return own_limit_bytes
     return min(own_limit_bytes, reader.max_payload_bytes)
 
 
 def check_size(payload: MessagePayload, own_limit_bytes: int, reader: Record | None) -> None:
-    """Raises MessageTooLargeError, with the size and the limit, if the payload is too large for ``reader``."""
+    """Raise MessageTooLargeError, with the size and the limit, if the payload is too large for ``reader``."""
     size = len(payload)
     if size > own_limit_bytes or (reader is not None and 0 < reader.max_payload_bytes < size):
         raise MessageTooLargeError(size, limit_bytes(own_limit_bytes, reader))
 
 
 def min_payload_bytes(message: object) -> int:
-    """A cheap lower bound of the payload's size, so that most large messages are serialized only once."""
+    """Return a cheap lower bound of the payload's size, so that most large messages are serialized only once."""
     size_bytes = 0
     for value in getattr(message, "__dict__", {}).values():
         if type(value) is str or type(value) is bytes:

@@ -64,7 +64,7 @@ class PollRequest(Struct, omit_defaults=True):
     resumes: bool = False
     """Whether the caller awaits operations of earlier polls."""
     start: list[tuple[int, int, Raw]] = []
-    """Id, operation and argument."""
+    """The operations to start, each as id, wire code and argument."""
     cancel: list[int] = []
 
 
@@ -74,7 +74,7 @@ class PollResponse(Struct, omit_defaults=True):
     results: list[tuple[int, Raw]] = []
     failed: list[int] = []
     exceptions: dict[int, _Exception] = {}
-    """Those of the operations that have failed. Release 0.3.0 neither sends nor reads them."""
+    """The exceptions of the failed operations. Release 0.3.0 neither sends nor reads them."""
 
 
 LONG_POLL = OperationSpec[PollRequest, PollResponse](f.Operation.LONG_POLL, PollRequest, PollResponse, background=True)
@@ -94,7 +94,7 @@ class _Caller(Struct):
     max_bytes: int
     session: str = field(default_factory=lambda: environment.current.token_hex(8))
     pending: Counter[int] = field(default_factory=Counter)
-    """By wire code, including those that were sent as ordinary requests."""
+    """The number of pending operations by wire code, including those that were sent as ordinary requests."""
     waiting: dict[int, asyncio.Future[_Outcome]] = field(default_factory=dict)
     next_poll: PollRequest | None = None
     """The latest poll, while its task has not started and it takes more operations."""
@@ -116,7 +116,7 @@ class LongPolls:
         self._callers: dict[NodeId, _Caller] = {}
 
     async def ask_brief(self, node_id: NodeId, spec: OperationSpec[ArgumentT, ResultT], argument: ArgumentT) -> ResultT:
-        """As ``ask``, for an operation that makes the peer work rather than wait. They start there in this order."""
+        """Perform an operation that makes the peer work rather than wait. These start there in the order of calls."""
         brief = (self._callers.get(node_id) or self._new_caller(node_id)).brief
         await brief.acquire()
         try:
@@ -125,7 +125,7 @@ class LongPolls:
             brief.release()
 
     async def ask(self, node_id: NodeId, spec: OperationSpec[ArgumentT, ResultT], argument: ArgumentT) -> ResultT:
-        """As ``Operations.ask``, for an idempotent operation that may wait long."""
+        """Perform an idempotent operation that may wait long. Raises what ``Operations.ask`` raises."""
         peer = None if node_id == self._node.node_id else self._node.membership.get(node_id)
         if peer is None or LONG_POLLS not in peer.features or self._tasks.cut_off:
             return await self._operations.ask(node_id, spec, argument)
@@ -154,7 +154,7 @@ class LongPolls:
     def _ask_in_order(
         self, caller: _Caller, spec: OperationSpec[ArgumentT, ResultT], argument: ArgumentT
     ) -> Awaitable[ResultT]:
-        """Tasks start in order, so the request follows the polls that are unsent, and precedes later ones."""
+        """Send an ordinary request after the unsent polls and before later ones, since tasks start in order."""
         caller.next_poll = None
         asking = self._tasks.spawn(self._operations.ask(caller.node_id, spec, argument), self._tasks.context)
         return self._tasks.result_of(asking)
@@ -168,7 +168,7 @@ class LongPolls:
 
     def _new_caller(self, node_id: NodeId) -> _Caller:
         members = self._node.membership
-        self._callers = {peer: one for peer, one in self._callers.items() if one.polls or peer in members}
+        self._callers = {peer: caller for peer, caller in self._callers.items() if caller.polls or peer in members}
         max_bytes = _max_poll_bytes(limit_bytes(self._operations.max_message_bytes, members.get(node_id)))
         return self._callers.setdefault(node_id, _Caller(node_id, max_bytes))
 
@@ -298,7 +298,7 @@ class PollServer:
         self._sessions: dict[str, _Session] = {}
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handler of LONG_POLL."""
         return [LONG_POLL.served_by(self._serve)]
 
     async def _serve(self, request: PollRequest) -> PollResponse:

@@ -70,24 +70,24 @@ class OperationSpec(Generic[ArgumentT, ResultT]):
         return msgspec.json.Decoder(self.result)
 
     def served_by(self, perform: Callable[[ArgumentT], Awaitable[ResultT]]) -> Handler:
-        """The handler in which ``perform`` does this operation."""
+        """Return a handler that serves this operation with ``perform``."""
         return Handler(self, perform)
 
     def started_by(self, start: Callable[[ArgumentT, Responder[ResultT]], None]) -> Handler:
-        """As ``served_by``, for an operation so frequent that a task for each would show in the cost of a job."""
+        """Return a handler that needs no task, for an operation so frequent that tasks would show in a job's cost."""
         return Handler(self, partial(_perform_started, start), start)
 
     def streamed_by(self, perform: Callable[[ArgumentT, PartSender], Awaitable[ResultT]]) -> Handler:
-        """As ``served_by``, for an operation that sends parts to its caller, which must be another node."""
+        """Return a handler that streams parts to its caller, which must be another node."""
         return Handler(self, perform, streams=True)
 
     def decode_argument(self, payload: bytes) -> ArgumentT:
-        """Raises ValueError if it is malformed."""
+        """Decode a request's argument. Raises ValueError if it is malformed."""
         argument: ArgumentT = _decode(payload, self._argument_decoder)
         return argument
 
     def decode(self, result: f.MessagePayload) -> ResultT:
-        """The result in a response's payload. Raises ValueError if it is malformed."""
+        """Decode the result in a response's payload. Raises ValueError if it is malformed."""
         decoded: ResultT = _decode(bytes(result), self._result_decoder)
         return decoded
 
@@ -96,16 +96,16 @@ class Responder(Protocol[ResultT_contra]):
     """Ends one operation that was ``started_by`` a function. Once its caller has given up, the methods do nothing."""
 
     on_cancel: Callable[[], object] | None
-    """Called if the caller gives up first."""
+    """A callback for when the caller gives up first."""
 
     def respond(self, result: ResultT_contra) -> None:
-        """End it with this result."""
+        """End the operation with this result."""
 
     def fail(self, error: BaseException) -> None:
-        """End it with this exception."""
+        """End the operation with this exception."""
 
     def defer(self, rest: Callable[[], Awaitable[ResultT_contra]]) -> None:
-        """End it with what ``rest`` returns or raises, in a task."""
+        """End the operation with what ``rest`` returns or raises, in a task."""
 
 
 class _AwaitedResponder:
@@ -154,7 +154,7 @@ class Handler(NamedTuple):
     spec: OperationSpec[Any, Any]
     perform: Callable[..., Awaitable[Any]]
     start: Callable[[Any, Responder[Any]], None] | None = None
-    """Does the same as ``perform`` without a task."""
+    """The equivalent of ``perform`` that needs no task."""
     streams: bool = False
 
 
@@ -184,7 +184,7 @@ class Requester(Protocol):
         """Send a request, and wait for its result."""
 
     def failure(self, result: f.Error | CallFailure, key: AgentKey, peer: Record) -> BaseException:
-        """The exception for a request that failed."""
+        """Return the exception for a request that failed."""
 
 
 class OperationHandler(NamedTuple):
@@ -206,14 +206,14 @@ class Operations:
         self.max_message_bytes = max_message_bytes
         self.handlers: dict[int, Handler] = {}
         self.services: dict[int, OperationHandler] = {}
-        """Both by wire code. These take and return bytes, and include the operations on agents."""
+        """The handlers that take and return bytes, by wire code. They include the operations on agents."""
         self.detached_calls = 0
         """How many of the node's pending calls are ``detached``."""
         self.is_closed = False
-        """Set once the runtime has drained; background operations are then refused."""
+        """Whether the runtime has drained; background operations are then refused."""
 
     def serve(self, handlers: Iterable[Handler], on_agents: Mapping[int, OperationHandler] | None = None) -> None:
-        """Perform these operations on this node. Those ``on_agents`` get an agent's key, and decode their argument."""
+        """Register handlers on this node. Those ``on_agents`` get an agent's key, and decode their own argument."""
         for handler in handlers:
             spec = handler.spec
             self.handlers[spec.code] = handler
@@ -250,7 +250,7 @@ class Operations:
         raise self.failure(result, record)
 
     def failure(self, result: f.Error | CallFailure, peer: Record) -> BaseException:
-        """The exception for an operation on a node.
+        """Return the exception for an operation that failed on a node.
 
         No handler of the application takes part in one. So if the node refuses it or is late, that is an outage.
         """
@@ -262,7 +262,7 @@ class Operations:
     async def try_ask(
         self, node_id: NodeId, spec: OperationSpec[ArgumentT, ResultT], argument: ArgumentT, *, timeout_s: float
     ) -> ResultT | NoResponse:
-        """As ``ask``, for a caller that can do without the result. It raises none of ``NO_RESPONSE``."""
+        """Perform an operation on a node, and return ``NoResponse`` instead of raising one of ``NO_RESPONSE``."""
         try:
             return await self.ask(node_id, spec, argument, timeout_s=timeout_s)
         except NO_RESPONSE as error:
@@ -279,7 +279,7 @@ class Operations:
         timeout_s: float | None = None,
         parts: Any = None,
     ) -> CallResult:
-        """As ``ask``, for a caller that follows redirects itself.
+        """Send an operation and return its raw result, for a caller that follows redirects itself.
 
         With ``agent``, it is routed and admitted like a call to it, of the class ``type_name``.
         """
@@ -298,7 +298,7 @@ class Operations:
 
 
 def encode_json(value: object) -> bytes:
-    """An operation's argument or result."""
+    """Encode an operation's argument or result."""
     try:
         return msgspec.json.encode(value)
     except UnicodeEncodeError:  # a lone surrogate, which only the standard library escapes

@@ -36,12 +36,12 @@ _NEUTRAL_METADATA = (SerializeAsAny, Discriminator, Tag, FieldInfo)
 
 
 def is_union(annotation: Any) -> bool:
-    """Whether an annotation is ``A | B``, ``Union`` or ``Optional``."""
+    """Return whether an annotation is ``A | B``, ``Union`` or ``Optional``."""
     return get_origin(annotation) in {Union, types.UnionType}
 
 
 def field_annotations(cls: type[Any]) -> dict[str, Any]:
-    """Resolved annotations by field. What can't be resolved, such as a class local to a function, becomes Any."""
+    """Resolve the annotations by field. What can't be resolved, such as a class local to a function, becomes Any."""
     try:
         return get_type_hints(cls, include_extras=True)
     except (NameError, TypeError, AttributeError, SyntaxError):
@@ -70,7 +70,7 @@ def _own_annotations(cls: type[Any]) -> dict[str, Any]:
 
 
 def dataclass_annotations(cls: type[Any]) -> dict[str, Any]:
-    """Annotations of a dataclass's fields. With a default of None, None is allowed: many write ``x: str = None``."""
+    """Return a dataclass's annotations by field. A default of None allows None: many write ``x: str = None``."""
     hints = field_annotations(cls)
     found: dict[str, Any] = {}
     for field in dataclasses.fields(cls):
@@ -82,19 +82,19 @@ def dataclass_annotations(cls: type[Any]) -> dict[str, Any]:
 
 
 def initvars(cls: type[Any]) -> list[dataclasses.Field[Any]]:
-    """The ``InitVar`` pseudo-fields of a dataclass: arguments of its ``__init__`` that are not stored."""
+    """Return the ``InitVar`` pseudo-fields of a dataclass: arguments of its ``__init__`` that are not stored."""
     pseudo: dict[str, dataclasses.Field[Any]] = cls.__dataclass_fields__
     return [field for field in pseudo.values() if str(field._field_type) == "_FIELD_INITVAR"]  # type: ignore[attr-defined]  # noqa: SLF001
 
 
 def admits_none(annotation: Any) -> bool:
-    """Whether the annotation allows None."""
+    """Return whether the annotation allows None."""
     bare, _ = unwrap(annotation)
     return bare in {Any, object, None, types.NoneType} or (is_union(bare) and any(map(admits_none, get_args(bare))))
 
 
 def unwrap(annotation: Any) -> tuple[Any, bool]:
-    """The annotation without wrappers, and whether it tells pydantic to serialize the value in a special way."""
+    """Return the annotation without wrappers, and whether it customizes pydantic's serialization."""
     special = False
     seen: set[int] = set()
     while id(annotation) not in seen:
@@ -115,12 +115,12 @@ def unwrap(annotation: Any) -> tuple[Any, bool]:
 
 
 def is_special(metadata: Any) -> bool:
-    """Whether this ``Annotated`` metadata changes how pydantic reads or writes the value."""
+    """Return whether this ``Annotated`` metadata changes how pydantic reads or writes the value."""
     return hasattr(metadata, "__get_pydantic_core_schema__") and not isinstance(metadata, _NEUTRAL_METADATA)
 
 
 def union_members(annotation: Any) -> list[Any]:
-    """The members of a union, without None, and including those of nested unions."""
+    """Return the members of a union, without None, and including those of nested unions."""
     members: list[Any] = []
     for member in get_args(annotation):
         bare, special = unwrap(member)
@@ -133,7 +133,7 @@ def union_members(annotation: Any) -> list[Any]:
 
 
 def alias_value(annotation: Any) -> Any | None:
-    """What a ``type X = ...`` stands for; None for anything else."""
+    """Return what a ``type X = ...`` stands for; None for anything else."""
     origin = get_origin(annotation) or annotation
     if isinstance(origin, TypeAliasType) or type(origin).__name__ == "TypeAliasType":
         return origin.__value__
@@ -150,7 +150,7 @@ def _bound(variable: TypeVar) -> Any:
 
 
 def children(value: Any) -> Iterable[tuple[Any, Any]]:
-    """The values directly inside ``value``, each with its field name, key or index."""
+    """Return the values directly inside ``value``, each with its field name, key or index."""
     if isinstance(value, (list, tuple, set, frozenset, deque)):
         return enumerate(value)
     if isinstance(value, Mapping):
@@ -165,12 +165,12 @@ def children(value: Any) -> Iterable[tuple[Any, Any]]:
 
 @lru_cache(maxsize=4096)
 def sent_fields(cls: Any) -> tuple[str, ...]:
-    """The names of a model's fields, without the excluded ones."""
+    """Return the names of a model's fields, without the excluded ones."""
     return tuple(name for name, info in cls.model_fields.items() if not info.exclude)
 
 
 def find(value: Any, matches: Callable[[Any], object]) -> list[str] | None:
-    """The path to the first value or key that matches; None if there is none."""
+    """Return the path to the first value or key that matches; None if there is none."""
     if matches(value):
         return []
     for place, child in children(value):
@@ -182,7 +182,7 @@ def find(value: Any, matches: Callable[[Any], object]) -> list[str] | None:
 
 
 def mentions(annotation: Any, matches: Callable[[type[Any]], bool]) -> bool:
-    """Whether a class that matches occurs in the annotation, in its metadata, or in the fields of its classes."""
+    """Return whether a matching class occurs in the annotation, its metadata, or the fields of its classes."""
     seen: dict[int, Any] = {}  # the values keep their ids from being reused
     pending = [annotation]
     while pending:

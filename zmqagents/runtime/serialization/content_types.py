@@ -15,5 +15,5 @@ OCTETS = "application/octet-stream"
 
 
 def read_as(readable: Mapping[str, Sequence[str]], type_name: str) -> Sequence[str]:
-    """The content types in which a process reads a message type, according to its record; empty if unspecified."""
+    """Return the content types in which a process's record says it reads a message type; empty if unspecified."""
     return readable.get(type_name) or readable.get("*") or ()

@@ -50,7 +50,7 @@ ORIGINAL_TEXT = "__original_text__"  # the attribute with which a replayed Valid
 
 
 def qualified_names(cls: type) -> list[str]:
-    """The class's ``module.qualname``. One of the running script also has the name under which others import it."""
+    """Return the class's ``module.qualname`` and, if it is in the running script, the name that others import."""
     modules = [cls.__module__]
     if cls.__module__ in ("__main__", "__mp_main__"):  # the latter in a child that multiprocessing has spawned
         script = sys.modules.get(cls.__module__)
@@ -62,14 +62,17 @@ def qualified_names(cls: type) -> list[str]:
 
 
 def nearest(classes: Sequence[type[BaseException]]) -> Bases:
-    """The classes without those that RemoteCallError or another one of them already derives from."""
+    """Return the classes without those that RemoteCallError or another one of them already derives from."""
     unique: list[Any] = list(dict.fromkeys([RemoteCallError, *classes]))
     return tuple(cls for cls in unique[1:] if not any(other is not cls and issubclass(other, cls) for other in unique))
 
 
 @lru_cache(maxsize=256)  # peers choose the combinations
 def combined_class(bases: tuple[Any, ...], reduce: Callable[[Any], Any]) -> Any:
-    """A subclass of RemoteCallError and ``bases`` that prints as a RemoteCallError. Raises TypeError if none exists."""
+    """Return a subclass of RemoteCallError and ``bases`` that prints as a RemoteCallError.
+
+    Raises TypeError if none exists.
+    """
     namespace = {
         "__module__": RemoteCallError.__module__,
         "__init__": lambda *_: None,
@@ -83,12 +86,12 @@ def combined_class(bases: tuple[Any, ...], reduce: Callable[[Any], Any]) -> Any:
 
 
 def validation_args(error: ValidationError) -> list[Any]:
-    """The title and errors of a ValidationError as JSON, without the input values, which may be secrets."""
+    """Return the title and errors of a ValidationError as JSON, without the input values, which may be secrets."""
     return [error.title, json.loads(error.json(include_url=False, include_input=False))]
 
 
 def validation_error(cls: type[ValidationError], args: list[Any]) -> ValidationError:
-    """The inverse of ``validation_args``."""
+    """Rebuild a ValidationError from the result of ``validation_args``."""
     title, lines = args
     details: list[Any] = [
         {
@@ -121,8 +124,10 @@ _CONTROL_FLOW = (
     StopAsyncIteration,
     asyncio.CancelledError,
 )
-"""These control a program rather than report an error: raised here, they would silently end the caller's process, event
-loop or task. They arrive as RemoteCallError."""
+"""The exceptions for control flow, which arrive as RemoteCallError.
+
+Raised here, they would silently end the caller's process, event loop or task.
+"""
 
 _MAX_NESTING = 64  # of arguments and attributes; printing or pickling deeper ones may exhaust the stack
 _MAX_COLUMN = 10_000  # of a SyntaxError: Python prints as many carets
@@ -136,10 +141,10 @@ if not _GROUP and find_spec("exceptiongroup"):  # its backport to Python 3.10
     _GROUP = import_module("exceptiongroup").BaseExceptionGroup
 
 _NOT_EXECUTED = (UndeliverableException, errors.BackpressureError)
-"""Never used as base classes: they say that the call did not run, and a handler that raised has run."""
+"""The classes that say that a call did not run. They are never used as bases: a handler that raised has run."""
 
 _BASES_ONLY = (json.JSONDecodeError, ValidationError)
-"""Known without registration, but only as base classes, so that they still match ``except RemoteCallError``."""
+"""The classes known without registration, but only as bases, so that ``except RemoteCallError`` still matches."""
 
 _ORIGIN = "__origin_detail__"  # the attribute of a RemoteCallError that describes the original exception
 
@@ -191,13 +196,13 @@ class ExceptionRegistry:
 
     def _add_tools(self) -> None:
         """Register the exceptions of tool agents, once the first arrives: their import costs 6 MiB and 0.1 s."""
-        import autogen_core.tool_agent  # noqa: PLC0415 - as the docstring says
+        import autogen_core.tool_agent  # noqa: PLC0415 - slow to import
 
         self._knows_tools = True
         self._add_all_of(autogen_core.tool_agent)
 
     def encode(self, call_id: int, code: ErrorCode, error: BaseException, max_bytes: int = MAX_DETAIL_BYTES) -> Error:
-        """The ERROR frame for ``error``, with a payload of at most ``max_bytes``. Never raises."""
+        """Return the ERROR frame for ``error``, with a payload of at most ``max_bytes``. Never raises."""
         try:
             payload = _encode_detail(_detail_of(error), min(max_bytes, MAX_DETAIL_BYTES))
         except BaseException:  # noqa: BLE001 - a user's exception may do anything here; the call must still end
@@ -206,7 +211,7 @@ class ExceptionRegistry:
         return Error(call_id, code, wire_text(_name_of(type(error))), text, payload)
 
     def decode(self, frame: Error, peer: str) -> BaseException:
-        """The exception to raise for an ERROR frame from ``peer``."""
+        """Return the exception to raise for an ERROR frame from ``peer``."""
         detail = _read_detail(frame.payload)
         trace = detail.get("traceback")
         remote_traceback = printable(trace, lines=True) if isinstance(trace, str) else None
@@ -237,7 +242,7 @@ class ExceptionRegistry:
         return moved[0] if len(moved) == 1 else None
 
     def _rebuild(self, name: str, text: str, detail: dict[str, Any]) -> BaseException | None:
-        """The exception under its own class; None if that is unknown, or refuses to be built."""
+        """Rebuild the exception under its own class. Returns None if that is unknown, or refuses to be built."""
         cls = self._find(name)
         if cls is not None and not issubclass(cls, ValidationError):
             with contextlib.suppress(Exception):  # a class may refuse in any way
@@ -245,7 +250,7 @@ class ExceptionRegistry:
         return None
 
     def _with_bases(self, plain: RemoteCallError, detail: Any, depth: int) -> BaseException:
-        """``plain`` as an instance of the nearest known base classes that can be built."""
+        """Rebuild ``plain`` as an instance of the nearest known base classes that can be built."""
         names = detail.get("classes") if isinstance(detail, dict) else None
         if not isinstance(names, list):
             return plain
@@ -265,7 +270,7 @@ class ExceptionRegistry:
         return plain
 
     def _member(self, detail: dict[str, Any], peer: str | None, depth: int) -> BaseException:
-        """A member of an exception group."""
+        """Rebuild a member of an exception group."""
         name = printable(detail["name"])
         text = printable(detail["text"], lines=True)
         error = self._rebuild(name, text, detail) or RemoteCallError(name, text, peer=peer)
@@ -284,7 +289,7 @@ def _build(cls: type[BaseException], values: list[Any], detail: dict[str, Any]) 
     # exactly those, and some of them (OSError, UnicodeError, SyntaxError) have no text without their __init__.
     error: BaseException = cls.__new__(cls, *values)
     builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
-    builtin.__init__(error, *values)  # type: ignore[misc]  # ``error`` is one of it
+    builtin.__init__(error, *values)  # type: ignore[misc]  # ``error`` is an instance of it
     _check_positions(error, values)
     attributes = detail.get("attributes")
     if isinstance(attributes, dict) and _is_shallow(attributes):
@@ -293,14 +298,14 @@ def _build(cls: type[BaseException], values: list[Any], detail: dict[str, Any]) 
 
 
 def _build_combined(bases: Any, values: list[Any], detail: dict[str, Any], own: dict[str, Any]) -> BaseException:
-    """An instance of ``combined_class(bases)``. ``own`` holds the attributes that it has as a RemoteCallError."""
+    """Build an instance of ``combined_class(bases)``. ``own`` holds its attributes as a RemoteCallError."""
     error = _build(combined_class(bases, _reduce_combined), values, detail)
     vars(error).update(own)
     return error
 
 
 def _reduce_combined(error: BaseException) -> tuple[Any, ...]:
-    """The ``__reduce__`` of a combined class, which ``copy`` and process pools could not find by its name."""
+    """Reduce an instance of a combined class, which ``copy`` and process pools could not find by its name."""
     values = error.args if isinstance(error, _GROUP) else _args_of(error)
     return _build_combined, (type(error).__bases__[1:], list(values), {}, vars(error))
 
@@ -313,7 +318,7 @@ def _checked(error: BaseException) -> BaseException:
 
 
 def _check_positions(error: BaseException, values: list[Any]) -> None:
-    """Raises ValueError for numbers that would make Python crash when it formats the exception.
+    """Raise ValueError for numbers that would make Python crash when it formats the exception.
 
     It reads memory at the positions of a UnicodeError, even if they are outside of its object.
     """
@@ -329,7 +334,7 @@ def _check_positions(error: BaseException, values: list[Any]) -> None:
 
 
 def _is_settable(cls: type[BaseException], name: str) -> bool:
-    """Whether an instance may have an attribute of this name.
+    """Return whether an instance may have an attribute of this name.
 
     Not if the class computes it or stores it elsewhere: copying a UnicodeError would overwrite its ``start``.
     """
@@ -337,7 +342,7 @@ def _is_settable(cls: type[BaseException], name: str) -> bool:
 
 
 def _is_shallow(value: Any, levels: int = _MAX_NESTING) -> bool:
-    """Whether JSON arrays and objects are nested at most this deep."""
+    """Return whether JSON arrays and objects are nested at most this deep."""
     if not isinstance(value, (list, dict)):
         return True
     items = value.values() if isinstance(value, dict) else value
@@ -348,7 +353,7 @@ def _is_shallow(value: Any, levels: int = _MAX_NESTING) -> bool:
 
 
 def mark_unavailable(error: ErrorT, dependency: str) -> ErrorT:
-    """Note what could not be reached, so that a job waits for it. As an attribute, it passes through nested calls.
+    """Mark what could not be reached, so that a job waits for it. The attribute passes through nested calls.
 
     ``dependency`` is ``THE_STORE``, ``A_PEER``, ``LOST_PEER``, or an agent type that has no host.
     """
@@ -357,14 +362,20 @@ def mark_unavailable(error: ErrorT, dependency: str) -> ErrorT:
 
 
 def undeliverable(text: str, agent: str, peer: str) -> UndeliverableException:
-    """The error for a call to an agent that the peer doesn't host, as ``text`` explains. The call has not run."""
+    """Return the error for a call to an agent that the peer doesn't host, as ``text`` explains.
+
+    The call has not run.
+    """
     error = UndeliverableException(f"{agent} could not be reached: {peer} does not host it. {printable(text)}".rstrip())
     vars(error)["executed"] = False
     return mark_unavailable(error, A_PEER)
 
 
 def unreachable(agent: str, peer: str, why: str, *, in_doubt: str = "") -> UndeliverableException:
-    """The error for a request without a connection to a member. ``in_doubt`` says what may have run all the same."""
+    """Return the error for a request without a connection to a member.
+
+    ``in_doubt`` says what may have run all the same.
+    """
     error = UndeliverableException(
         f"{agent or peer} could not be reached: {printable(why)}. {in_doubt or 'Nothing was sent'}. Requests wait up"
         " to send_timeout_s for a connection."
@@ -374,7 +385,7 @@ def unreachable(agent: str, peer: str, why: str, *, in_doubt: str = "") -> Undel
 
 
 def peer_lost(agent: str, peer: str, violation: str = "") -> PeerLost:
-    """The error for a call whose target's process was lost, or whose link was closed for that mistake."""
+    """Return the error for a call whose target's process was lost, or whose link was closed for ``violation``."""
     what = f"broke the protocol ({printable(violation)})" if violation else "went away"
     advice = "" if violation else f" If that process still runs, its connection broke: {SLOW_LINK_ADVICE}."
     if not agent:  # an operation of the runtime, which decides itself whether to repeat it
@@ -387,17 +398,20 @@ def peer_lost(agent: str, peer: str, violation: str = "") -> PeerLost:
 
 
 def cancelled_itself(error: asyncio.CancelledError) -> RemoteCallError:
-    """The error for a local call whose handler was cancelled, but not by its caller. Same as for a remote call."""
+    """Return the error for a local call whose handler was cancelled, but not by its caller.
+
+    Same as for a remote call.
+    """
     return RemoteCallError(_name_of(type(error)), str(error) or _CANCELLED)
 
 
 def timed_out(agent: str, timeout_s: float) -> CallTimeoutError:
-    """The error for a call whose deadline has passed."""
+    """Return the error for a call whose deadline has passed."""
     return CallTimeoutError(f"{agent} did not respond within {timeout_s:g} s; its handler is being cancelled")
 
 
 def from_wire(registry: ExceptionRegistry, frame: Error, agent: str, peer: str) -> BaseException:
-    """The exception that ends a call to ``agent``."""
+    """Return the exception that ends a call to ``agent``."""
     if frame.code == ErrorCode.UNDELIVERABLE:
         return undeliverable(frame.text, agent, peer)
     if frame.code == ErrorCode.CANCELLED:
@@ -415,7 +429,7 @@ def from_wire(registry: ExceptionRegistry, frame: Error, agent: str, peer: str) 
 
 
 def unreadable_frame(call_id: int, error: BaseException) -> Error:
-    """The response to a request whose payload can't be decoded."""
+    """Return the response to a request whose payload can't be decoded."""
     detail = b""
     if isinstance(error, SerializationError) and error.unreadable_type is not None:
         detail = json.dumps({"attributes": {"unreadable_type": error.unreadable_type, "reason": error.reason}}).encode()
@@ -435,7 +449,10 @@ def _serialization_error(text: str, detail: bytes) -> SerializationError:
 
 
 def _name_of(cls: type[BaseException]) -> str:
-    """The name on the wire. Python's own exceptions have no module there, so that other languages can use them."""
+    """Return the name on the wire.
+
+    Python's own exceptions have no module there, so that other languages can use them.
+    """
     return cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
 
 
@@ -444,7 +461,7 @@ def _names_of(cls: type[BaseException]) -> list[str]:
 
 
 def _had_name(cls: type[Any], name: str) -> bool:
-    """Whether another release of the application may have had the class under this qualified name."""
+    """Return whether another release of the application may have had the class under this qualified name."""
     module = name.removesuffix(f".{cls.__qualname__}")
     return module != name and may_have_moved(cls, module)
 
@@ -455,7 +472,7 @@ def _loaded(name: str) -> object:
 
 
 def _is_same_class(name: str, other: str) -> bool:
-    """Whether two qualified names may mean one class, which has moved."""
+    """Return whether two qualified names may mean one class, which has moved."""
     if name.rpartition(".")[2] != other.rpartition(".")[2]:
         return False
     cls = _loaded(name)
@@ -463,7 +480,7 @@ def _is_same_class(name: str, other: str) -> bool:
 
 
 def ancestry_of(error: BaseException, aliases: Iterable[str] = ()) -> set[str]:
-    """The qualified names of the exception's classes. For a RemoteCallError, also those of the original exception.
+    """Return the qualified names of the exception's classes, including those of a RemoteCallError's original.
 
     A group has those of its members too, as for ``except*``.
     Those of ``aliases`` are included that name one of these classes in another module.
@@ -480,14 +497,14 @@ def ancestry_of(error: BaseException, aliases: Iterable[str] = ()) -> set[str]:
 
 def match_as(error: BaseException, wrapped: Iterable[BaseException]) -> None:
     """Make ``Retry(on=...)`` match this exception by the classes of those that it wraps, too."""
-    vars(error)[_WRAPPED] = {name for one in wrapped for name in ancestry_of(one)}
+    vars(error)[_WRAPPED] = {name for inner in wrapped for name in ancestry_of(inner)}
 
 
 # -- the text and the detail of an ERROR frame ---------------------------------------------------------------------
 
 
 def wire_text(subject: object) -> str:
-    """The text, or that of an exception, as an ERROR frame may hold it."""
+    """Return ``str(subject)``, shortened and escaped for an ERROR frame."""
     try:
         text = str(subject)
     except BaseException as failure:  # noqa: BLE001 - a user's __str__ may raise anything; the call must still end
@@ -505,7 +522,7 @@ def _detail_of(error: BaseException) -> dict[str, Any]:
 
 
 def _description_of(error: BaseException, depth: int) -> dict[str, Any]:
-    """What a reader needs to build the exception. A relayed RemoteCallError also describes the original one."""
+    """Return what a reader needs to build the exception. A relayed RemoteCallError also describes the original one."""
     attributes = {name: value for name, value in vars(error).items() if not name.startswith("__") and _is_json(value)}
     if _ORIGIN in vars(error):
         return {"args": [str(error)], "attributes": attributes, "origin": dict(vars(error)[_ORIGIN])}
@@ -526,7 +543,10 @@ def _description_of(error: BaseException, depth: int) -> dict[str, Any]:
 
 
 def _args_of(error: BaseException) -> tuple[Any, ...]:
-    """The constructor's arguments. OSError keeps file names outside of ``args``, and only pickling reveals them."""
+    """Return the constructor's arguments.
+
+    OSError keeps file names outside of ``args``, and only pickling reveals them.
+    """
     if isinstance(error, ValidationError):
         return tuple(validation_args(error))
     args: Any = OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args
@@ -549,7 +569,7 @@ def _from_json(value: Any) -> Any:
 
 
 def _is_json(value: Any) -> bool:
-    """Whether the value can be written as JSON, and is not too large anyway."""
+    """Return whether the value can be written as JSON, and is not too large anyway."""
     try:
         if _remaining_bytes(value, MAX_DETAIL_BYTES) < 0:
             return False
@@ -560,7 +580,7 @@ def _is_json(value: Any) -> bool:
 
 
 def _remaining_bytes(value: Any, budget: int) -> int:
-    """``budget`` minus a lower bound of the value's size as JSON; negative if it can't fit."""
+    """Return ``budget`` minus a lower bound of the value's size as JSON; negative if it can't fit."""
     if isinstance(value, (str, bytes)):
         return budget - len(value)
     if not isinstance(value, (list, tuple, dict)):
@@ -574,7 +594,7 @@ def _remaining_bytes(value: Any, budget: int) -> int:
 
 
 def _encode_detail(detail: dict[str, Any], max_bytes: int) -> bytes:
-    """The detail as JSON, shortened to fit; the end of the traceback is dropped last."""
+    """Encode the detail as JSON, shortened to fit; the end of the traceback is dropped last."""
     origin = detail.get("origin", {})
     optional = [(part, name) for part in (origin, detail) for name in ("notes", "members", "attributes", "args")]
     for part, name in optional:
@@ -609,5 +629,5 @@ def _attach(error: BaseException, text: str) -> None:
 
 
 def _add_note(error: BaseException, note: str) -> None:
-    """As ``BaseException.add_note``, which Python has since 3.11."""
+    """Add a note as ``BaseException.add_note`` does, which Python 3.10 lacks."""
     vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), note]

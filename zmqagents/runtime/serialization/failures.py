@@ -44,18 +44,18 @@ class StoredAttribute:
 
 
 def is_failure(error: BaseException) -> bool:
-    """Whether it reports an error, rather than ending a task or the process. AutoGen's ToolException does."""
+    """Return whether the exception reports an error, as ToolException does, rather than ending a task or process."""
     return not isinstance(error, _NOT_FAILURES)
 
 
 def members_of(error: BaseException) -> list[BaseException]:
-    """Those of an exception group; none for any other exception."""
+    """Return the members of an exception group; none for any other exception."""
     members = getattr(error, "exceptions", ())
-    return [one for one in members if isinstance(one, BaseException)] if isinstance(members, tuple) else []
+    return [member for member in members if isinstance(member, BaseException)] if isinstance(members, tuple) else []
 
 
 def dump_failure(error: BaseException) -> dict[str, Any]:
-    """The exception as JSON data, without the secrets of HTTP errors."""
+    """Return the exception as JSON data, without the secrets of HTTP errors."""
     stored: dict[str, Any] = _masked(_dump(error, MAX_DEPTH), masker_of(error))
     return stored
 
@@ -70,24 +70,24 @@ def _masked(data: Any, mask: Callable[[str], str]) -> Any:
 
 def _dump(error: BaseException, depth: int) -> dict[str, Any]:
     frame = ExceptionRegistry().encode(0, ErrorCode.RAISED, error)
-    bases = {cls for one in _with_members(error) for cls in type(one).__mro__}
+    bases = {cls for member in _with_members(error) for cls in type(member).__mro__}
     classes = {_lineage(cls) for cls in bases if issubclass(cls, BaseException)}  # it may have mixins
     stored: dict[str, Any] = {
         "name": frame.exception,
         "text": frame.text,
         "detail": frame.payload.decode(),
         "classes": sorted(classes),
-        "values": [_dump_values(one, depth) for one in _with_members(error)],
+        "values": [_dump_values(member, depth) for member in _with_members(error)],
     }
     if depth and (cause := _cause_of(error)) is not None:
         stored["cause"] = _dump(cause, depth - 1)
     if involves_http(error):
-        stored["http"] = [{"parts": dump_http(one)} for one in _with_members(error)]
-        for one, values, http in zip(_with_members(error), stored["values"], stored["http"], strict=True):
+        stored["http"] = [{"parts": dump_http(member)} for member in _with_members(error)]
+        for member, values, http in zip(_with_members(error), stored["values"], stored["http"], strict=True):
             for name in http["parts"].keys() & values.keys():
                 if isinstance(values[name], dict):
                     values[name].pop("body", None)  # that of a request may be a form with a password
-            if depth and one is not error and (cause := _cause_of(one)) is not None:
+            if depth and member is not error and (cause := _cause_of(member)) is not None:
                 http["cause"] = _dump(cause, depth - 1)
     return stored
 
@@ -98,7 +98,7 @@ def _cause_of(error: BaseException) -> BaseException | None:
 
 
 def load_failure(stored: Mapping[str, Any]) -> BaseException:
-    """The inverse of ``dump_failure``. A class that is not loaded yields a RemoteCallError with its known bases."""
+    """Rebuild a stored exception. A class that is not loaded yields a RemoteCallError with its known bases."""
     if stored["name"] == StopAsyncIteration.__name__:  # which never crosses to other processes
         return StopAsyncIteration()
     classes = {lineage.partition(" ")[0]: cls for lineage in stored["classes"] if (cls := _find(lineage)) is not None}
@@ -111,12 +111,12 @@ def load_failure(stored: Mapping[str, Any]) -> BaseException:
         error = _unchecked(cls, stored["text"], detail) or error
     if "http" in stored:
         error = _with_own_classes(error, {**detail, "name": stored["name"]}, classes, iter(stored["http"]))
-    for one, values in zip(_with_members(error), stored["values"], strict=False):
-        _load_values(one, values)
-    for one, http in zip(_with_members(error), stored.get("http", ()), strict=False):
-        load_http(one, http["parts"])
+    for member, values in zip(_with_members(error), stored["values"], strict=False):
+        _load_values(member, values)
+    for member, http in zip(_with_members(error), stored.get("http", ()), strict=False):
+        load_http(member, http["parts"])
         if "cause" in http:
-            BaseException.__setattr__(one, "__cause__", load_failure(http["cause"]))
+            BaseException.__setattr__(member, "__cause__", load_failure(http["cause"]))
     # It may be a frozen dataclass.
     BaseException.__setattr__(error, "__context__", RemoteTraceback(f"in an earlier attempt:\n{trace}"))
     if "cause" in stored:
@@ -135,7 +135,7 @@ def _with_own_classes(
     if "members" in detail:  # which are read-only, so the group is built again
         with suppress(Exception):  # an application's group may take other arguments
             members = zip(members_of(error), detail["members"], strict=True)
-            args = error.args[0], [_with_own_classes(one, its, classes, http) for one, its in members]
+            args = error.args[0], [_with_own_classes(member, described, classes, http) for member, described in members]
             group = type(error).__new__(type(error), *args)
             vars(group).update(vars(error))
             return group
@@ -145,7 +145,7 @@ def _with_own_classes(
 
 
 def _unchecked(cls: type[BaseException], text: str, detail: Mapping[str, Any]) -> BaseException | None:
-    """For a class that the registry refuses because it can't be printed without all attributes, such as HTTPError."""
+    """Build an exception that the registry refuses as unprintable without all its attributes, such as HTTPError."""
     with suppress(Exception):
         error = cls.__new__(cls)
         BaseException.__setattr__(error, _ARGS, tuple(detail.get("args", [text])))
@@ -161,12 +161,12 @@ def _with_members(error: BaseException, depth: int = MAX_DEPTH) -> Iterator[Base
 
 
 def _lineage(cls: type) -> str:
-    """Includes the base classes, since a library may give several classes one name, as Pydantic AI does."""
+    """Name the class with its base classes, since a library may give several classes one name, as Pydantic AI does."""
     return " ".join(map(describe, cls.__mro__))
 
 
 def _find(lineage: str) -> type[BaseException] | None:
-    """The loaded class; of several definitions, as of a class inside a handler, the latest."""
+    """Find the loaded class. Of several definitions, as of a class inside a handler, the latest wins."""
     name = lineage.partition(" ")[0]
     if name.startswith(("builtins.", "zmqagents.")):  # every registry has them
         return None
@@ -182,7 +182,7 @@ def _find(lineage: str) -> type[BaseException] | None:
 
 
 def _dump_values(error: BaseException, depth: int) -> dict[str, Any]:
-    """The arguments and attributes that JSON would lose or change.
+    """Dump the arguments and attributes that JSON would lose or change.
 
     Each is tagged JSON in a string, a list with one exception, or else a dictionary of its plain fields.
     """

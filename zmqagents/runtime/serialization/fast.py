@@ -39,7 +39,7 @@ _NATIVE = (
 
 
 def msgspec_reads(cls: type[Any]) -> bool:
-    """Whether msgspec can handle a dataclass and everything in it."""
+    """Return whether msgspec can handle a dataclass and everything in it."""
     try:
         root = inspect.type_info(cls)
         json.Decoder(cls)
@@ -49,7 +49,7 @@ def msgspec_reads(cls: type[Any]) -> bool:
 
 
 def type_nodes(root: Any) -> Iterator[Any]:
-    """The type as msgspec describes it, and each type in it."""
+    """Yield the type as msgspec describes it, and each type in it."""
     seen: set[int] = set()
     pending: list[Any] = [root]
     while pending:
@@ -107,7 +107,7 @@ LARGE = 32 * 1024
 """The size, of a text in characters or of a payload in bytes, from which this is tried."""
 
 LONG = 2 << 20
-"""Texts with more characters are encoded separately from the rest; all such messages are fragmented."""
+"""The number of characters from which a text is encoded separately; all such messages are fragmented."""
 
 _SLICE = 1 << 18
 """Characters that orjson writes at a time. It reserves up to 16 times their number, and fresh memory is slow."""
@@ -122,7 +122,7 @@ _PARSED_IDENTICALLY = (
 
 
 def writer(cls: type[Any], encode: Callable[[Any], bytes]) -> Callable[[Any], bytes | LongText]:
-    """Returns a function that writes instances of a dataclass like ``encode``, msgspec's own."""
+    """Return a function that writes instances of a dataclass like ``encode``, msgspec's own."""
     texts = _text_names(cls)
 
     def write(message: Any) -> bytes | LongText:
@@ -139,7 +139,7 @@ def writer(cls: type[Any], encode: Callable[[Any], bytes]) -> Callable[[Any], by
 
 
 def _write_text(fields: dict[str, Any], name: str, encode: Callable[[Any], bytes]) -> bytes | LongText:
-    """The JSON object with these members, one of them a large text.
+    """Write the JSON object with these members, one of them a large text.
 
     Raises KeyError if it isn't there, TypeError if orjson can't write it.
     """
@@ -154,7 +154,7 @@ def _write_text(fields: dict[str, Any], name: str, encode: Callable[[Any], bytes
 
 
 def reader(cls: type[Any], decode: Callable[[Part], Any]) -> Callable[[Part], Any]:
-    """Returns a function that reads instances of a dataclass like ``decode``, msgspec's own."""
+    """Return a function that reads instances of a dataclass like ``decode``, msgspec's own."""
     is_supported = all(isinstance(node, _PARSED_IDENTICALLY) for node in type_nodes(inspect.type_info(cls)))
     return TextReader(cls, decode) if is_supported and _text_names(cls) else decode
 
@@ -178,7 +178,7 @@ class TextReader:
         return self.read_small(payload)
 
     def read_long(self, payload: LongText) -> Any:
-        """The message of a LongText, as a call with the payload's bytes would return it."""
+        """Return the message of a LongText, as a call with the payload's bytes would return it."""
         before = payload.before + b'"}'
         after = payload.after
         try:
@@ -198,7 +198,7 @@ def _looks_like_text(payload: Part) -> bool:
 
 
 def _text_names(cls: type[Any]) -> tuple[str, ...]:
-    """The fields that may hold a text."""
+    """Return the fields that may hold a text."""
     info = inspect.type_info(cls)
     fields = info.fields if isinstance(info, inspect.DataclassType) else ()
     return tuple(field.name for field in fields if inspect.StrType() in (field.type, *getattr(field.type, "types", ())))

@@ -34,7 +34,7 @@ _BYTES = "latin-1"  # which has one character for each byte, so that a body is m
 
 
 def dump_http(error: BaseException) -> dict[str, Any]:
-    """The error's HTTP objects as JSON data, by attribute. They have yet to be masked."""
+    """Return the error's HTTP objects as JSON data, by attribute. They have yet to be masked."""
     dumped = {}
     for name, value in {**vars(error), _ITSELF: error}.items():
         with suppress(Exception):  # a mock or a subclass may raise anything
@@ -44,7 +44,7 @@ def dump_http(error: BaseException) -> dict[str, Any]:
 
 
 def load_http(error: BaseException, dumped: dict[str, Any]) -> None:
-    """The inverse of ``dump_http``."""
+    """Restore the HTTP objects from ``dump_http`` on the error."""
     for name, part in dumped.items():
         with suppress(Exception):  # the library is not loaded, or has changed; the plain fields remain
             if name != _ITSELF:
@@ -57,7 +57,7 @@ def load_http(error: BaseException, dumped: dict[str, Any]) -> None:
 
 
 def _kind_of(value: object) -> tuple[str, str]:
-    """The library and the name of the nearest class that an HTTP library defines."""
+    """Return the library and the name of the nearest class that an HTTP library defines."""
     kinds = ((str(cls.__module__).partition(".")[0], cls.__name__) for cls in type(value).__mro__)
     return next((kind for kind in kinds if kind[0] in (*_LIBRARIES, "multidict")), ("", ""))
 
@@ -150,7 +150,7 @@ def _reopen(error: HTTPError, part: dict[str, Any]) -> None:
 
 
 class _MissingBody(io.RawIOBase):
-    """In a replay, a body that could not be stored."""
+    """A replay's placeholder for a body that could not be stored."""
 
     def readinto(self, _buffer: Any) -> int:
         raise OSError("the body of this HTTP error was not stored, so a replay lacks it: read it inside the step")
@@ -194,7 +194,7 @@ def _body_in_requests(response: Any) -> bytes | None:
 
 
 def _peek(file: Any) -> bytes | None:
-    """The start of what reading the file would return; None if that may take a wait. It can still be read in full."""
+    """Return the start of the file's unread bytes without consuming them; None if that may block."""
     if file is None or getattr(file, "closed", False):
         return b""
     if isinstance(file, io.BytesIO):
@@ -214,7 +214,7 @@ def _peek(file: Any) -> bytes | None:
 
 
 def _take_arrived(response: Any) -> tuple[bytes, bool]:
-    """The bytes that have arrived, which are put back, and whether the server has closed the connection after them."""
+    """Peek at the bytes that have arrived. Also returns whether the server has closed the connection after them."""
     sock = response.fp.raw._sock  # noqa: SLF001 - http.client has no other way to it
     timeout_s = sock.gettimeout()
     limit_bytes = 8 * MAX_BODY_BYTES  # a chunk of one byte takes six
@@ -234,32 +234,34 @@ def _take_arrived(response: Any) -> tuple[bytes, bool]:
 
 
 def masker_of(error: BaseException) -> Callable[[str], str]:
-    """Masks the secrets of the HTTP errors that this exception is or refers to, in plain text or in JSON."""
+    """Return a function that masks, in text or JSON, the secrets of this exception and related HTTP errors."""
     masks: dict[str, str] = {}
-    for one in _related(error):
+    for related in _related(error):
         with suppress(Exception):  # a mock or a subclass may raise anything
-            masks.update(_masks_of(one))
+            masks.update(_masks_of(related))
     if not masks:
         return str
     masks |= {json.dumps(secret)[1:-1]: json.dumps(mask)[1:-1] for secret, mask in masks.items()}
     longest_first = sorted(masks, key=len, reverse=True)
     # "?page=1" is no part of "?page=10".
-    pattern = re.compile("|".join(re.escape(one) + (r"(?![\w%])" if one[0] in "?&" else "") for one in longest_first))
+    pattern = re.compile(
+        "|".join(re.escape(secret) + (r"(?![\w%])" if secret[0] in "?&" else "") for secret in longest_first)
+    )
     return lambda text: pattern.sub(lambda found: masks[found[0]], text)
 
 
 def involves_http(error: BaseException) -> bool:
-    """Whether the exception, or one that it refers to, is of an HTTP library or holds its objects."""
-    return any(_kind_of(value)[0] for one in _related(error) for value in (one, *vars(one).values()))
+    """Return whether the exception, or one that it refers to, is of an HTTP library or holds its objects."""
+    return any(_kind_of(value)[0] for related in _related(error) for value in (related, *vars(related).values()))
 
 
 def _related(error: BaseException) -> list[BaseException]:
-    """The exceptions whose text may be stored with this one, if only in its traceback."""
+    """Return the exceptions whose text may be stored with this one, if only in its traceback."""
     related, seen = [error], {id(error)}
-    for one in related:
-        args = vars(BaseException)["args"].__get__(one)  # a dataclass may have any field of that name
+    for current in related:
+        args = vars(BaseException)["args"].__get__(current)  # a dataclass may have any field of that name
         members = args[1] if len(args) > 1 and type(args[1]) in (list, tuple) else ()  # of a group
-        for other in (one.__cause__, one.__context__, *args, *members, *vars(one).values()):
+        for other in (current.__cause__, current.__context__, *args, *members, *vars(current).values()):
             if isinstance(other, BaseException) and id(other) not in seen:
                 seen.add(id(other))
                 related.append(other)
@@ -268,8 +270,10 @@ def _related(error: BaseException) -> list[BaseException]:
 
 def _masks_of(error: BaseException) -> Iterator[tuple[str, str]]:
     holders = [value for value in (error, *vars(error).values()) if _kind_of(value)[0]]
-    holders += [vars(one).get(name) for one in holders if hasattr(one, "__dict__") for name in ("request", "_request")]
-    urls = [str(url) for one in holders if (url := _field(one, "url") or _field(one, "filename"))]
+    holders += [
+        vars(holder).get(name) for holder in holders if hasattr(holder, "__dict__") for name in ("request", "_request")
+    ]
+    urls = [str(url) for holder in holders if (url := _field(holder, "url") or _field(holder, "filename"))]
     if not urls and _kind_of(error)[0]:  # such as an invalid URL, which only the message has
         urls = re.split(r"[\s'\"]", str(error))
     for url in urls:

@@ -118,7 +118,7 @@ def _has_optional_fields(cls: type[Any]) -> bool:
 
 
 def _with_all_fields(value: Any) -> Any:
-    """Dataclasses as dictionaries, because msgspec skips the fields whose value is an attribute of the class."""
+    """Return dataclasses as dictionaries, because msgspec skips the fields whose value is an attribute of the class."""
     if isinstance(value, (list, tuple, set, frozenset)):
         return list(map(_with_all_fields, value))
     if isinstance(value, dict):

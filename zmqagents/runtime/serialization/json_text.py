@@ -25,7 +25,7 @@ _SURROGATE_PAIR = re.compile("[\ud800-\udbff][\udc00-\udfff]")
 
 
 def encode(data: Any) -> bytes:
-    """Raises UnicodeEncodeError for two surrogates that a reader would merge into one character."""
+    """Encode JSON. Raises UnicodeEncodeError for two surrogates that a reader would merge into one character."""
     try:
         return _encode(data)
     except UnicodeEncodeError:
@@ -35,7 +35,7 @@ def encode(data: Any) -> bytes:
 
 
 def decode(payload: Part) -> Any:
-    """Raises ValueError or RecursionError."""
+    """Decode JSON. Raises ValueError or RecursionError."""
     try:
         return msgspec.json.decode(payload)
     except msgspec.DecodeError:
@@ -60,7 +60,7 @@ _JOIN_CHARS = 1 << 20
 """Characters that are added to the text at a time."""
 
 _HEAD_BYTES = 4 * 1024
-"""The text has to start within this many bytes."""
+"""The number of bytes within which the text has to start."""
 
 _TAIL_BYTES = 64
 """Bytes at the end of a fragment that must contain a position where it can be split."""
@@ -70,7 +70,7 @@ _OPENING = re.compile(rb'\{(?:"[^"\\]*":' + _VALUE + rb',)*"([^"\\]*)":"', re.DO
 """The object up to the text: its name, after scalar members only."""
 
 _CUT = re.compile(rb".*(?:[^\\](?=\\)|[^\\]{6}(?=[^\x80-\xbf]))", re.DOTALL)
-"""Matches up to the last position that splits neither an escape nor a character."""
+"""A pattern that matches up to the last position that splits neither an escape nor a character."""
 
 _TEXT = re.compile(rb'[^"\\]*(?:\\.[^"\\]*)*', re.DOTALL)
 
@@ -81,7 +81,7 @@ class LongText:
     __slots__ = ("_char_ends", "_ends", "_last_written", "_pending", "after", "before", "name", "text")
 
     def __init__(self, name: str, before: bytes, text: str = "", after: bytes = b"") -> None:
-        """``name`` is the member that holds the text. Raises TypeError if JSON can't represent ``text``."""
+        """Wrap the text of the member ``name``. Raises TypeError if JSON can't represent ``text``."""
         self.name = name
         self.before = before
         self.text = ""
@@ -91,7 +91,7 @@ class LongText:
         self._char_ends = [0]
         """Where each part of the text ends and the next starts."""
         self._ends = [len(before)]
-        """The same positions in the payload."""
+        """The offsets in the payload that correspond to ``_char_ends``."""
         self._last_written: tuple[int, Part] = (0, b"")
         """The part of the text that was written last."""
         for start in range(0, len(text), _SLICE_CHARS):
@@ -134,7 +134,7 @@ class LongText:
         return b"".join(found)
 
     def _part(self, number: int) -> Part:
-        """One part of the payload: the JSON before the text, a slice of the text, or the JSON after it."""
+        """Return one part of the payload: the JSON before the text, a slice of the text, or the JSON after it."""
         if number == 0:
             return self.before
         if number == len(self._ends):
@@ -200,7 +200,7 @@ class TextAssembler:
         return False
 
     def getvalue(self) -> MessagePayload:
-        """The payload."""
+        """Return the assembled payload."""
         rest = self._unread if self._rest is None else self._rest.getvalue()
         if self._long is None:
             return rest
@@ -210,7 +210,7 @@ class TextAssembler:
 
 
 def _text(written: bytes) -> str | None:
-    """The value of a JSON string. None if it isn't one, or if we would write it differently."""
+    """Return the value of a JSON string. None if it isn't one, or if we would write it differently."""
     try:
         text: str = from_json(written)
         return text if b"\\" not in written or orjson.dumps(text) == written else None

@@ -47,31 +47,31 @@ _INSTALL_FOLDERS = frozenset({"site-packages", "dist-packages"})
 
 
 def type_name(cls: type[Any]) -> str:
-    """The type name of the class, as AutoGen defines it."""
+    """Return the type name of the class, as AutoGen defines it."""
     if issubclass(cls, Message) and cls.DESCRIPTOR is not None:
         return str(cls.DESCRIPTOR.full_name)
     return cls.__name__
 
 
 def describe(cls: type[Any]) -> str:
-    """The class's ``module.qualname``, for error messages."""
+    """Return the class's ``module.qualname``, for error messages."""
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
 def is_class(candidate: object) -> TypeGuard[type[Any]]:
-    """Whether it is a class. ``list[int]`` isn't one, though Python 3.10 says so."""
+    """Return whether it is a class. ``list[int]`` isn't one, though Python 3.10 says so."""
     return isinstance(candidate, type) and not isinstance(candidate, GenericAlias)
 
 
 def is_structured(cls: object) -> bool:
-    """Whether ``cls`` is a dataclass or a pydantic model, whose instances are built from named fields."""
+    """Return whether ``cls`` is a dataclass or a pydantic model, whose instances are built from named fields."""
     if not is_class(cls):
         return False
     return dataclasses.is_dataclass(cls) or (issubclass(cls, BaseModel) and cls is not BaseModel)
 
 
 def is_message_class(cls: object) -> bool:
-    """Whether ``cls`` needs no serializer from the user: a dataclass, a pydantic model or a Protobuf message."""
+    """Return whether ``cls`` has built-in codecs: it is a dataclass, a pydantic model or a Protobuf message."""
     return is_structured(cls) or (is_class(cls) and issubclass(cls, Message) and cls.DESCRIPTOR is not None)
 
 
@@ -85,11 +85,11 @@ def _make_key(cls: type[Any]) -> str:
 
 # Limited, as classes that are created at run time would otherwise never be freed.
 class_key = cast(Callable[[type[Any]], str], lru_cache(maxsize=4096)(_make_key))
-"""``module:qualname``; for ``Model[Arg]`` of pydantic, the keys of the generic model and of its arguments."""
+"""Return a class's ``module:qualname``; for pydantic's ``Model[Arg]``, the keys of the model and its arguments."""
 
 
 def short_key(key: str) -> str:
-    """A class key without its modules, including those of its type arguments."""
+    """Return a class key without its modules, including those of its type arguments."""
     name, bracket, arguments = _MODULE_PART.sub("", key).partition("[")
     return name + bracket + _QUALIFIER.sub("", arguments)
 
@@ -103,7 +103,7 @@ def without_type_variable(name: str) -> str:
 
 
 def may_have_moved(cls: type[Any], module: str) -> bool:
-    """Whether ``cls`` may be the class of the same name that ``module`` defined in another release of the application.
+    """Return whether ``cls`` may be the class of its name that ``module`` defined in another application release.
 
     Names such as ``Status`` are common, so a library's class never stands in for that of another package.
     """
@@ -125,17 +125,17 @@ def _package_of(module: str) -> str:
 
 
 def _packages_with_agents() -> set[str]:
-    """An installed package that defines agents counts as part of the application."""
+    """Return the packages that define agents. Even installed ones count as part of the application."""
     return {_package_of(cls.__module__) for cls in subclasses(BaseAgent)}
 
 
 def is_current(cls: type[Any]) -> bool:
-    """Whether the name of ``cls`` in its module still refers to it; a notebook cell may have redefined it."""
+    """Return whether the class's name in its module still refers to it; a notebook cell may have redefined it."""
     return loaded_by_key(f"{cls.__module__}:{cls.__qualname__}") is cls
 
 
 def latest(cls: type[Any]) -> type[Any]:
-    """The newest definition of a class, which a notebook or Streamlit may have executed again."""
+    """Return the newest definition of a class, which a notebook or Streamlit may have executed again."""
     bound: object = getattr(sys.modules.get(cls.__module__), cls.__qualname__, None)
     if bound is cls:  # the usual case, for each response
         return cls
@@ -145,7 +145,7 @@ def latest(cls: type[Any]) -> type[Any]:
 
 
 def loaded_by_key(key: str) -> object:
-    """What ``module:qualname`` refers to now, or None. Avoids ``getattr``, with which a lazy module would import."""
+    """Look up ``module:qualname``, or return None. Avoids ``getattr``, with which a lazy module would import."""
     module, _, qualname = key.partition(":")
     found: object = sys.modules.get(module)
     for part in qualname.split("."):
@@ -154,7 +154,7 @@ def loaded_by_key(key: str) -> object:
 
 
 def choose(candidates: Iterable[type[Any]], key: str) -> type[Any] | None:
-    """The candidate with this key; None if there is none.
+    """Return the candidate with this key; None if there is none.
 
     Raises UnfitError, naming them, if it could be several.
     """
@@ -173,7 +173,7 @@ def choose(candidates: Iterable[type[Any]], key: str) -> type[Any] | None:
 
 
 def loaded_subclass(declared: type[Any], key: str) -> type[Any] | None:
-    """The loaded dataclass or model with this key that is ``declared`` or a subclass of it; None if there is none.
+    """Return the loaded dataclass or model with this key among ``declared`` and its subclasses, or None.
 
     Raises UnfitError if ``key`` could mean several.
     """
@@ -188,7 +188,7 @@ def loaded_subclass(declared: type[Any], key: str) -> type[Any] | None:
 
 
 def subclasses(declared: type[Any]) -> Iterator[type[Any]]:
-    """The class and all its loaded subclasses, at any depth."""
+    """Yield the class and all its loaded subclasses, at any depth."""
     seen: dict[int, type[Any]] = {}  # by identity: a metaclass may define equality, and make its classes unhashable
     pending = [declared]
     while pending:
@@ -230,7 +230,7 @@ _MODEL_MESSAGES = frozenset({
 
 
 def loaded_class(name: str, modules: Iterable[str]) -> type[Any] | None:
-    """The message class with this type name in one of the modules; None if there is none.
+    """Return the message class with this type name in one of the modules; None if there is none.
 
     Raises SerializationError, naming them, if there are several.
     """
@@ -245,14 +245,14 @@ def loaded_class(name: str, modules: Iterable[str]) -> type[Any] | None:
 
 
 def autogen_class(name: str) -> type[Any] | None:
-    """The public message class of AutoGen with this type name; None if there is none."""
+    """Return the public message class of AutoGen with this type name; None if there is none."""
     if name in _MODEL_MESSAGES and _MODELS not in sys.modules:
         importlib.import_module(_MODELS)
     return None if name == "UnknownPayload" else loaded_class(name, _AUTOGEN_MODULES)
 
 
 def how_to_register(name: str, content_type: str = content_types.JSON) -> str:
-    """Advice for a process that can't read messages of this type name and content type."""
+    """Return advice for a process that can't read messages of this type name and content type."""
     serializer = _SERIALIZER_NAMES.get(content_type)
     if serializer is None:
         return f"pass a serializer for {content_type} to runtime.add_message_serializer(...)"
@@ -260,7 +260,7 @@ def how_to_register(name: str, content_type: str = content_types.JSON) -> str:
 
 
 def namesakes(name: str, classes: Iterable[type[Any]]) -> str:
-    """The error message for several classes with one type name."""
+    """Return the error message for several classes with one type name."""
     names = sorted(map(describe, classes))
     which = " and ".join(names) if len(set(names)) > 1 else f"two definitions of {names[0]}"
     return (

@@ -32,17 +32,17 @@ SECRETS = (SecretStr, SecretBytes, Secret)
 
 
 def declares_secret(annotation: Any) -> bool:
-    """Whether values of this type may contain a secret."""
+    """Return whether values of this type may contain a secret."""
     return mentions(annotation, lambda cls: issubclass(cls, SECRETS))
 
 
 def holds_secret(value: Any) -> bool:
-    """Whether the value contains a secret."""
+    """Return whether the value contains a secret."""
     return find(value, lambda item: isinstance(item, SECRETS)) is not None
 
 
 def dump_revealed(dump: Callable[..., Any], *, has_secrets: bool) -> Any:
-    """The result of pydantic's ``dump(mode="json")``, with the real values."""
+    """Return the result of pydantic's ``dump(mode="json")``, with the real values."""
     data = dump(mode="json")
     return _reveal(data, dump(mode="python", fallback=None)) if has_secrets or _has_replaced_key(data) else data
 
@@ -54,7 +54,7 @@ def _has_replaced_key(data: Any) -> bool:
 
 
 def _reveal(data: Any, original: Any) -> Any:
-    """The JSON dump ``data``, with the real secrets and keys of the Python dump ``original``.
+    """Return the JSON dump ``data``, with the real secrets and keys of the Python dump ``original``.
 
     The two have one structure, except where a custom serializer has changed it. Such a place is left as it is.
     """
@@ -76,7 +76,7 @@ def _reveal(data: Any, original: Any) -> Any:
 
 
 def _dumped(item: Any) -> Any:
-    """As pydantic dumps it, but with the keys of dictionaries unchanged."""
+    """Dump the item as pydantic does, but with the keys of dictionaries unchanged."""
     if isinstance(item, dict):
         return {name: _dumped(inner) for name, inner in item.items()}
     return list(map(_dumped, item)) if isinstance(item, (list, tuple)) else to_jsonable_python(item)
@@ -92,7 +92,7 @@ _LEAVES = frozenset({str, int, float, bool, bytes, NoneType, datetime, set, froz
 
 
 def unset_tree(value: Any) -> dict[str, Any]:
-    """The unset tree; empty if every field was set."""
+    """Return the unset tree; empty if every field was set."""
     try:
         return _tree(value)
     except RecursionError:  # a cycle, which a custom serializer may break
@@ -138,37 +138,37 @@ _SERIALIZERS = (PlainSerializer, WrapSerializer)
 
 
 def only_validates(metadata: list[Any]) -> bool:
-    """Whether this ``Annotated`` metadata leaves the field's JSON to its declared type."""
+    """Return whether this ``Annotated`` metadata leaves the field's JSON to its declared type."""
     return all(isinstance(m, (AfterValidator, BeforeValidator, WrapValidator)) for m in filter(is_special, metadata))
 
 
 def only_serializes(metadata: list[Any]) -> bool:
-    """Whether this ``Annotated`` metadata changes the field's JSON, and nothing in it changes that back."""
+    """Return whether this ``Annotated`` metadata changes the field's JSON, and nothing in it changes that back."""
     special = [m for m in metadata if is_special(m) and not isinstance(m, AfterValidator)]
     return bool(special) and all(isinstance(m, _SERIALIZERS) for m in special)
 
 
 def has_serializer(cls: type[BaseModel], name: str) -> bool:
-    """Whether a custom serializer writes the field."""
+    """Return whether a custom serializer writes the field."""
     serializers = cls.__pydantic_decorators__.field_serializers.values()
     decorated = any({name, "*"} & set(item.info.fields) for item in serializers)
     return decorated or any(isinstance(m, _SERIALIZERS) for m in cls.model_fields[name].metadata)
 
 
 def has_parser(cls: type[BaseModel], name: str) -> bool:
-    """Whether a validator of the field gets its raw data, and so may undo what a serializer did."""
+    """Return whether a validator of the field gets its raw data, and so may undo what a serializer did."""
     validators = cls.__pydantic_decorators__.field_validators.values()
     decorated = any(item.info.mode != "after" and {name, "*"} & set(item.info.fields) for item in validators)
     return decorated or any(isinstance(m, (BeforeValidator, WrapValidator)) for m in cls.model_fields[name].metadata)
 
 
 def has_model_parser(cls: type[BaseModel]) -> bool:
-    """Whether a validator gets the raw data of the whole model."""
+    """Return whether a validator gets the raw data of the whole model."""
     return any(item.info.mode != "after" for item in cls.__pydantic_decorators__.model_validators.values())
 
 
 def has_shadowing_alias(cls: type[BaseModel]) -> bool:
-    """Whether the alias of one field is the name of another."""
+    """Return whether the alias of one field is the name of another."""
     for name, info in cls.model_fields.items():
         aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
         if any(isinstance(alias, str) and alias != name and alias in cls.model_fields for alias in aliases):
@@ -177,7 +177,7 @@ def has_shadowing_alias(cls: type[BaseModel]) -> bool:
 
 
 def reads_own_json(cls: type[BaseModel]) -> bool:
-    """Whether ``model_dump_json`` has the members that validation expects."""
+    """Return whether ``model_dump_json`` has the members that validation expects."""
     if cls.model_computed_fields and cls.model_config.get("extra") in {"allow", "forbid"}:
         return False
     if cls.model_config.get("serialize_by_alias") and any(

@@ -83,7 +83,7 @@ class ClassCodec(NamedTuple):
 
     @classmethod
     def of(cls, serializer: Any) -> ClassCodec:
-        """The parts of a ``MessageSerializer`` that the registry needs."""
+        """Return the parts of a ``MessageSerializer`` that the registry needs."""
         if isinstance(serializer, Serializer):
             return cls(serializer.data_content_type, serializer.write, serializer.read, serializer.fits)
         serialize = serializer.serialize
@@ -97,7 +97,7 @@ class ClassCodec(NamedTuple):
 
 
 def as_bytes(payload: object, origin: str) -> bytes:
-    """A payload from the user's code. Raises TypeError, naming ``origin``, if it is not bytes-like."""
+    """Convert a payload from the user's code to bytes. Raises TypeError, naming ``origin``, if it isn't bytes-like."""
     if type(payload) is bytes:
         return payload
     if isinstance(payload, (bytes, bytearray, memoryview)):
@@ -106,7 +106,7 @@ def as_bytes(payload: object, origin: str) -> bytes:
 
 
 def builtin_codecs(cls: type[Any]) -> tuple[ClassCodec, ...]:
-    """The codecs of a class, best first; empty if it isn't a message class.
+    """Return the codecs of a class, best first; empty if it isn't a message class.
 
     Plain JSON comes first, and is used if it loses nothing. Then tagged JSON, which never does. Last, for receivers
     that read nothing else, plain JSON whatever it loses.
@@ -127,13 +127,13 @@ def builtin_codecs(cls: type[Any]) -> tuple[ClassCodec, ...]:
 
 
 def is_builtin(serializer: Any) -> bool:
-    """Whether a serializer does the same as the built-in ones (AutoGen's own and our two JSON codecs)."""
+    """Return whether a serializer does the same as the built-in ones (AutoGen's own and our two JSON codecs)."""
     autogens = {DataclassJsonMessageSerializer, PydanticJsonMessageSerializer, ProtobufMessageSerializer}
     return type(serializer) in {JsonSerializer, TaggedJsonSerializer, ValueSerializer, *autogens}
 
 
 def fallback_serializers(annotation: Any) -> list[MessageSerializer[Any]]:
-    """Our serializers for a message type that AutoGen has none for."""
+    """Return our serializers for a message type that AutoGen has none for."""
     cls = get_origin(annotation) or annotation
     if is_structured(cls):
         return [JsonSerializer(cls), TaggedJsonSerializer(cls)]
@@ -162,7 +162,7 @@ class PayloadRegistry:
     """The serializers of one runtime."""
 
     def __init__(self, on_change: Callable[[], None] | None = None) -> None:
-        """``on_change`` is called whenever ``readable`` has changed, so that it can be published."""
+        """Create a registry that calls ``on_change`` whenever ``readable`` has changed, so that it is published."""
         self._custom: dict[str, dict[str, MessageSerializer[Any]]] = {}
         self._builtin: dict[str, tuple[ClassCodec, ...]] = {}
         self._classes: dict[str, type[Any]] = {}
@@ -177,7 +177,7 @@ class PayloadRegistry:
             self._prepare(cls)
 
     def readable(self) -> dict[str, tuple[str, ...]]:
-        """Content types by type name, best first, for this process's record; without reserved names."""
+        """Return content types by type name, best first, for this process's record; without reserved names."""
         return dict(self._readable)
 
     def add(self, serializer: MessageSerializer[Any] | Sequence[MessageSerializer[Any]]) -> None:
@@ -189,8 +189,8 @@ class PayloadRegistry:
         """
         check_serializers(serializer)
         if isinstance(serializer, Sequence):
-            for one in serializer:
-                self.add(one)
+            for item in serializer:
+                self.add(item)
             return
         _check(serializer)
         cls = getattr(serializer, "cls", None)
@@ -237,18 +237,18 @@ class PayloadRegistry:
         self._modules.add(getattr(getattr(factory, "func", factory), "__module__", "__main__"))  # `func` of a partial
 
     def name_of(self, cls: type[Any]) -> str:
-        """The type name of a message class."""
+        """Return the type name of a message class."""
         return self._own_names.get(cls) or VALUE_NAMES.get(cls) or type_name(cls)
 
     def name_of_message(self, message: Any) -> str:
-        """The type name of a message."""
+        """Return the type name of a message."""
         entry = self._entries.get(type(message))
         if entry is not None:
             return entry[0]
         return _checked_type_name(message) if type(message) is UnknownPayload else self.name_of(type(message))
 
     def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, bytes | LongText]:
-        """Type name, content type and payload of a message, for a receiver that reads ``accepts``.
+        """Return the type name, content type and payload of a message, for a receiver that reads ``accepts``.
 
         Raises SerializationError if the class or the message can't be serialized, or if the receiver reads none
         of the content types that this process writes.
@@ -282,12 +282,12 @@ class PayloadRegistry:
         )
 
     def fingerprint(self, message: Any) -> tuple[str, bytes]:
-        """Type name and bytes that identify a message in stored outcomes, including those of release 0.1.0."""
+        """Return the type name and bytes that identify a message in stored outcomes, also those of release 0.1.0."""
         name, content_type, payload = self.encode(message, {})
         return name, simplified(content_type, bytes(payload))[1]
 
     def gather(self, frame: Fragmentable, size_bytes: int) -> PayloadBuffer:
-        """Returns an assembler for a payload that arrives in fragments. ``decode`` accepts its result."""
+        """Return an assembler for a payload that arrives in fragments. ``decode`` accepts its result."""
         if (
             not isinstance(frame, f.Agent)
             and type(self._readers.get((frame.type_name, frame.content_type))) is TextReader
@@ -296,7 +296,7 @@ class PayloadRegistry:
         return in_memory(frame, size_bytes)
 
     def decode(self, type_name: str, content_type: str, payload: MessagePayload) -> Any:
-        """The message, or AutoGen's UnknownPayload if its class is unknown here.
+        """Decode a message, or return AutoGen's UnknownPayload if its class is unknown here.
 
         Raises SerializationError if the payload can't be read, or if the type name could mean several loaded
         classes.
@@ -318,7 +318,7 @@ class PayloadRegistry:
             raise unreadable(type_name, content_type, payload, error) from bounded(error)
 
     def decode_response(self, type_name: str, content_type: str, payload: MessagePayload, request: Any = None) -> Any:
-        """As ``decode``, but with the newest definition of the class. Handlers keep the one that they declare.
+        """Decode a response with the newest definition of its class. Handlers keep the one that they declare.
 
         If ``request`` is an UnknownPayload, the caller works without classes, so AutoGen's are not used either.
         """
@@ -338,7 +338,7 @@ class PayloadRegistry:
         return self.decode(type_name, content_type, payload)
 
     def _decode_unregistered(self, name: str, content_type: str, payload: bytes) -> Any:
-        """The message as one of AutoGen's classes, if it is one, or else as an UnknownPayload.
+        """Decode the message as one of AutoGen's classes, if it is one, or else as an UnknownPayload.
 
         AutoGen's classes are never registered implicitly, so that their names stay free for the user's.
         """
@@ -349,7 +349,7 @@ class PayloadRegistry:
         return UnknownPayload(name, *simplified(content_type, payload))
 
     def to_log_text(self, message: Any) -> str:
-        """The message as JSON, as AutoGen's log records have it, with secrets masked. Never raises."""
+        """Return the message as JSON, as AutoGen's log records have it, with secrets masked. Never raises."""
         cls: Any = type(message)
         try:
             if isinstance(message, UnknownPayload):  # without its class, secrets can't be masked
@@ -482,7 +482,7 @@ def decode_as(cls: Any, name: str, content_type: str, payload: bytes) -> Any:
 
 
 def _has_fields_of(cls: type[Any], content_type: str, payload: bytes) -> bool:
-    """Whether the payload has exactly the fields of ``cls``, unlike that of a user's class with the same name."""
+    """Return whether the payload has exactly the fields of ``cls``, unlike that of a user's class of the same name."""
     try:
         data = json_text.decode(payload)
         names = set(data["value"] if content_type == content_types.TAGGED_JSON else data)
@@ -498,7 +498,7 @@ def _is_autogens(message: Any, name: str) -> bool:
 
 
 def _check(serializer: MessageSerializer[Any]) -> None:
-    """Raises SerializationError unless it has a type name and a content type; AutoGen's protocol class returns None."""
+    """Raise SerializationError without a valid type name and content type; AutoGen's protocol class returns None."""
     for name, example in (("type_name", "the name of the message class"), ("data_content_type", "such as 'text/csv'")):
         value = getattr(serializer, name, None)
         if not isinstance(value, str) or not value:
@@ -509,7 +509,7 @@ def _check(serializer: MessageSerializer[Any]) -> None:
 
 
 def _encode_unknown(message: UnknownPayload, accepts: Accepts) -> tuple[str, str, bytes]:
-    """An UnknownPayload unchanged; a text is encoded as UTF-8.
+    """Pass an UnknownPayload on unchanged; a text is encoded as UTF-8.
 
     Raises SerializationError if it can't be sent, or if the receiver reads its type in other content types only.
     """
@@ -537,17 +537,17 @@ def _raise_unserializable(cls: type[Any]) -> NoReturn:
 
 
 def _supersedes(new: type[Any], old: type[Any]) -> bool:
-    """Whether ``new`` is a new definition of ``old``, for instance from a notebook cell that ran again."""
+    """Return whether ``new`` is a new definition of ``old``, for instance from a notebook cell that ran again."""
     return class_key(new) == class_key(old) and is_current(new) and not is_current(old)
 
 
 def _is_anything(cls: type[Any]) -> bool:
-    """Whether AutoGen uses this class for Any or None."""
+    """Return whether AutoGen uses this class for Any or None."""
     return cls is NoneType or (cls.__name__ == "AnyType" and cls.__module__.startswith("autogen_core"))
 
 
 def _autogen_text(message: Any) -> str | None:
-    """A dataclass in the JSON that AutoGen writes; None if it can't."""
+    """Return a dataclass in the JSON that AutoGen writes; None if it can't."""
     if not dataclasses.is_dataclass(message) or isinstance(message, type):
         return None
     try:

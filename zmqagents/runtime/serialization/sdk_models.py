@@ -50,7 +50,7 @@ def is_sdk_class(cls: type[Any]) -> bool:
 
 def holds_sdk_model(value: Any) -> bool:
     """Return whether the value is or contains a model of an SDK."""
-    return find(value, lambda one: is_sdk_class(type(one))) is not None
+    return find(value, lambda item: is_sdk_class(type(item))) is not None
 
 
 def _parsed_fields(value: Any) -> dict[str, Any]:
@@ -113,7 +113,11 @@ def _build(unpacked: UnpackedModel, fields: dict[str, Any], extra: dict[str, Any
         built.model_fields_set.intersection_update(unpacked.fields_set)
     else:
         built = cls(
-            **{one.name: fields[one.name] for one in dataclasses.fields(cls) if one.init and one.name in fields}
+            **{
+                field.name: fields[field.name]
+                for field in dataclasses.fields(cls)
+                if field.init and field.name in fields
+            }
         )
     # Validators and ``__post_init__`` have run a second time, and may have changed the values again.
     for name in fields.keys() & dict(children(built)):

@@ -31,23 +31,23 @@ class Serializer(Generic[T]):
     data_content_type: str
 
     write: Callable[[Any], bytes | LongText]
-    """As ``serialize``, but raises what the underlying library raises."""
+    """The encoder behind ``serialize``. It raises what the underlying library raises."""
 
     read: Callable[[Part], Any]
-    """As ``deserialize``, but accepts memory views, too, and raises what the library or the message class raises."""
+    """The decoder behind ``deserialize``. It accepts memory views too, and raises what the library or class does."""
 
     fits: Callable[[Any], bool] | None = None
     """Whether a message is represented without loss; None if that is always so."""
 
     def serialize(self, message: T) -> bytes:
-        """The payload. Raises SerializationError."""
+        """Encode a message. Raises SerializationError."""
         try:
             return bytes(self.write(message))
         except Exception as error:  # noqa: BLE001 - the message class may raise anything
             raise unwritable(message, error) from bounded(error)
 
     def deserialize(self, payload: bytes) -> T:
-        """The message. Raises SerializationError."""
+        """Decode a payload. Raises SerializationError."""
         try:
             message: T = self.read(payload)
         except Exception as error:  # noqa: BLE001 - the message class may raise anything
@@ -59,7 +59,7 @@ class Serializer(Generic[T]):
 
 
 def unwritable(message: Any, error: BaseException) -> SerializationError:
-    """The error for a message that can't be written. It names the field where the format's library doesn't."""
+    """Return the error for a message that can't be written. It names the field if the format's library doesn't."""
     reason = str(bounded(error))
     path = None
     with contextlib.suppress(RecursionError):
@@ -72,7 +72,7 @@ def unwritable(message: Any, error: BaseException) -> SerializationError:
 
 
 def unreadable(type_name: str, content_type: str, payload: MessagePayload, error: BaseException) -> SerializationError:
-    """The error for a payload that can't be read."""
+    """Return the error for a payload that can't be read."""
     reason = str(bounded(error))
     failure = SerializationError(
         f"a payload of type {type_name!r} ({content_type}, {len(payload):,} bytes) can't be read: {reason}"

@@ -58,19 +58,19 @@ class Shape(ABC):
     """The key of the values here, if they all have the same."""
 
     def exact(self, value: Any) -> bool:
-        """Whether the plain data of ``value`` alone leads back to an equal value of the same class."""
+        """Return whether the plain data of ``value`` alone leads back to an equal value of the same class."""
         return self.closed
 
     def key_of(self, value: Any) -> str:
-        """The key that distinguishes ``value`` from the values of other shapes."""
+        """Return the key that distinguishes ``value`` from the values of other shapes."""
         return self.key
 
     def claims(self, key: str) -> bool:
-        """Whether a value with this key in the type table is allowed here."""
+        """Return whether a value with this key in the type table is allowed here."""
         return key == self.key
 
     def convert(self, value: Any) -> Any:
-        """The value, with whatever ``dump`` refuses in it converted to the declared type, as far as that is possible.
+        """Convert whatever ``dump`` refuses in the value to the declared type, as far as that is possible.
 
         Raises ValueError or TypeError if it is not.
         """
@@ -78,24 +78,25 @@ class Shape(ABC):
 
     @abstractmethod
     def accepts(self, value: Any) -> bool:
-        """Whether a value of this class is allowed here."""
+        """Return whether a value of this class is allowed here."""
 
     @abstractmethod
     def dump(self, value: Any, *, binary: bool) -> Dumped:
-        """Plain data, and the type table or None. ``binary``: the format supports bytes and non-finite floats.
+        """Return the value's plain data, and its type table or None.
 
-        Raises UnfitError, or what the underlying library raises, if the value can't be written.
+        ``binary`` says that the format supports bytes and non-finite floats. Raises UnfitError, or what the underlying
+        library raises, if the value can't be written.
         """
 
     @abstractmethod
     def load(self, data: Any, table: TypeTable | None) -> Any:
-        """The value. Raises UnfitError, or what the class raises, if the data can't be read."""
+        """Build the value. Raises UnfitError, or what the class raises, if the data can't be read."""
 
 
 def dump_parts(
     parts: Iterable[tuple[Any, Shape, Any]], *, binary: bool, place: str = "{}"
 ) -> tuple[dict[Any, Any], dict[str, Any]]:
-    """The plain data and the type tables of (name, shape, value), by name.
+    """Return the plain data and the type tables of (name, shape, value), by name.
 
     Raises UnfitError, in whose path ``place`` shows the name.
     """
@@ -113,7 +114,7 @@ def dump_parts(
 
 
 def load_parts(shapes: Mapping[str, Shape], data: dict[str, Any], tables: dict[str, Any]) -> dict[str, Any]:
-    """The values of those ``shapes`` that ``data`` has, by name. Raises UnfitError, naming the place."""
+    """Load the values of those ``shapes`` that ``data`` has, by name. Raises UnfitError, naming the place."""
     values: dict[str, Any] = {}
     for name, shape in shapes.items():
         if name in data:
@@ -126,14 +127,14 @@ def load_parts(shapes: Mapping[str, Shape], data: dict[str, Any], tables: dict[s
 
 
 def join(key: str | None, children: dict[str, Any] | None) -> TypeTable | None:
-    """A type table from the class here and the tables of what is inside."""
+    """Build a type table from the class here and the tables of what is inside."""
     if not children:
         return key
     return children if key is None else [key, children]
 
 
 def split(table: Any) -> tuple[str | None, dict[str, Any]]:
-    """The inverse of ``join``. Raises UnfitError if it isn't a type table."""
+    """Split a type table into its class key and its children's tables. Raises UnfitError if it is malformed."""
     if table is None:
         return None, {}
     if isinstance(table, str):
@@ -146,13 +147,13 @@ def split(table: Any) -> tuple[str | None, dict[str, Any]]:
 
 
 def kind_of(value: Any) -> str:
-    """The name of a value's class for error messages."""
+    """Return the name of a value's class for error messages."""
     cls = type(value)
     return cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
 
 
 def bounded(error: BaseException) -> BaseException:
-    """The error in a form that can be logged: short, and without pydantic's input values, which may be secrets."""
+    """Return the error in a form for logs: short, and without pydantic's input values, which may be secrets."""
     if isinstance(error, ValidationError):
         if error.error_count() > _MAX_LISTED_ERRORS:
             return UnfitError(f"{error.error_count():,} validation errors for {error.title[:_MAX_TEXT_CHARS]}")
@@ -165,6 +166,6 @@ def bounded(error: BaseException) -> BaseException:
 
 
 def python_scalar(value: Any) -> Any:
-    """The equal ``bool``, ``int`` or ``float`` for a numpy scalar; any other value unchanged. Never imports numpy."""
+    """Convert a numpy scalar to ``bool``, ``int`` or ``float``, and leave other values alone. Never imports numpy."""
     generic: Any = getattr(sys.modules.get("numpy"), "generic", ())
     return value.item() if isinstance(value, generic) and value.dtype.kind in "biuf" else value

@@ -61,11 +61,11 @@ class FrozenState(dict[str, Any]):
     """A state that nobody changes any more, at any depth. It is encoded once, however often it is saved."""
 
     encoded: tuple[int, bytes] | None = None
-    """Its version and its JSON."""
+    """The cached state version and JSON."""
 
 
 def encode_state(state: Mapping[str, Any], version: int = 1) -> bytes:
-    """The state as JSON. Raises SerializationError, naming the field, for a value that could not be restored."""
+    """Encode the state as JSON. Raises SerializationError, naming the field, for a value that can't be restored."""
     if not isinstance(state, FrozenState):
         return _encode(dict(state), version, compact=False)
     if state.encoded is None or state.encoded[0] != version:
@@ -84,7 +84,7 @@ def _encode(data: dict[str, Any], version: int, *, compact: bool) -> bytes:
 
 
 def decode_state(payload: bytes, *, lenient: bool = False) -> dict[str, Any]:
-    """The inverse of ``encode_state``. Raises SerializationError.
+    """Decode a state, restoring its types. Raises SerializationError.
 
     With ``lenient``, an enum member whose class or value no longer exists becomes its value, for a migration to mend.
     """
@@ -96,7 +96,7 @@ def decode_state(payload: bytes, *, lenient: bool = False) -> dict[str, Any]:
 
 
 def version_of(payload: bytes) -> int:
-    """The version of an encoded state; 1 if it names none, or can't be read."""
+    """Return the version of an encoded state; 1 if it names none, or can't be read."""
     if b'{"$types": {"version": ' not in payload and not payload.startswith(b"{\t"):
         return 1
     try:
@@ -113,7 +113,7 @@ def _version_in(tree: Any) -> int:
 
 
 def split_state(payload: bytes) -> tuple[Any, Any]:
-    """The plain JSON value of an encoded state, and its type tree or None. Raises ValueError."""
+    """Return the plain JSON value of an encoded state, and its type tree or None. Raises ValueError."""
     text = payload.decode()
     if empty := _EMPTY_VERSIONED.fullmatch(text):
         return {}, {"version": int(empty[1].translate(_TO_DIGITS), 2)}
@@ -125,7 +125,9 @@ def split_state(payload: bytes) -> tuple[Any, Any]:
 
 
 def join_state(data: dict[str, Any], tree: Any, *, compact: bool = False) -> bytes:
-    """The inverse of ``split_state``. Raises TypeError unless ``tree`` is None, or an object with a valid version.
+    """Encode plain data with its type tree.
+
+    Raises TypeError unless ``tree`` is None, or an object with a valid version.
 
     ``compact`` is several times faster, but only for finite numbers: orjson writes the others as null.
     """
@@ -162,7 +164,7 @@ def _base64(value: bytes) -> str:
 
 
 def _dump_time(value: dt.datetime | dt.time) -> str:
-    """ISO 8601, followed by the name of the time zone in brackets, if it has one."""
+    """Format as ISO 8601, followed by the name of the time zone in brackets, if it has one."""
     zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
     return f"{value.isoformat()}[{zone}]" if zone else value.isoformat()
 
@@ -202,7 +204,7 @@ _SCALARS = {
 
 
 def is_json(value: Any) -> bool:
-    """Whether a container needs no type tree, as most don't. Finding out is much cheaper than ``_dump``'s copy."""
+    """Return whether a container needs no type tree, as most don't. This is much cheaper than ``_dump``'s copy."""
     if type(value) is dict:
         for key in value:
             if type(key) is not str:
@@ -218,7 +220,7 @@ def is_json(value: Any) -> bool:
 
 
 def _dump(value: Any) -> tuple[Any, Any]:
-    """The value as plain data, and its type tree or None. Raises UnfitError."""
+    """Return the value as plain data, and its type tree or None. Raises UnfitError."""
     if type(value) is dict:
         data, node = _dump_mapping(value)
     elif isinstance(value, enum.Enum):
@@ -278,7 +280,7 @@ def _dump_mapping(value: Mapping[Any, Any]) -> tuple[Any, dict[str, Any]]:
 
 
 def _name_keys(value: Mapping[Any, Any]) -> tuple[dict[str, Any], Any]:
-    """The mapping with unique string keys, as ``json.dumps`` names them, and the node that restores the real keys."""
+    """Return the mapping with unique string keys, named as by ``json.dumps``, and the node that restores its keys."""
     if all(type(key) is int for key in value):  # the common case needs no table of keys
         return {str(key): item for key, item in value.items()}, "int"
     data: dict[str, Any] = {}
@@ -297,7 +299,7 @@ def _name_keys(value: Mapping[Any, Any]) -> tuple[dict[str, Any], Any]:
 
 
 def _mapping_type(value: Mapping[Any, Any]) -> dict[str, str]:
-    """The tree's members that name the mapping's class. Empty if it is restored as an equal ``dict``."""
+    """Return the tree's members that name the mapping's class. Empty if it is restored as an equal ``dict``."""
     if isinstance(value, defaultdict) and value.default_factory and value.default_factory in _FACTORIES.values():
         return {"type": "defaultdict", "factory": value.default_factory.__name__}
     return {"type": type(value).__name__} if type(value) in _MAPPINGS.values() else {}
@@ -348,10 +350,10 @@ class _Loader:
         return mapping if kind is None else _MAPPINGS[kind](mapping)
 
     def _load_named_tuple(self, items: list[Any], key: str) -> tuple[Any, ...]:
-        """A plain tuple, which is equal, if its class is gone or no longer has so many fields."""
+        """Build the named tuple, or an equal plain one if its class is gone or no longer takes this many fields."""
         cls = loaded_by_key(key)
         if not _is_named_tuple(cls):
-            namesakes = [one for one in self._namesakes(tuple, key) if _is_named_tuple(one)]
+            namesakes = [moved for moved in self._namesakes(tuple, key) if _is_named_tuple(moved)]
             cls = namesakes[0] if len(namesakes) == 1 else None
         if is_class(cls) and len(cls._fields) - len(cls._field_defaults) <= len(items) <= len(cls._fields):
             named: tuple[Any, ...] = cls._make([*items, *map(cls._field_defaults.get, cls._fields[len(items) :])])
@@ -364,7 +366,7 @@ class _Loader:
         return self.load(*keys[name]) if name in keys else name
 
     def _load_enum(self, value: Any, node: dict[str, Any]) -> Any:
-        """The enum's member. The class is optional if its members equal their values, as those of an IntEnum do."""
+        """Return the enum's member. The class is optional if its members equal their values, as an IntEnum's do."""
         try:
             return self._enum_class(node["class"], value)(value)
         except ValueError:
@@ -391,7 +393,7 @@ def _is_named_tuple(cls: object) -> bool:
 
 
 def _moved_classes(base: type[Any], key: str) -> list[type[Any]]:
-    """The loaded subclasses of ``base`` that have the name in this class key, and another module."""
+    """Return the loaded subclasses of ``base`` that have the name in this class key, and another module."""
     module, _, name = key.partition(":")
     return [cls for cls in subclasses(base) if cls.__qualname__ == name and may_have_moved(cls, module)]
 

@@ -99,7 +99,7 @@ class RunRecorder:
             self._ended.clear()
 
     def since(self, last: int) -> stats.Runs:
-        """The runs that ended after number ``last``, and those still running. Recording continues for a while."""
+        """Return the runs that ended after number ``last``, and the running ones. Recording continues for a while."""
         now_s = monotonic()
         self._stop_if_unwatched(now_s)
         self.watched = True
@@ -109,7 +109,7 @@ class RunRecorder:
         return stats.Runs(self._last, ended, running, self._left_out)
 
     def running(self, agent: AgentKey) -> list[tuple[Any, Started]]:
-        """The handlers of one agent that are running, the oldest first."""
+        """Return the handlers of one agent that are running, the oldest first."""
         return [(handler, run) for handler, run in self._running.items() if run[0] == agent]
 
     @staticmethod
@@ -174,7 +174,7 @@ class Tally:
         return self.started - self.count - sum(failed.count for failed in list(self.errors.values()))
 
     def failed(self, error: BaseException) -> Tally:
-        """The tally of the messages that end with an exception of this class."""
+        """Return the tally of the messages that end with an exception of this class."""
         name = type(error).__name__
         found = self.errors.get(name)
         if found is None:
@@ -202,11 +202,11 @@ class TallyTable(dict[Key, Tally]):
         return tally
 
     def is_idle(self) -> bool:
-        """Whether nothing runs; any thread may ask."""
+        """Return whether nothing runs; any thread may ask."""
         return not any(tally.running for tally in list(self._rows.values()))
 
     def rows(self) -> list[StatsRow]:
-        """The tallies as rows of ``Stats``."""
+        """Return the tallies as rows of ``Stats``."""
         found = []
         for (sender, place, message, is_call), tally in list(self._rows.items()):
             kind = "call" if is_call else "event"
@@ -247,7 +247,7 @@ class LagMeter:
             self._longest_s = 0.0
 
     def lag(self) -> Lag:
-        """The lag for ``Stats``."""
+        """Return the lag for ``Stats``."""
         self._rotate()
         buckets = self._tally.buckets
         longest_s = max(self._longest_s, self._before_s)
@@ -284,7 +284,7 @@ class Counts:
         self.lag.add(late_s)
 
     def dead_letter(self, topic_type: str) -> None:
-        """An event on a topic of this type did not reach an agent."""
+        """Count an event on a topic of this type that did not reach an agent."""
         name = without_uuids(topic_type)
         if name not in self.dead_letters and len(self.dead_letters) >= MAX_ROWS:
             name = OTHERS

@@ -34,7 +34,7 @@ class EventLog:
         """Whether the logger is enabled."""
 
     def text_of(self, message: Any) -> str:
-        """The message as JSON text, for records and spans."""
+        """Return the message as JSON text, for records and spans."""
         return self._payloads.to_log_text(message)
 
     def message(
@@ -45,25 +45,25 @@ class EventLog:
         kind: MessageKind,
         stage: DeliveryStage,
     ) -> None:
-        """A message was sent or delivered."""
+        """Log that a message was sent or delivered."""
         text = self.text_of(message)
         _logger.info(MessageEvent(payload=text, sender=sender, receiver=receiver, kind=kind, delivery_stage=stage))
 
     def dropped(
         self, message: Any, sender: AgentId | None, receiver: AgentId | TopicId | None, kind: MessageKind
     ) -> None:
-        """An intervention handler dropped a message."""
+        """Log that an intervention handler dropped a message."""
         if self.enabled():
             text = self.text_of(message)
             _logger.info(MessageDroppedEvent(payload=text, sender=sender, receiver=receiver, kind=kind))
 
     def handler_exception(self, message: Any, agent: AgentId, error: BaseException) -> None:
-        """A handler raised."""
+        """Log a handler's exception."""
         if self.enabled():
             text = self.text_of(message)
             _logger.info(MessageHandlerExceptionEvent(payload=text, handling_agent=agent, exception=error))
 
     def construction_exception(self, agent: AgentId, error: BaseException) -> None:
-        """A factory raised."""
+        """Log an agent factory's exception."""
         if self.enabled():
             _logger.info(AgentConstructionExceptionEvent(agent_id=agent, exception=error))

@@ -69,7 +69,7 @@ class Metric(NamedTuple):
 
 
 def metrics_of(stats: Stats) -> list[Metric]:
-    """All metrics, also those without a value."""
+    """Return all metrics, including those without a value."""
     calls = [row for row in stats.handled if row.kind == "call"]
     events = [row for row in stats.handled if row.kind == "event"]
     lag = stats.lag
@@ -195,7 +195,7 @@ def _count(
 
 
 def _sums(values: Iterable[tuple[Attributes, ValueT]]) -> dict[Attributes, ValueT]:
-    """The values with the same attributes, added up."""
+    """Add up the values that have the same attributes."""
     found: dict[Attributes, ValueT] = {}
     for attributes, value in values:
         found[attributes] = found[attributes] + value if attributes in found else value
@@ -215,7 +215,7 @@ def _running(stats: Stats) -> dict[Attributes, int]:
 
 
 def _waiting(stats: Stats) -> dict[Attributes, int]:
-    return _sums((((AGENT, one.to), ("zmqagents.reason", one.why)), one.count) for one in stats.waiting)
+    return _sums((((AGENT, waiting.to), ("zmqagents.reason", waiting.why)), waiting.count) for waiting in stats.waiting)
 
 
 def _peers(stats: Stats) -> dict[Attributes, int]:
@@ -237,7 +237,10 @@ class PrometheusPage:
     """Serves the metrics until ``close``. ``take`` is called in a thread, and raises TimeoutError if it takes long."""
 
     def __init__(self, address: str, take: Callable[[], Stats]) -> None:
-        """Raises ConfigError if prometheus_client is missing. A port in use is only logged, so agents still run."""
+        """Start serving.
+
+        Raises ConfigError if prometheus_client is missing. A port in use is only logged, so agents still run.
+        """
         try:
             from prometheus_client import CollectorRegistry, start_http_server  # noqa: PLC0415 - an extra
         except ImportError:
@@ -247,7 +250,7 @@ class PrometheusPage:
         self._take = take
         self._server: Any = None
         self.url = ""
-        """Empty if the port was in use."""
+        """The page's URL; empty if the port was in use."""
         registry = CollectorRegistry(auto_describe=False)
         registry.register(self)
         host, _, port = address.rpartition(":")
@@ -272,7 +275,7 @@ class PrometheusPage:
         return [] if self._server is None else tcp_sockets([self._server.server_address])
 
     def collect(self) -> Iterator[Any]:
-        """See prometheus_client's Collector. While the event loop is blocked, only that fact is reported."""
+        """Yield the metrics for prometheus_client. While the event loop is blocked, only that fact is reported."""
         from prometheus_client.core import GaugeMetricFamily  # noqa: PLC0415 - an extra
 
         try:

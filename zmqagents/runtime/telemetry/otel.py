@@ -22,11 +22,11 @@ class StatsProducer(MetricProducer):
     """Samples the statistics whenever a reader collects. ``take`` returns None before the runtime starts."""
 
     def __init__(self, take: Callable[[float], Stats | None]) -> None:
-        """``take`` may be called from any thread, and raises TimeoutError after the given seconds."""
+        """Sample with ``take``, which any thread may call, and which raises TimeoutError after the given seconds."""
         self._take = take
 
     def produce(self, timeout_millis: float = 10_000) -> Iterable[sdk.ScopeMetrics]:
-        """See MetricProducer."""
+        """Yield the metrics that have values."""
         stats = self._take(timeout_millis / 1_000)
         if stats is None:
             return

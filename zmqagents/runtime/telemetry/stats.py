@@ -28,9 +28,9 @@ class StatsRequest(Struct, omit_defaults=True):
     """The optional parts of a request for statistics."""
 
     runs: int | None = None
-    """The handlers that have run since the one of this number, 0 for the first poll. None asks for none."""
+    """The number of the run after which to report runs, 0 for the first poll. None asks for none."""
     agent: str = ""
-    """``type/key`` of an agent: whether the process has it."""
+    """The ``type/key`` of an agent to look for in the process."""
 
 
 class StatsRow(Struct, omit_defaults=True):
@@ -101,7 +101,7 @@ class Queue(Struct):
     total_s: float = 0.0
     """The sum of their waiting times."""
     buckets: list[int] = field(default_factory=list)
-    """Their waiting times, by ``BOUNDS_S``."""
+    """Counts by waiting time, in the buckets of ``BOUNDS_S``."""
     histogram_us: dict[int, int] = field(default_factory=dict)
     """Counts by waiting time in microseconds, rounded down to two significant digits."""
 
@@ -155,7 +155,7 @@ class Run(Struct, omit_defaults=True):
     began_ms: float
     """When it started, by the clock of its process, in milliseconds since 1970."""
     taken_s: float
-    """Its duration; so far, if it is still running."""
+    """The run's duration; so far, if it is still running."""
     sender: str = ""
     """``type/key`` of the agent that sent the message, if one did."""
     error: str = ""
@@ -163,7 +163,7 @@ class Run(Struct, omit_defaults=True):
     chain: str = ""
     """The id that it shares with all handlers that its calls have led to, in all processes; empty if it is alone."""
     number: int = 0
-    """Its number in the order in which runs end; 0 while it runs."""
+    """The run's number in the order in which runs end; 0 while it runs."""
 
 
 class Runs(Struct):
@@ -181,9 +181,9 @@ class Stats(Struct):
     """A sample of the statistics of one process."""
 
     process: str
-    """Its instance id."""
+    """The process's instance id."""
     node: str
-    """Its node id, in 32 hexadecimal digits."""
+    """The process's node id, in 32 hexadecimal digits."""
     version: str = ""
     """The version of zmqagents."""
     host: str = ""
@@ -201,7 +201,7 @@ class Stats(Struct):
     handled: list[StatsRow] = field(default_factory=list)
     """What its agents have handled, whoever sent it."""
     called: list[StatsRow] = field(default_factory=list)
-    """Its calls to other processes, including undeliverable ones, with the latency that the callers measured."""
+    """Calls to other processes, including undeliverable ones, with the latency that the callers measured."""
     published: list[StatsRow] = field(default_factory=list)
     """The events that it has published."""
     calls_pending: int = 0
@@ -223,20 +223,20 @@ class Stats(Struct):
     backlogs: list[Backlog] = field(default_factory=list)
     """The backlog of each agent type that it hosts, if it has a store."""
     store_reachable: bool = True
-    """False while its requests to the state store have been failing for some seconds."""
+    """Whether the state store is reachable: False while requests to it have been failing for some seconds."""
     split_from: list[str] = field(default_factory=list)
     """The processes of its cluster that use the same store, but that it can't reach."""
     yields_to: dict[str, str] = field(default_factory=dict)
-    """By agent type: the other cluster that has claimed the store, and to which it leaves the stored work."""
+    """The other cluster that has claimed the store, and to which the process leaves stored work, by agent type."""
     input_tokens: dict[str, int] = field(default_factory=dict)
     output_tokens: dict[str, int] = field(default_factory=dict)
-    """Of the paid model calls of hosted agents, by agent type."""
+    """The input and output tokens of the paid model calls of hosted agents, by agent type."""
     unreachable: list[str] = field(default_factory=list)
     """The instance ids of the members that it has tried to connect to in vain."""
     job_warnings: dict[str, int] = field(default_factory=dict)
     """The warnings that jobs have got in this process, by agent type."""
     shares_with: dict[str, str] = field(default_factory=dict)
-    """By agent type: another live cluster that hosts it too, on a store that no cluster has claimed."""
+    """Another live cluster that hosts the type too, on a store that no cluster has claimed, by agent type."""
     unread_signals: dict[str, int] = field(default_factory=dict)
     """The signals that jobs had not read when they succeeded in this process, by agent type."""
 
@@ -258,7 +258,7 @@ _BUCKET_STARTS_US = (1, *(round(bound_s * 1e6) for bound_s in BOUNDS_S))
 
 
 def buckets_of(histogram_us: Mapping[int, int]) -> list[int]:
-    """A histogram's counts in the buckets of ``BOUNDS_S``, without trailing zeros."""
+    """Return a histogram's counts in the buckets of ``BOUNDS_S``, without trailing zeros."""
     buckets = [0] * (_BUCKET_OF_BIN[max(histogram_us)] + 1) if histogram_us else []
     for bin_us, count in histogram_us.items():
         buckets[_BUCKET_OF_BIN[bin_us]] += count
@@ -266,7 +266,7 @@ def buckets_of(histogram_us: Mapping[int, int]) -> list[int]:
 
 
 def merged(rows: Iterable[StatsRow | Queue]) -> Counter[int]:
-    """The sum of the rows' histograms. Release 0.1.0 reports only buckets, which count at their lower bounds."""
+    """Add up the rows' histograms. Release 0.1.0 reports only buckets, which count at their lower bounds."""
     total: Counter[int] = Counter()
     for row in rows:
         total.update(row.histogram_us or dict(zip(_BUCKET_STARTS_US, row.buckets, strict=False)))
@@ -274,7 +274,7 @@ def merged(rows: Iterable[StatsRow | Queue]) -> Counter[int]:
 
 
 def percentile_s(histogram_us: Mapping[int, int], percent: int) -> float:
-    """The nearest-rank percentile; 0 if the histogram is empty."""
+    """Return the nearest-rank percentile; 0 if the histogram is empty."""
     total = sum(histogram_us.values())
     seen = 0
     for bin_us, count in sorted(histogram_us.items()):

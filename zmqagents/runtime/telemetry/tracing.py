@@ -50,7 +50,7 @@ _DEFAULT_PROPAGATORS = {TraceContextTextMapPropagator, W3CBaggagePropagator}
 
 
 def is_default_propagator(propagator: TextMapPropagator) -> bool:
-    """Whether it is OpenTelemetry's default: W3C Trace Context and Baggage."""
+    """Return whether the propagator is OpenTelemetry's default: W3C Trace Context and Baggage."""
     parts = getattr(propagator, "_propagators", ()) if isinstance(propagator, CompositePropagator) else ()
     return {type(part) for part in parts} == _DEFAULT_PROPAGATORS
 
@@ -62,7 +62,7 @@ class UnsampledParent(trace.NonRecordingSpan):
         self.carrier = carrier
 
     def get_span_context(self) -> trace.SpanContext:
-        """See Span."""
+        """Parse the span context from the carrier."""
         return _read(self.carrier) or trace.INVALID_SPAN_CONTEXT
 
     def __repr__(self) -> str:
@@ -70,12 +70,12 @@ class UnsampledParent(trace.NonRecordingSpan):
 
 
 def is_unsampled(carrier: Mapping[str, str]) -> bool:
-    """Whether it holds only the ``traceparent`` of a trace that isn't sampled."""
+    """Return whether the carrier holds only the ``traceparent`` of a trace that isn't sampled."""
     return len(carrier) == 1 and carrier.get("traceparent", "").endswith(_UNSAMPLED)
 
 
 def parent_of(span: trace.Span) -> dict[str, str] | None:
-    """The span as a carrier; None if it isn't valid, or has a trace state."""
+    """Return the span as a carrier; None if it isn't valid, or has a trace state."""
     if type(span) is UnsampledParent:
         return span.carrier
     trace_id, span_id, _, flags, state, is_valid = span.get_span_context()
@@ -85,7 +85,7 @@ def parent_of(span: trace.Span) -> dict[str, str] | None:
 
 
 def origin_of(carrier: Mapping[str, str]) -> Context:
-    """The sender's context."""
+    """Return the sender's context."""
     context = _read(carrier) if len(carrier) == 1 else None
     if context is None:
         return extract(carrier)
@@ -142,7 +142,7 @@ class EndingSpan(AbstractContextManager[None]):
 
 
 class CurrentSpan(EndingSpan):
-    """Also makes the span current within the block."""
+    """Makes a span current within the ``with`` block, and then ends it."""
 
     __slots__ = ("_context", "_token")
 
@@ -170,14 +170,14 @@ class Spans:
         """Whether the tracer need not be asked about a span whose parent is not sampled."""
 
     def calling(self, recipient: AgentId, message: object) -> Span | None:
-        """A span for a call; None if the trace isn't sampled."""
+        """Start a span for a call; None if the trace isn't sampled."""
         here = contexts.get_current()
         if self.skips_unsampled and _is_unsampled(here):
             return None
         return self._start(SpanKind.CLIENT, recipient.type, message, here, {"zmqagents.agent": str(recipient)})
 
     def publishing(self, topic: TopicId, message: object) -> AbstractContextManager[None]:
-        """A span around the sending of an event."""
+        """Return a span around the sending of an event."""
         here = contexts.get_current()
         if self.skips_unsampled and _is_unsampled(here):
             return _NOTHING
@@ -186,7 +186,7 @@ class Spans:
         return CurrentSpan(self._start(SpanKind.PRODUCER, topic.type, message, here, attributes), here)
 
     def submitting(self, recipient: AgentId, message: object, job_id: str) -> AbstractContextManager[None]:
-        """A span around the submission of a job."""
+        """Return a span around the submission of a job."""
         here = contexts.get_current()
         if self.skips_unsampled and _is_unsampled(here):
             return _NOTHING
@@ -195,7 +195,7 @@ class Spans:
         return CurrentSpan(self._start(SpanKind.PRODUCER, recipient.type, message, here, attributes), here)
 
     def step(self, name: str) -> AbstractContextManager[None]:
-        """A span around a step. Names often contain an item, so the span's own name is fixed."""
+        """Return a span around a step. Names often contain an item, so the span's own name is fixed."""
         here = contexts.get_current()
         if self.skips_unsampled and _is_unsampled(here):
             return _NOTHING
@@ -211,7 +211,7 @@ class Spans:
         body: str | None,
         links: Sequence[Link] = (),
     ) -> AbstractContextManager[None]:
-        """A span around a handler; ``origin`` is the sender's context if it came from another process."""
+        """Return a span around a handler; ``origin`` is the sender's context if it came from another process."""
         started_in = contexts.get_current() if origin is None else origin
         if self.skips_unsampled and _is_unsampled(started_in):
             return CurrentSpan(trace.get_current_span(started_in), started_in)
@@ -250,14 +250,14 @@ class Spans:
 
 
 def _drops_unsampled(sampler: Any) -> bool:
-    """Whether it is the SDK's parent-based sampler with the default for unsampled parents. Any other one decides."""
+    """Return whether it is the SDK's parent-based sampler, set to drop unsampled traces. Any other must be asked."""
     if type(sampler).__module__ != "opentelemetry.sdk.trace.sampling":
         return False
     return _PARENT_BASED.fullmatch(sampler.get_description()) is not None
 
 
 def _is_unsampled(context: Context) -> bool:
-    """Whether the context's span is valid and not sampled."""
+    """Return whether the context's span is valid and not sampled."""
     if not context:
         return False
     span = trace.get_current_span(context)
@@ -316,7 +316,7 @@ class Telemetry:
         message: Any = None,
         attributes: Mapping[str, str] | None = None,
     ) -> AbstractContextManager[Any]:
-        """A span around a ``with`` block; ``carrier`` is the sender's trace context.
+        """Return a span around a ``with`` block; ``carrier`` is the sender's trace context.
 
         The span links to it, as AutoGen's do, and continues its trace unless it is ``nested`` in a span that
         does. Does nothing if tracing is off.
@@ -341,14 +341,14 @@ class Telemetry:
         )
 
     def calling(self, recipient: AgentId, message: object, *, is_here: bool) -> AbstractContextManager[Any]:
-        """A span around a call, until its response. Within this process, the handler's span suffices."""
+        """Return a span around a call, until its response. Within this process, the handler's span suffices."""
         if self._as_autogen:
             return self.span("create", recipient, message=message)
         span = None if is_here else self._spans.calling(recipient, message)
         return _NOTHING if span is None else CurrentSpan(span)
 
     def waiting(self, recipient: AgentId, message: object) -> tuple[AbstractContextManager[Any], dict[str, str] | None]:
-        """As ``calling``, for a call that goes to another process at once, and its trace context for the wire.
+        """Return a span around a call that goes to another process at once, and its trace context for the wire.
 
         No other span starts before the response, so this one is not made current, which saves time.
         """
@@ -360,30 +360,30 @@ class Telemetry:
         return EndingSpan(span) if span.is_recording() else _NOTHING, self.carrier(span)
 
     def publishing(self, topic: TopicId, message: object) -> AbstractContextManager[Any]:
-        """A span around the sending of an event."""
+        """Return a span around the sending of an event."""
         return (
             self.span("create", topic, message=message) if self._as_autogen else self._spans.publishing(topic, message)
         )
 
     def submitting(self, recipient: AgentId, message: object, job_id: str) -> AbstractContextManager[Any]:
-        """A span around the submission of a job, whose attempts become children of this span."""
+        """Return a span around the submission of a job, whose attempts become children of this span."""
         return self._spans.submitting(recipient, message, job_id) if self.enabled else _NOTHING
 
     def step(self, name: str) -> AbstractContextManager[Any]:
-        """A span around a step that runs."""
+        """Return a span around a step that runs."""
         return self._spans.step(name) if self.enabled else _NOTHING
 
     def acknowledging(self, sender: AgentId | None) -> AbstractContextManager[Any]:
-        """When a response arrives, if this ``acknowledges``: AutoGen has a span for that."""
+        """Return AutoGen's span for the arrival of a response. Use it only if ``acknowledges`` is set."""
         return self.span("ack", sender)
 
     def intercepting(self, handler: object) -> AbstractContextManager[Any]:
-        """A span around an intervention handler."""
+        """Return a span around an intervention handler."""
         name = type(handler).__name__
         return self.span("intercept", name) if self._as_autogen else self._tracer.start_as_current_span(name)
 
     def passes_on(self, carrier: dict[str, str] | None) -> bool:
-        """Whether a message needs no span, as its trace isn't sampled. If so, that trace becomes the current one."""
+        """Return whether a message needs no span, as its trace isn't sampled. If so, that trace becomes current."""
         if self._as_autogen or not (carrier and self._spans.skips_unsampled and is_unsampled(carrier)):
             return False
         attach(trace.set_span_in_context(UnsampledParent(carrier), Context()))
@@ -398,7 +398,7 @@ class Telemetry:
         carrier: dict[str, str] | None,
         text_of: Callable[[Any], str],
     ) -> AbstractContextManager[Any]:
-        """A span around a message handler; ``text_of`` returns a message's body."""
+        """Return a span around a message handler; ``text_of`` returns a message's body."""
         linked = carrier.get(_LINK) if carrier else None
         if self._as_autogen:
             carrier = carrier if linked is None else {"traceparent": linked}
@@ -430,16 +430,16 @@ class Telemetry:
             yield
 
     def link(self) -> dict[str, str] | None:
-        """As ``carrier``, for a message that repeats: each handler starts a trace that links to this span."""
+        """Return a carrier for a message that repeats: each handler starts a trace that links to the current span."""
         traceparent = (self.carrier() or {}).get("traceparent")
         return None if traceparent is None else {_LINK: traceparent}
 
     def carrier_here(self) -> dict[str, str] | None:
-        """The trace context for a handler of this process, which mostly has it already."""
+        """Return the trace context for a handler of this process, which mostly has it already."""
         return self.carrier() if self._as_autogen else None
 
     def carrier(self, span: trace.Span | None = None) -> dict[str, str] | None:
-        """The trace context of a span, or the current one, for the wire; None if tracing is off."""
+        """Return the trace context of a span, or the current one, for the wire; None if tracing is off."""
         if not self.enabled:
             return None
         carrier: dict[str, str] = {}
@@ -454,7 +454,7 @@ class Telemetry:
 
 @contextmanager
 def outside_of_spans() -> Iterator[None]:
-    """Tasks started in this block belong to no trace. Otherwise all incoming messages would join that of ``start``."""
+    """Keep tasks started in this block out of any trace, or all incoming messages would join that of ``start``."""
     token = attach(Context())
     try:
         yield
@@ -474,7 +474,7 @@ def _context_text(context: MessageContext) -> str:
 
 
 def _is_header(text: object) -> bool:
-    """Whether it is valid in a W3C header; a user's propagator may produce anything."""
+    """Return whether the text is valid in a W3C header; a user's propagator may produce anything."""
     return isinstance(text, str) and len(text) <= MAX_CARRIER_CHARS and text.isascii()
 
 

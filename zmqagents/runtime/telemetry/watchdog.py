@@ -44,19 +44,19 @@ class Watchdog:
     """Watches the event loop of the thread that calls ``tick``."""
 
     def __init__(self, is_idle: Callable[[], bool]) -> None:
-        """``is_idle`` is called in the watching thread, and returns whether no handler runs."""
+        """Create a watchdog whose thread calls ``is_idle`` to learn whether no handler runs."""
         self.wants_wake = True
         """Whether ``wake`` has to be called when a handler starts."""
         self._is_idle = is_idle
         self._found: dict[tuple[str, str], Held] = {}
         self._loop: Callable[[], asyncio.AbstractEventLoop | None] = lambda: None
-        """A weak reference: a loop that has ended is to be collected while the thread still polls."""
+        """A weak reference to the loop, so that one that has ended is collected while the thread still polls."""
         self._loop_thread = 0
         self._ticked_s = monotonic()
         self._awake = Event()
         self._thread: Thread | None = None
         self._lock = Lock()
-        """Held while the thread is started, or decides to end."""
+        """The lock that is held while the thread is started, or decides to end."""
         self._closing = Event()
 
     def tick(self) -> None:
@@ -64,7 +64,7 @@ class Watchdog:
         self._ticked_s = monotonic()
 
     def wake(self) -> None:
-        """A handler starts."""
+        """Start or wake the thread, because a handler starts."""
         self.wants_wake = False
         with self._lock:
             if not self._awake.is_set():
@@ -87,7 +87,7 @@ class Watchdog:
         self.wants_wake = True
 
     def found(self) -> list[Held]:
-        """The handlers that have blocked the loop so far."""
+        """Return the handlers that have blocked the loop so far."""
         return list(self._found.values())
 
     def _watch(self) -> None:
@@ -102,12 +102,12 @@ class Watchdog:
             self.wants_wake = True
 
     def _is_running(self) -> bool:
-        """Whether the event loop has not ended, which its runtime may not have noticed."""
+        """Return whether the event loop has not ended, which its runtime may not have noticed."""
         loop = self._loop()
         return loop is not None and loop.is_running()
 
     def _ends(self) -> bool:
-        """Whether no handler has started: then the next ``wake`` starts another thread."""
+        """Retire the thread unless a handler has started, and return whether it ends. ``wake`` then starts another."""
         with self._lock:
             if not self._awake.is_set():
                 self._thread = None
@@ -159,17 +159,17 @@ class Watchdog:
 
 
 def is_runtime_file(file: str) -> bool:
-    """Whether it is a source file of this package or of AutoGen Core."""
+    """Return whether it is a source file of this package or of AutoGen Core."""
     return file.startswith((_OURS, _AUTOGEN))
 
 
 def is_library_file(file: str) -> bool:
-    """Whether it is a source file of the runtime, the standard library or an installed package."""
+    """Return whether it is a source file of the runtime, the standard library or an installed package."""
     return is_runtime_file(file) or file.startswith((*_INSTALLED, "<frozen "))
 
 
 def _blocker(innermost: FrameType) -> Held | None:
-    """The handler on this stack. None if it is in the runtime itself, or in an event loop that is just waking up."""
+    """Describe the handler on this stack. None if it is in the runtime itself, or in a loop that is just waking up."""
     user_frames: list[FrameType] = []
     for frame in _outwards(innermost):
         file = frame.f_code.co_filename
@@ -198,7 +198,7 @@ def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def _blocked_by(frames: list[FrameType], agent_type: str, message: str, class_name: str) -> Held:
-    """``frames`` are those of the handler and what it has called, the innermost first."""
+    """Describe a blocking handler from its frames and those of its callees, the innermost first."""
     own = [frame for frame in frames if not is_library_file(frame.f_code.co_filename)] or frames
     where = own[0]
     handler = own[-1].f_code.co_name

@@ -113,7 +113,7 @@ _is_reading_own: ContextVar[bool] = ContextVar("zmqagents_reading_own", default=
 
 
 def instance_of(cls: type[Any], *, in_model: bool = False) -> Instance:
-    """How instances of a dataclass or pydantic model are written and read."""
+    """Return the compiled writer and reader of a dataclass or pydantic model."""
     instance = _instances.get((cls, in_model))
     if instance is None:
         _known[class_key(cls)] = cls
@@ -131,7 +131,7 @@ def _compile_instance(cls: type[Any], *, in_model: bool) -> Instance:
 
 
 def shape_of(annotation: Any, *, in_model: bool) -> Shape:
-    """The shape for an annotation."""
+    """Return the shape for an annotation."""
     bare, special = unwrap(annotation)
     if special and in_model:
         return _annotated(annotation) or _leaf_or_class(annotation, in_model=in_model)
@@ -149,7 +149,7 @@ def shape_of(annotation: Any, *, in_model: bool) -> Shape:
 
 
 def known_class(key: str) -> type[Any]:
-    """The class with this key among those that this process's messages refer to. Raises UnfitError."""
+    """Return the class with this key among those that this process's messages refer to. Raises UnfitError."""
     if _is_reading_own.get() and key not in _STANDARD and key not in _known and (cls := _loaded(key)) is not None:
         _known[class_key(cls)] = cls
         return cls
@@ -157,12 +157,12 @@ def known_class(key: str) -> type[Any]:
 
 
 def reading_own() -> AbstractContextManager[None]:
-    """The block reads what a handler has stored for itself, which may have any loaded class. A peer's data may not."""
+    """Allow any loaded class within the block. Only for what a handler has stored for itself, never a peer's data."""
     return setting(_is_reading_own, True)
 
 
 def _loaded(key: str) -> type[Any] | None:
-    """The loaded class with this key, also if a deploy has moved it. Raises UnfitError if it could be several."""
+    """Find the loaded class with this key, even if a deploy has moved it. Raises UnfitError if it is ambiguous."""
     if is_class(found := loaded_by_key(key)):
         return found
     module = key.partition(":")[0]
@@ -174,7 +174,7 @@ def _loaded(key: str) -> type[Any] | None:
 # The keys come from peers, hence the limit. Failures are not cached, as the class may be loaded later.
 @lru_cache(maxsize=1024)
 def _known_elsewhere(key: str) -> type[Any]:
-    """The class with this name in another module. Raises UnfitError."""
+    """Return the class with this name in another module. Raises UnfitError."""
     found = autogen_class(short_key(key)) if key.startswith("autogen_") else None
     found = found or choose(_known.values(), key)
     if found is None:
@@ -186,7 +186,7 @@ def _known_elsewhere(key: str) -> type[Any]:
 
 
 def _open_fields(cls: type[BaseModel]) -> dict[str, Shape]:
-    """The fields whose plain JSON may be ambiguous, except those that the model serializes in its own way."""
+    """Return the fields whose plain JSON may be ambiguous, except those that the model serializes in its own way."""
     cls.model_rebuild(raise_errors=False)  # what it refers to may have been defined after it
     if cls.__pydantic_decorators__.model_serializers:
         return {}
@@ -211,7 +211,7 @@ def _open_field(cls: type[BaseModel], name: str) -> Shape | None:
 
 
 def _annotated(annotation: Any) -> Shape | None:
-    """The shape for a type with custom validators or a custom serializer; None if it is left to pydantic."""
+    """Return the shape for a type with custom validators or a custom serializer; None if it is left to pydantic."""
     if get_origin(annotation) is not Annotated:
         return None
     bare, *metadata = get_args(annotation)
@@ -240,7 +240,7 @@ def _union(annotation: Any, *, in_model: bool) -> Shape:
 
 
 def _container(annotation: Any, *, in_model: bool) -> Shape | None:
-    """The shape for a tuple, sequence or mapping; None for any other annotation."""
+    """Return the shape for a tuple, sequence or mapping; None for any other annotation."""
     origin = get_origin(annotation) or annotation
     arguments = get_args(annotation)
     if origin is tuple:
@@ -278,7 +278,7 @@ def _scalar(annotation: Any, *, in_model: bool) -> Shape:
 
 
 def _leaf_or_class(annotation: Any, *, in_model: bool) -> Shape:
-    """Pydantic's serialization if it supports the type; else any subclass of the declared class."""
+    """Return a shape that uses pydantic if that supports the type, or else one for any subclass of the class."""
     if is_class(annotation):
         structured = is_structured(annotation) or annotation is BaseModel
         if structured or inspect.isabstract(annotation) or issubclass(annotation, Message):
@@ -318,7 +318,7 @@ def _any_shape() -> AnyShape:
 
 
 def _mentions(annotation: Any, alias: Any) -> bool:
-    """Whether a type alias occurs in its own value."""
+    """Return whether a type alias occurs in its own value."""
     return annotation is alias or any(_mentions(arg, alias) for arg in get_args(annotation))
 
 
@@ -337,18 +337,18 @@ _parse = msgspec.json.Decoder(_Document).decode
 
 
 def write(message: Any, data: Any, table: TypeTable | None) -> bytes:
-    """The document for a message with this plain data and type table."""
+    """Return the document for a message with this plain data and type table."""
     optional = {"types": table, "unset": unset_tree(message)}
     return json_text.encode({"value": data} | {name: member for name, member in optional.items() if member})
 
 
 def wrap_plain(message: Any, plain: bytes) -> bytes:
-    """The document for a message whose plain JSON lacks only the unset tree."""
+    """Return the document for a message whose plain JSON lacks only the unset tree."""
     return b'%b"value":%b,"unset":%b}' % (_PLAIN_START, plain, json_text.encode(unset_tree(message)))
 
 
 def read(payload: Part, load: Callable[[Any, Any], Any], read_plain: Callable[[Part], Any] | None = None) -> Any:
-    """The message, built by ``load(data, table)``, or by ``read_plain`` if the document wraps plain JSON."""
+    """Build the message with ``load(data, table)``, or with ``read_plain`` if the document wraps plain JSON."""
     if read_plain is not None and payload[: len(_PLAIN_START)] == _PLAIN_START:
         wrapper = _parse(payload)
         message = read_plain(bytes(wrapper.value))
@@ -365,7 +365,7 @@ def read(payload: Part, load: Callable[[Any, Any], Any], read_plain: Callable[[P
 
 
 def simplified(content_type: str, payload: bytes) -> tuple[str, bytes]:
-    """The payload as release 0.1.0 wrote it: without the unset tree, and as plain JSON if it has no type table."""
+    """Return the payload as release 0.1.0 wrote it: without the unset tree, and plain if it has no type table."""
     if content_type != content_types.TAGGED_JSON:
         return content_type, payload
     try:

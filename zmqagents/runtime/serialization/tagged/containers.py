@@ -111,7 +111,7 @@ class ArrayShape(Shape):
         return not isinstance(self._items, tuple) or len(value) == len(self._items)
 
     def _shapes(self) -> Iterable[Shape]:
-        """The shape of each item."""
+        """Return the shape of each item."""
         return self._items if isinstance(self._items, tuple) else repeat(self._items)
 
     def __str__(self) -> str:
@@ -296,7 +296,10 @@ class UnionShape(Shape):
     """
 
     def __init__(self, members: list[Shape], annotation: Any) -> None:
-        """``members`` has neither None nor unions; ``annotation`` is the whole union, for data without a key."""
+        """Combine ``members``, none of which is None or a union.
+
+        ``annotation``, the whole union, reads data without a key.
+        """
         self._members = members
         self._annotation = annotation
         self._floats = any(isinstance(m, FloatShape) for m in members)
@@ -360,7 +363,7 @@ class UnionShape(Shape):
         return adapter_for(self._annotation)
 
     def _named(self, key: str) -> tuple[Shape, str]:
-        """The member with this key, and the key without its index. Raises UnfitError."""
+        """Return the member with this key, and the key without its index. Raises UnfitError."""
         if key in self._classes:  # saves searching the subclasses of the members before it
             return self._classes[key], key
         index, mark, rest = key.partition("#")
@@ -376,7 +379,7 @@ class UnionShape(Shape):
         raise UnfitError(f"{key!r} is none of the types declared here, or its module isn't loaded")
 
     def _by_data(self, data: Any) -> Shape | None:
-        """The only member that data without a key can belong to; None if there are several or none."""
+        """Return the only member that data without a key can belong to; None if there are several or none."""
         if type(data) is list:
             return self._arrays[0] if len(self._arrays) == 1 else None
         if type(data) is dict:
@@ -386,7 +389,7 @@ class UnionShape(Shape):
         return next((m for m in self._members if isinstance(m, NativeShape) and m.cls is type(data)), None)
 
     def _plain_member(self, value: Any) -> Shape | None:
-        """The member that the plain data of ``value`` would be read as; None if a key is needed."""
+        """Return the member that the plain data of ``value`` would be read as; None if a key is needed."""
         if self._others:  # a member such as a date or an enum, whose plain data looks like that of another
             return None
         cls = type(value)
@@ -402,7 +405,7 @@ class UnionShape(Shape):
         return None
 
     def _candidates(self, value: Any) -> list[Shape]:
-        """The members that may contain the value; those of its exact class first."""
+        """Return the members that may contain the value; those of its exact class first."""
         key = class_key(type(value))
         fitting = [m for m in self._members if m.accepts(value)]
         return sorted(fitting, key=lambda m: (m.cls is not type(value)) if isinstance(m, ClassShape) else m.key != key)

@@ -61,7 +61,7 @@ def restoring() -> contextlib.AbstractContextManager[None]:
 
 
 def changes_fields(cls: type[Any]) -> bool:
-    """Whether building an instance from its own fields may give them other values."""
+    """Return whether building an instance from its own fields may give them other values."""
     if issubclass(cls, BaseModel):
         return has_shadowing_alias(cls)
     if not dataclasses.is_dataclass(cls) or issubclass(cls, TopicId):  # which only validates
@@ -70,7 +70,7 @@ def changes_fields(cls: type[Any]) -> bool:
 
 
 def _has_own_init(cls: type[Any]) -> bool:
-    """The ``__init__`` that ``@dataclass`` generates is compiled from a string."""
+    """Return whether ``__init__`` is hand-written. The one that ``@dataclass`` generates is compiled from a string."""
     code = getattr(cls.__init__, "__code__", None)
     return not hasattr(cls, "__pydantic_validator__") and (code is None or code.co_filename != "<string>")
 
@@ -118,7 +118,7 @@ class DataclassInstance:
         return data, tables
 
     def _dump_converted(self, name: str, item: Any, error: UnfitError, *, binary: bool) -> Dumped:
-        """Raises ``error``, which says why the field was refused, if converting it doesn't help."""
+        """Convert a refused field to its declared type, and dump it. Raises the refusal ``error`` if that fails."""
         error.path.insert(0, name)
         if error.is_final:
             raise error
@@ -206,7 +206,7 @@ class ModelInstance:
         return build_model(self._cls, data, by_alias=not (self._by_name and is_restoring))
 
     def _shapes(self, value: Any) -> dict[str, Shape]:
-        """The shapes of the open fields and of this instance's extra ones."""
+        """Return the shapes of the open fields and of this instance's extra ones."""
         if self._extra is None:
             return self._open
         return self._open | dict.fromkeys(value.__pydantic_extra__ or (), self._extra)
@@ -240,7 +240,7 @@ Instance: TypeAlias = DataclassInstance | ModelInstance | RootInstance
 
 
 def dump_model(value: BaseModel, *, exclude: set[str] | None, has_secrets: bool) -> Any:
-    """A model as pydantic dumps it: by field name and without computed fields, so that it can be validated again."""
+    """Dump a model by field name and without computed fields, so that it can be validated again."""
     dump = partial(
         value.model_dump, round_trip=True, by_alias=False, exclude=exclude, warnings=False, fallback=plain_value
     )
@@ -248,7 +248,7 @@ def dump_model(value: BaseModel, *, exclude: set[str] | None, has_secrets: bool)
 
 
 def plain_value(value: Any) -> Any:
-    """Plain data for a value that pydantic and msgspec don't know. Raises TypeError if there is none."""
+    """Return plain data for a value that pydantic and msgspec don't know. Raises TypeError if there is none."""
     if isinstance(value, AgentId):
         return {"type": value.type, "key": value.key}
     if isinstance(value, SECRETS):
@@ -260,17 +260,17 @@ def plain_value(value: Any) -> Any:
 
 
 def build_model(cls: type[BaseModel], data: Any, *, by_alias: bool = True) -> BaseModel:
-    """A validated model. Never strict: JSON has a string where a strict field requires a datetime."""
+    """Build a validated model. Never strict: JSON has a string where a strict field requires a datetime."""
     return cls.model_validate(data, strict=False, by_alias=by_alias, by_name=True)
 
 
 def _present(shapes: dict[str, Shape], value: Any) -> list[tuple[str, Shape, Any]]:
-    """The fields that ``value`` has; one outside of ``__init__`` may be missing."""
+    """Return the fields that ``value`` has; one outside of ``__init__`` may be missing."""
     return [(name, shape, getattr(value, name)) for name, shape in shapes.items() if hasattr(value, name)]
 
 
 def _copy_containers(value: Any) -> Any:
-    """A copy that ``__post_init__`` may change in place."""
+    """Return a copy that ``__post_init__`` may change in place."""
     if type(value) is dict:
         return {key: _copy_containers(item) for key, item in value.items()}
     return type(value)(map(_copy_containers, value)) if type(value) in {list, set} else value

@@ -210,7 +210,7 @@ class LeafShape(Shape):
     closed = True
 
     def __init__(self, annotation: Any) -> None:
-        """Raises PydanticUserError if pydantic doesn't support the type."""
+        """Create the type's adapter. Raises PydanticUserError if pydantic doesn't support the type."""
         self._annotation = annotation
         self._cls = annotation if is_class(annotation) and not is_typeddict(annotation) else None
         # For a Literal, pydantic writes any number or string without a warning.
@@ -258,20 +258,20 @@ class LeafShape(Shape):
 
 
 def reparsed(value: Any, annotation: Any) -> Any:
-    """The value written as JSON and read as the declared type. Raises ValueError or TypeError."""
+    """Write the value as JSON, and read it as the declared type. Raises ValueError or TypeError."""
     if isinstance(value, (bytes, bytearray, memoryview)):
         raise TypeError("bytes would arrive as their base64 text")
     return json.decode(json.encode(value), type=annotation)
 
 
 def _has_odd_offset(value: Any) -> bool:
-    """Whether it is a datetime whose UTC offset has seconds, as before 1900. RFC 3339 has no place for them."""
+    """Return whether it is a datetime whose UTC offset has seconds, as before 1900. RFC 3339 has no place for them."""
     offset = value.utcoffset() if isinstance(value, datetime.datetime) else None
     return bool(offset and offset.seconds % 60)
 
 
 def adapter_for(annotation: Any) -> TypeAdapter[Any]:
-    """Pydantic's adapter for a type.
+    """Return pydantic's adapter for a type.
 
     Raises PydanticUserError if pydantic doesn't support it, NameError if it refers to an undefined name.
     """
@@ -287,7 +287,7 @@ def adapter_for(annotation: Any) -> TypeAdapter[Any]:
 
 
 def validated(adapter: TypeAdapter[Any], data: Any) -> Any:
-    """Data validated by an adapter. Raises UnfitError."""
+    """Validate data with an adapter. Raises UnfitError."""
     try:
         return adapter.validate_python(data, strict=False)
     except ValidationError as error:
@@ -400,7 +400,7 @@ class AnnotatedShape(Shape):
 
 
 def _equal(sent: Any, received: Any) -> bool:
-    """Like ``==``, but objects that compare by identity, such as images, only need the same class."""
+    """Compare like ``==``, but objects that compare by identity, such as images, only need the same class."""
     if isinstance(sent, float) and sent - sent != 0:  # pydantic writes infinity and NaN as null
         return False
     inside = dict(children(sent))
