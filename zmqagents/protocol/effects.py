@@ -136,7 +136,7 @@ class Evicted(Effect, frozen=True):
 
 
 class CensusDelayed(Effect, frozen=True):
-    """To report: activations of the type are delayed because these hosts are connected but don't respond.
+    """A report that activations of the type are delayed because these hosts are connected but don't respond.
 
     With ``given_up``, the wait is over, and agents that are active on these hosts will be activated again. ``nodes`` is
     empty if the wait is for peers that have yet to send their records. With ``is_fenced``, the type is persisted, so no
@@ -157,7 +157,7 @@ class MemberChanged(Effect, frozen=True):
 
 
 class Superseded(Effect, frozen=True):
-    """To report: ``new`` replaces ``old``, because it has the same instance id and was started later."""
+    """A report that ``new`` replaces ``old``, because it has the same instance id and was started later."""
 
     old: NodeId
     new: NodeId
@@ -165,7 +165,7 @@ class Superseded(Effect, frozen=True):
 
 
 class PeerRefused(Effect, frozen=True):
-    """To report: this node and a peer can't communicate, for example because their versions or clusters differ."""
+    """A report that this node and a peer can't communicate, for example because their versions or clusters differ."""
 
     peer: NodeId
     code: int
@@ -173,19 +173,19 @@ class PeerRefused(Effect, frozen=True):
 
 
 class PeerUnreachable(Effect, frozen=True):
-    """To report: messages have waited for a connection with this member for ``NodeLimits.host_wait_s``, stretched."""
+    """A report that messages have waited ``NodeLimits.host_wait_s``, stretched, for a connection with this member."""
 
     peer: NodeId
 
 
 class ForwarderGained(Effect, frozen=True):
-    """To report: the forwarder at ``endpoint`` now relays for this node."""
+    """A report that the forwarder at ``endpoint`` now relays for this node."""
 
     endpoint: str
 
 
 class ForwarderLost(Effect, frozen=True):
-    """To report: the forwarder at ``endpoint`` no longer relays for this node, or refuses to."""
+    """A report that the forwarder at ``endpoint`` no longer relays for this node, or refuses to."""
 
     endpoint: str
     text: str

@@ -71,11 +71,11 @@ class Reachability(NamedTuple):
     standing: str
     """A value of ``failure_detector.MemberState``."""
     path: str
-    """``"direct"``, ``"accepted"``, ``"forwarded"`` or ``"none"``."""
+    """The kind of path: ``"direct"``, ``"accepted"``, ``"forwarded"`` or ``"none"``."""
     forwarder: str
     """The endpoint of the forwarder, if the path is ``"forwarded"``; else empty."""
     met_by: str
-    """``"seed"``, ``"forwarder"``, ``"greeting"`` or ``"gossip"``."""
+    """How the node was met: ``"seed"``, ``"forwarder"``, ``"greeting"`` or ``"gossip"``."""
     load: int | None
     """The calls that it was serving at its last heartbeat; None without a path."""
 
@@ -90,7 +90,7 @@ class Node:
     def __init__(
         self, record: Record, limits: NodeLimits | None = None, *, now_s: float = 0.0, gather: BufferFactory = in_memory
     ) -> None:
-        """``gather`` creates the buffers in which large payloads are reassembled."""
+        """Wire up the components. ``gather`` creates the buffers in which large payloads are reassembled."""
         self.node_id = record.node_id
         state = self._state = NodeState(record, limits or NodeLimits(), now_s, gather, self._link_lost)
         self.effects = state.effects
@@ -106,7 +106,7 @@ class Node:
         self._traffic = traffic = Traffic(state, dialling.reachable, dialling.has_unidentified_peers, now_s)
         self._listening = GossipSubscriptions(state, dialling.gossip, dialling.reachable)
         self._sync = Sync(
-            state, self._listening, traffic.router.record_changed, self._member_changed, self._doubts_death, now_s
+            state, self._listening, traffic.router.record_changed, self._member_changed, self._can_refute_death, now_s
         )
         self._link_gossip = LinkGossip(state, dialling.gossip, dialling.reachable, self._sync.poll)
         self._restarts = Restarts(state, self._declare_dead)
@@ -178,7 +178,7 @@ class Node:
                 state.wake_by(due_s)
 
     def transmit(self, now_s: float) -> list[tuple[PathId, list[f.Part]]]:
-        """The multipart messages to send now, with their paths, in order."""
+        """Return the multipart messages to send now, with their paths, in order."""
         state = self._state
         if self.agents.claims.stale:
             self.agents.claims.review()
@@ -259,7 +259,7 @@ class Node:
     # -- status ------------------------------------------------------------------------------------------------
 
     def is_synchronised(self) -> bool:
-        """Whether every discovered peer that is reachable has sent us its membership table."""
+        """Return whether every discovered peer that is reachable has sent us its membership table."""
         return self._sync.has_enough or (
             not self._dialling.seeds.has_unidentified()
             and not self._dialling.discovered.has_untried
@@ -268,16 +268,19 @@ class Node:
         )
 
     def has_stalled_since(self, since_s: float, now_s: float) -> bool:
-        """Whether this process has stalled since then, which would explain the silence of its peers."""
+        """Return whether this process has stalled since then, which would explain the silence of its peers."""
         return self._lost.detector.has_stalled_since(since_s, now_s)
 
     def unsynchronised(self) -> list[str]:
-        """The labels of the peers that ``is_synchronised`` waits for, excluding forwarders."""
+        """Return the labels of the peers that ``is_synchronised`` waits for, excluding forwarders."""
         names = [self.label(peer.node_id) for peer in self._awaited()]
         return [*names, "a seed"] if self._dialling.seeds.has_unidentified() else names
 
     def _awaited(self) -> list[Peer]:
-        """The peers whose table is outstanding. Quiet members count only until a full member has sent its table."""
+        """Return the peers whose table is outstanding.
+
+        Quiet members count only until a full member has sent its table.
+        """
         ignored = self.directory.quiet if self._sync.has_any else ()
         return [peer for peer in self._state.peers.values() if peer.awaited and peer.node_id not in ignored]
 
@@ -301,11 +304,11 @@ class Node:
         return IdleWait(self._state, self.activity)
 
     def is_quiet(self) -> bool:
-        """Whether the reachable peers have acknowledged everything that was sent or queued."""
+        """Return whether the reachable peers have acknowledged everything that was sent or queued."""
         return next(self.unconfirmed(), None) is None
 
     def unconfirmed(self) -> Iterator[NodeId]:
-        """The peers that have yet to acknowledge what was sent.
+        """Yield the peers that have yet to acknowledge what was sent.
 
         An unreachable peer counts while it has unfinished events: if it is dead, they go to their agents' next home.
         """
@@ -314,7 +317,7 @@ class Node:
                 yield peer.node_id
 
     def reach_of(self, node_id: NodeId, now_s: float) -> Reachability:
-        """How a member is reached from here."""
+        """Return how a member is reached from here."""
         peer = self._state.peers.get(node_id)
         path = None if peer is None else peer.path
         forwarder = self._dialling.attachments.endpoint_of(path)
@@ -363,9 +366,9 @@ class Node:
     ) -> None:
         self._traffic.link_lost(node_id, adoptions, unfinished)
 
-    def _doubts_death(self, node_id: NodeId, now_s: float) -> bool:
-        """Whether we are connected to a member that others report dead; if so, dial it so that it can refute that."""
-        if not self._lost.detector.doubts_death(node_id, now_s):
+    def _can_refute_death(self, node_id: NodeId, now_s: float) -> bool:
+        """Return whether a member that others report dead seems connected; if so, dial it so that it can refute."""
+        if not self._lost.detector.can_refute_death(node_id, now_s):
             return False
         self._dialling.reachable(node_id, now_s)
         return True

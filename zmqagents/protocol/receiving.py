@@ -174,7 +174,7 @@ class MessageRouter:
             self._greeter.greet(peer, peer.path, now_s)  # it has a newer session, whose greeting was lost
 
     def _link_up(self, peer: Peer, path: PathId, now_s: float) -> None:
-        """A greeting has brought the link up, or moved it to this path."""
+        """Start to use a link that a greeting has brought up, or moved to this path."""
         peer.bad_greeting = peer.violation = ""
         peer.conduct.stalls = 0
         self._use_features(peer, path, now_s)
@@ -192,7 +192,10 @@ class MessageRouter:
         self._link_gossip.link_up(peer, now_s)
 
     def _is_introduced(self, peer: Peer, envelope: f.Envelope) -> bool:
-        """Whether the peer's record is known or in this envelope. If not, a greeting was lost and will be repeated."""
+        """Return whether the peer's record is known or in this envelope.
+
+        If not, a greeting was lost and will be repeated.
+        """
         greets = isinstance(envelope.frames[0], (f.Hello, f.Welcome, f.Bye))
         return greets or self._membership.get(peer.node_id) is not None
 

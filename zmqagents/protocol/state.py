@@ -63,7 +63,10 @@ class NodeState:
         gather: BufferFactory = in_memory,
         on_link_lost: Callable[[NodeId, list[tuple[Adoption, CallFailure]], list[Sent]], None] | None = None,
     ) -> None:
-        """``on_link_lost`` gets the peer of a link that is reset, adoptions that fail, and its unfinished events."""
+        """Create the state of a node without peers.
+
+        ``on_link_lost`` gets the peer of a link that is reset, adoptions that fail, and its unfinished events.
+        """
         self.node_id = record.node_id
         self.limits = limits
         self.counters = NodeCounters()
@@ -73,7 +76,7 @@ class NodeState:
         self.directory.replace(None, record)
         self.on_link_lost = on_link_lost
         self.gather = gather
-        """Creates the buffers in which large payloads are reassembled."""
+        """A function that creates the buffers in which large payloads are reassembled."""
         self.forwarders: dict[int, set[NodeId]] = {}
         """The nodes attached to each forwarder that relays for us, by its path; in the same order on all nodes."""
         self.pending: PendingCalls[Any] = PendingCalls(limits.calls)
@@ -92,7 +95,7 @@ class NodeState:
         self._last_path = 0
 
     def peer(self, node_id: NodeId) -> Peer:
-        """The peer with that id, created if necessary."""
+        """Return the peer with that id, created if necessary."""
         peer = self.peers.get(node_id)
         if peer is None:
             record = self.membership.get(node_id)
@@ -110,7 +113,7 @@ class NodeState:
         return peer
 
     def forwarder_of(self, node_id: NodeId, current: int | None = None) -> int | None:
-        """The path to a forwarder that the node is attached to, preferably ``current``; None if there is none."""
+        """Return the path to a forwarder that the node is attached to, if any; preferably ``current``."""
         paths = [path for path, attached in self.forwarders.items() if node_id in attached]
         if current in paths:
             return current
@@ -122,7 +125,7 @@ class NodeState:
         return session
 
     def take_path(self) -> int:
-        """A number that no dialled path has had."""
+        """Return a number that no dialled path has had."""
         self._last_path += 1
         return self._last_path
 
@@ -152,40 +155,43 @@ class NodeState:
             self.dirty[peer.node_id] = None
 
     def too_large_for(self, node_id: NodeId, payload: MessagePayload) -> str:
-        """Why the node would reject the payload, which would reset the link and fail other calls; "" if it fits."""
+        """Return why the node would reject the payload; "" if it fits.
+
+        A rejection would reset the link and fail other calls.
+        """
         record = self.membership.get(node_id)
         if record is None or not 0 < record.max_payload_bytes < len(payload):
             return ""
         return f"it has {len(payload):,} bytes, over that process's max_message_bytes={record.max_payload_bytes:,}"
 
     def is_lost(self, node_id: NodeId) -> bool:
-        """Whether a node has left, has died, or is a member that can't be reached from here."""
+        """Return whether a node has left, has died, or is a member that can't be reached from here."""
         if node_id not in self.membership:
             return self.membership.tombstone_version(node_id) is not None
         peer = self.peers.get(node_id)
         return peer is not None and peer.unreachable
 
     def is_cut_off(self, node_id: NodeId) -> bool:
-        """See ``Peer.is_cut_off``."""
+        """Return whether messages for the node can't leave, and are not expected to soon."""
         peer = self.peers.get(node_id)
         return peer is not None and peer.is_cut_off
 
     def is_out_of_patience(self, node_id: NodeId, since_s: float, now_s: float) -> bool:
-        """Whether a message from that time has waited for a connection with the member for ``reach_wait_s``."""
+        """Return whether a message from that time has waited for a connection with the member for ``reach_wait_s``."""
         peer = self.peers.get(node_id)
         if peer is None or not peer.is_cut_off or peer.liveness.needed_since_s is None:
             return False
         return now_s - max(since_s, peer.liveness.needed_since_s) >= self.limits.reach_wait_s
 
     def label(self, node_id: NodeId) -> str:
-        """A node's name for logs and errors."""
+        """Return a node's name for logs and errors."""
         record = self.membership.get(node_id)
         if record is None or not record.instance_id:
             return short(node_id)
         return f"{record.instance_id} ({short(node_id)})"
 
     def why_cut_off(self, node_id: NodeId) -> str:
-        """The cause and the remedy, for logs and errors."""
+        """Explain why the node is cut off and what to do about it, for logs and errors."""
         peer, record = self.peers.get(node_id), self.membership.get(node_id)
         if peer is not None and peer.bad_greeting:
             return f"{self.label(node_id)} and this process can't complete a handshake: {peer.bad_greeting}"
@@ -199,12 +205,12 @@ class NodeState:
         )
 
     def violation_of(self, node_id: NodeId) -> str:
-        """See ``Peer.violation``."""
+        """Return the mistake for which the node's link was closed; "" if none, or once the link is up again."""
         peer = self.peers.get(node_id)
         return "" if peer is None else peer.violation
 
     def wake_by(self, at_s: float) -> None:
-        """``tick`` is due at ``at_s``, if not before."""
+        """Make ``tick`` due at ``at_s`` at the latest."""
         self.wake_s = min(self.wake_s, at_s)
 
     def reset_link(self, peer: Peer) -> None:

@@ -14,14 +14,17 @@ from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 
 GAP_TOKEN = 2**32 - 3
-"""Of the PING behind a repeated report of a gap."""
+"""The token of the PING behind a repeated report of a gap."""
 MAX_GAP_REPORTS = 5  # that the peer has read, and ignored; a forwarder may drop a retransmission or two
 MAX_STALLS = 5  # a direct connection loses nothing while it lasts
 STALE_S = 3.0  # the envelopes of an earlier session arrive together, around the greeting of the current one
 
 
 def check_dropped(state: NodeState, peer: Peer, envelope: f.Envelope, delivered: int, now_s: float) -> None:
-    """The link is up, and has delivered only so many of the envelope's data frames."""
+    """Raise RemoteProtocolError if the data frames that a live link has dropped prove the peer faulty.
+
+    ``delivered`` is the number of the envelope's frames that it has not dropped.
+    """
     link = peer.link
     dropped = envelope.frames[: len(envelope.frames) - delivered]
     if (envelope.session, envelope.ack_session) != (link.peer_session, link.session):
@@ -45,7 +48,10 @@ def check_dropped(state: NodeState, peer: Peer, envelope: f.Envelope, delivered:
 
 
 def _keeps_misfitting(peer: Peer, envelope: f.Envelope, now_s: float) -> bool:
-    """A reset renews both sessions, so data names just one of them only while two resets cross."""
+    """Return whether the peer's data has named only one of the link's two sessions for STALE_S.
+
+    A reset renews both sessions, so a correct peer does that only while two resets cross.
+    """
     conduct, link = peer.conduct, peer.link
     if envelope.session != link.peer_session and envelope.ack_session != link.session:
         return False
@@ -55,14 +61,14 @@ def _keeps_misfitting(peer: Peer, envelope: f.Envelope, now_s: float) -> bool:
 
 
 def _is_awaited(state: NodeState, peer: Peer, frame: f.Frame) -> bool:
-    """Whether it responds to a call of this session, whose response has not arrived before."""
+    """Return whether the frame responds to a call of this session whose response has not arrived before."""
     if not isinstance(frame, f.Reply | f.Error) or frame.call_id in peer.reassembler.held:
         return False
     return state.pending.is_unanswered(frame.call_id, peer.node_id)
 
 
 def check_response(state: NodeState, peer: Peer, frame: f.Reply | f.Error) -> None:
-    """A response has matched no call. If the peer owes any, it was probably meant for that."""
+    """Raise RemoteProtocolError for an unmatched response if the peer owes one: it was probably meant as that."""
     if state.pending.unanswered(peer.node_id):
         raise RemoteProtocolError(
             WireCode.BAD_FIELD, f"a {type(frame).__name__} with call id {frame.call_id}, which no unanswered call has"
@@ -70,7 +76,7 @@ def check_response(state: NodeState, peer: Peer, frame: f.Reply | f.Error) -> No
 
 
 def check_ignored_welcome(peer: Peer, session: int, frame: f.Welcome, now_s: float) -> None:
-    """The link is down, and has ignored a WELCOME."""
+    """Record a WELCOME that a down link has ignored; raise RemoteProtocolError unless it may just be late."""
     link, greeting = peer.link, peer.greeting
     if greeting.ignored is None or greeting.ignored[0] != link.session:
         greeting.ignored = link.session, now_s
@@ -84,7 +90,7 @@ def check_ignored_welcome(peer: Peer, session: int, frame: f.Welcome, now_s: flo
 
 
 def check_loss(peer: Peer, ack: int) -> None:
-    """A PONG has shown that the frames after ``ack`` are lost, and they will be retransmitted."""
+    """Count a PONG that proves a loss after ``ack``; raise RemoteProtocolError if retransmissions don't help."""
     conduct = peer.conduct
     is_repeated = ack == conduct.stalled_at and peer.has_direct_path
     conduct.stalled_at, conduct.stalls = ack, conduct.stalls + 1 if is_repeated else 1
@@ -104,7 +110,7 @@ def repeat_gap_report(state: NodeState, peer: Peer, now_s: float) -> None:
 
 
 def check_gap(peer: Peer, now_s: float) -> None:
-    """The peer has read a repeated report of a gap."""
+    """Count a repeated gap report that the peer has read; raise RemoteProtocolError if it has ignored too many."""
     gap = peer.link.gap
     if gap is None or gap.again_s is not None:
         return

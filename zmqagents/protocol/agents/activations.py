@@ -44,7 +44,7 @@ _NEXT: dict[ActivationState, frozenset[ActivationState]] = {  # SPEC.md section 
 _CLAIMED = frozenset(
     {ActivationState.ARRIVING, ActivationState.ACTIVE, ActivationState.DRAINING, ActivationState.PACKED}
 )
-"""The agent's state is here, though a copy may be in transit to another node, or have arrived there."""
+"""The states in which the agent's state is here, though a copy may be in transit or at another node."""
 
 
 class HeldMessage(NamedTuple):
@@ -55,7 +55,7 @@ class HeldMessage(NamedTuple):
     frame: Request | Event | Agent
     since_s: float
     rank: float = math.inf
-    """Orders the events that were handed back; they arrived before all other held messages."""
+    """The sort key of events that were handed back; they arrived before all other held messages."""
 
 
 class ActivationEntry(Struct, eq=False, gc=False):
@@ -81,12 +81,12 @@ class ActivationEntry(Struct, eq=False, gc=False):
         self.state = state
 
     def is_claimed(self, against: NodeId) -> bool:
-        """Whether this node may claim the agent against that node: it is here, and its state was not sent there."""
+        """Return whether this node may claim the agent against that node: it is here, and was not sent there."""
         return self.state in _CLAIMED and self.bound_for != against
 
 
 class ActivationDirectory:
-    """The table, with an index by agent type."""
+    """The table of local activations, with an index by agent type."""
 
     def __init__(self) -> None:
         self._activations: dict[AgentKey, ActivationEntry] = {}
@@ -94,9 +94,9 @@ class ActivationDirectory:
         self.held: dict[AgentKey, deque[HeldMessage]] = {}
         """The messages held for each agent, in order; no queue is empty."""
         self._calls: dict[tuple[NodeId, CallId], tuple[AgentKey, HeldMessage]] = {}
-        """The calls among them. An index, because every held call may be cancelled at once."""
+        """The held calls. An index, because every held call may be cancelled at once."""
         self.get = self._activations.get
-        """Returns the activation with a key, or None."""
+        """A function that returns the activation with a key, or None."""
 
     def __len__(self) -> int:
         return len(self._activations)
@@ -123,7 +123,7 @@ class ActivationDirectory:
             del self._types[agent_type]
 
     def of_type(self, agent_type: str) -> list[ActivationEntry]:
-        """The activations of a type."""
+        """Return the activations of a type."""
         return list(self._types.get(agent_type, {}).values())
 
     @property
@@ -141,7 +141,7 @@ class ActivationDirectory:
 
     def put_back(self, activation: ActivationEntry, held: HeldMessage) -> None:
         """Hold an event in the place that its rank gives it."""
-        insort(self.held.setdefault(activation.key, deque()), held, key=lambda one: one.rank)
+        insort(self.held.setdefault(activation.key, deque()), held, key=lambda message: message.rank)
 
     def take_held(self, activation: ActivationEntry) -> list[HeldMessage]:
         """Remove and return the messages held for the activation, in order."""
@@ -162,11 +162,11 @@ class ActivationDirectory:
         return True
 
     def holds_event(self, key: AgentKey, peer: NodeId) -> bool:
-        """Whether an event for the agent is held that came from the peer."""
+        """Return whether an event for the agent is held that came from the peer."""
         return any(held.peer == peer and isinstance(held.frame, Event) for held in self.held.get(key, ()))
 
     def holds_cause(self, key: AgentKey, cause: CausalPast | None) -> bool:
-        """Whether an event for the agent is held that a message with this cause must not overtake."""
+        """Return whether an event for the agent is held that a message with this cause must not overtake."""
         if cause is None or not cause.after:
             return False
         latest = {(stamp.node, stamp.sender): stamp.number for stamp in cause.after}
@@ -174,7 +174,7 @@ class ActivationDirectory:
         return any(stamp and stamp.number <= latest.get((stamp.node, stamp.sender), 0) for stamp in stamps)
 
     def held_events(self) -> list[tuple[NodeId, Event]]:
-        """All held events, each with the peer it came from."""
+        """Return all held events, each with the peer it came from."""
         waiting = (held for messages in self.held.values() for held in messages)
         return [(held.peer, held.frame) for held in waiting if isinstance(held.frame, Event)]
 
@@ -189,10 +189,14 @@ class ActivationDirectory:
         """Drop the held calls of a peer whose link was lost, and with ``events`` its events too."""
         self._calls = {call: held for call, held in self._calls.items() if call[0] != peer}
         for key, messages in list(self.held.items()):
-            left = [one for one in messages if one.peer != peer or (isinstance(one.frame, Event) and not events)]
-            for one in messages if events else ():
-                if one.peer == peer and one.receipt is not None:
-                    one.receipt.finish()  # or what other agents have done with the event would be retained for ever
+            left = [
+                message
+                for message in messages
+                if message.peer != peer or (isinstance(message.frame, Event) and not events)
+            ]
+            for message in messages if events else ():
+                if message.peer == peer and message.receipt is not None:
+                    message.receipt.finish()  # or what other agents have done with the event would be retained for ever
             if left:
                 self.held[key] = deque(left)
             else:

@@ -39,7 +39,7 @@ from zmqagents.protocol.wire.records import LEAVING, Phase
 
 
 class Hold(Enum):
-    """The agent's location is not known yet, so its messages are held."""
+    """A marker for messages that are held because their agent's location is not known yet."""
 
     HOLD = auto()
 
@@ -92,7 +92,7 @@ class Arrivals:
     # -- locating an agent -------------------------------------------------------------------------------------
 
     def _place_call(self, key: AgentKey, call: RoutedCall | f.Request | f.Agent, now_s: float) -> NodeId | Hold | None:
-        """Where a call belongs: this node, another one, nowhere (None), or on hold.
+        """Return where a call belongs: this node, another one, nowhere (None), or on hold.
 
         An agent that is active nowhere is activated here, if this is its home.
         """
@@ -109,7 +109,7 @@ class Arrivals:
     def _place_event(
         self, key: AgentKey, type_name: str, peer: NodeId, cause: f.CausalPast | None, now_s: float
     ) -> NodeId | Hold | None:
-        """As ``_place_call``, for an event that came from the peer."""
+        """Return where an event from the peer belongs: this node, another one, nowhere (None), or on hold."""
         activation = self._find(key, type_name, now_s)
         if not isinstance(activation, ActivationEntry):
             return activation
@@ -144,7 +144,7 @@ class Arrivals:
         return self._activations.add(key, ACTIVE if is_known else ActivationState.AWAITED)
 
     def _place_without_hosts(self, key: AgentKey, now_s: float) -> ActivationEntry | NodeId | None:
-        """While this node is leaving, its handlers may need an agent whose only hosts are leaving, too."""
+        """Locate an agent whose only hosts are leaving: this node's handlers may need it while it leaves too."""
         if not self._locations.hosted_while_leaving(key):
             return None
         own = self._state.membership.own
@@ -178,7 +178,7 @@ class Arrivals:
         return True
 
     def enter_active(self, key: AgentKey, type_name: str = "") -> bool:
-        """The fast path of ``enter``: False unless the agent is active here, and can stay for that class."""
+        """Try the fast path of ``enter``; False unless the agent is active here, and can stay for that class."""
         activation = self._activations.get(key)
         if activation is None or activation.state is not ACTIVE:
             return False
@@ -191,7 +191,7 @@ class Arrivals:
         return not self._directory.handles(agent_type_of(key), type_name, self._state.node_id)
 
     def left(self, key: AgentKey) -> None:
-        """A handler that one of the ``enter`` methods admitted has ended."""
+        """Record that a handler that one of the ``enter`` methods admitted has ended."""
         activation = self._activations.get(key)
         if activation is not None:
             activation.running -= 1
@@ -241,7 +241,7 @@ class Arrivals:
             self._refuse(peer, frame.call_id, key, place)
 
     def _delays_shutdown(self, peer: NodeId, frame: f.Request | f.Agent) -> bool:
-        """Whether to refuse a call that would only delay the shutdown of the type's last host.
+        """Return whether to refuse a call that would only delay the shutdown of the type's last host.
 
         Calls that a handler on this or another leaving node may be waiting for are exempt.
         """
@@ -276,7 +276,7 @@ class Arrivals:
         self.routes.flush()
 
     def give_up(self) -> int:
-        """This node leaves now, possibly with agents that could not migrate: redirect the calls held for them.
+        """Redirect the calls held for agents that could not migrate, because this node leaves now.
 
         Returns their number. Later calls are redirected, too. Held events remain unfinished, so their publishers send
         them again. Those without a live publisher become dead letters.
@@ -309,7 +309,7 @@ class Arrivals:
             self._send_frame(peer, frame)
 
     def answered(self, peer: NodeId, frame: f.Reply | f.Error) -> None:
-        """The application has responded to a call, whether or not its caller still waits."""
+        """Record that the application has responded to a call, whether or not its caller still waits."""
         key = self._serving.pop((peer, frame.call_id), None)
         if key is None:
             return
@@ -352,7 +352,7 @@ class Arrivals:
             self._deliver(origin.peer, origin.receipt, replace(frame, hops=origin.hops), now_s)
 
     def hand_back(self, peer: NodeId, receipt: Receipt | None, frame: f.Event, rank: int) -> bool:
-        """The application can't finish an event for one agent, which migrates: the event follows it.
+        """Make an event that the application can't finish follow its one recipient, which migrates.
 
         Call this instead of ``left``. ``rank`` rises in the order of delivery. Returns False if the agent stays.
         """
@@ -363,7 +363,7 @@ class Arrivals:
             return False
         copies = self.duplicates.forget(frame, key)
         self._pass_on(peer, receipt, frame, rank)
-        # The original no longer ends here, so they follow it. Its next host finishes them with it.
+        # The original no longer ends here, so its copies follow it. Its next host finishes them with it.
         resent = replace(frame, losses=max(frame.losses, 1))
         for copy in copies:
             if copy is not None:
@@ -390,7 +390,7 @@ class Arrivals:
             self._activations.put_back(activation, HeldMessage(peer, receipt, frame, self._now_s, ranks[key]))
 
     def _origin(self, peer: NodeId, receipt: Receipt, frame: f.Event) -> Origin | None:
-        """Where an event came from; None if it is our own."""
+        """Return where an event came from; None if it is our own."""
         return None if peer == self._state.node_id else Origin(peer, receipt, frame.hops)
 
     def _deliver(self, peer: NodeId, receipt: Receipt, frame: f.Event, now_s: float) -> None:
@@ -445,7 +445,7 @@ class Arrivals:
     # -- held messages -----------------------------------------------------------------------------------------
 
     def census_ended(self, agent_type: str) -> None:
-        """A census has ended: activate the agents that awaited it, or redirect their messages."""
+        """Activate the agents that awaited a census, or redirect their messages."""
         for activation in self._activations.of_type(agent_type):
             if activation.state is not ActivationState.AWAITED:
                 continue
@@ -461,7 +461,7 @@ class Arrivals:
                 self.redirect(activation, entry if home == self._state.node_id else home)
 
     def hosts_changed(self, agent_type: str) -> None:
-        """A type's hosts have changed: agents that await a census may have another home now."""
+        """Redirect the agents that await a census and have another home now."""
         for activation in self._activations.of_type(agent_type):
             if activation.state is ActivationState.AWAITED:
                 home = self._directory.last_home(activation.key)
@@ -542,7 +542,7 @@ class Arrivals:
         self._state.effects.append(Incoming(peer, None, frame))
 
     def _arrived(self, key: AgentKey, peer: NodeId, requires: f.Requirement | None) -> None:
-        """The handoff has ended. If the state could not be loaded, the agent starts fresh."""
+        """Activate an agent after its handoff. If the state could not be loaded, the agent starts fresh."""
         activation = self._activations.get(key)
         if activation is None:
             return

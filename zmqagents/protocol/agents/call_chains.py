@@ -22,16 +22,16 @@ class Chains:
         self._running: dict[ChainId, Counter[AgentKey]] = {}
 
     def begin(self) -> ChainId:
-        """The number of a new chain."""
+        """Return the number of a new chain."""
         self._last = (self._last + 1) & MAX_UINT
         return self._last
 
     def join(self, key: AgentKey, chain: ChainId) -> None:
-        """A handler of the agent is about to make its first call, in this chain. Call ``leave`` when it ends."""
+        """Add a handler of the agent to the chain, before its first call. Call ``leave`` when it ends."""
         self._running.setdefault(chain, Counter())[key] += 1
 
     def leave(self, key: AgentKey, chain: ChainId) -> None:
-        """A handler that has joined the chain has ended."""
+        """Remove a handler that has ended from the chain."""
         agents = self._running[chain]
         agents[key] -= 1
         if not agents[key]:
@@ -40,9 +40,9 @@ class Chains:
                 del self._running[chain]
 
     def is_here(self, chain: ChainId | None) -> bool:
-        """Whether a handler on this node may be waiting for calls of the chain."""
+        """Return whether a handler on this node may be waiting for calls of the chain."""
         return chain in self._running
 
     def is_at(self, key: AgentKey, chain: ChainId | None) -> bool:
-        """Whether a handler of this agent may be waiting for calls of the chain."""
+        """Return whether a handler of this agent may be waiting for calls of the chain."""
         return chain is not None and key in self._running.get(chain, ())

@@ -26,10 +26,10 @@ EARLY_S = 0.001  # timers may fire one clock tick early
 
 
 class RouteWait(NamedTuple):
-    """Call ``next`` again when anything has changed at this node, and at ``until_s`` at the latest."""
+    """An instruction to call ``next`` again after any change at this node, or at ``until_s``."""
 
     until_s: float
-    """May be infinite."""
+    """The end of the wait, which may be infinite."""
 
 
 class End(Enum):
@@ -78,9 +78,10 @@ class CallRoute:
         cause: CausalPast | None = None,
         is_ordered: bool = False,
     ) -> None:
-        """``type_name`` is the class of the message, by which the call is routed; empty for an operation.
+        """Start to route a call.
 
-        ``is_ordered`` is for the attempt at a job or reminder, which must not overtake earlier ones.
+        ``type_name`` is the class of the message, by which the call is routed; empty for an operation. ``is_ordered``
+        is for the attempt at a job or reminder, which must not overtake earlier ones.
         """
         self.type_name = type_name
         self.cause = cause
@@ -104,13 +105,13 @@ class CallRoute:
         """Redirections since the last pause."""
 
     def is_late(self, now_s: float) -> bool:
-        """Whether the deadline has passed."""
+        """Return whether the deadline has passed."""
         return self.deadline_s <= now_s + EARLY_S
 
     # -- next node -----------------------------------------------------------------------------------------------
 
     def next(self, now_s: float, *, enter: bool = True) -> Step:
-        """The node to which to send the call now.
+        """Return the node to which to send the call now.
 
         If that is this node, the agent has admitted the call: handle it, then call ``AgentRouter.left`` and ``ended``.
         Without ``enter`` the node is only looked up.
@@ -163,11 +164,11 @@ class CallRoute:
     # -- outcomes ------------------------------------------------------------------------------------------------
 
     def ended(self, *, handed_back: bool = False) -> None:
-        """The local handler has ended; with ``handed_back`` it never started, and ``next`` follows."""
+        """Record that the local handler has ended; with ``handed_back`` it never started, and ``next`` follows."""
         self._router.migrations.call_ended(self.key, self, handed_back=handed_back)
 
     def should_retry(self, node_id: NodeId, outcome: Reply | Error | CallFailure, now_s: float) -> bool:
-        """Whether to retry with ``next``: the node has certainly not executed the call."""
+        """Return whether to retry with ``next``: the node has certainly not executed the call."""
         if self._give_up_s is not None:
             self._give_up_s += now_s - self._asked_s
         if isinstance(outcome, Error) and outcome.code == ErrorCode.MOVED:
@@ -181,7 +182,7 @@ class CallRoute:
         return True
 
     def _known(self, payload: bytes) -> NodeId | None:
-        """The node that MOVED names, if it is this one or a member."""
+        """Return the node that MOVED names, if it is this one or a member."""
         state = self._router.state
         known = is_node_id(payload) and (payload == state.node_id or state.membership.get(payload) is not None)
         return payload if known else None
@@ -191,7 +192,7 @@ class CallRoute:
         self._refused = node_id, now_s + RETRY_S
 
     def _moved(self, by: NodeId, to: NodeId | None) -> None:
-        """Node ``by`` reports that the agent is at ``to``. After MAX_HOPS redirections in a row the call pauses."""
+        """Follow the redirection from node ``by`` to ``to``. After MAX_HOPS redirections in a row the call pauses."""
         locations = self._router.locations
         self._refused = None
         self.hops += 1

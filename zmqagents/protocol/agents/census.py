@@ -50,7 +50,7 @@ REPORT_WAIT_S = 2.0  # without any new report; the missing hosts are busy then, 
 FIRST_OVERDUE = 4  # hosts to ask after that, doubling each time: if overload delays gossip, dials would add to it
 
 SendFrame = Callable[[NodeId, f.DataFrame], bool]
-"""Sends a data frame to a node; False if the node is not a member."""
+"""A function that sends a data frame to a node; False if the node is not a member."""
 
 
 class CensusReporter:
@@ -68,7 +68,7 @@ class CensusReporter:
         """The earliest time for the next report."""
 
     def current(self, node_id: NodeId, agent_type: str) -> CensusReport | None:
-        """The node's report, if that is for the hosts that this node knows."""
+        """Return the node's report, if that is for the hosts that this node knows."""
         record = self._state.membership.get(node_id)
         report = record.censuses.get(agent_type) if record is not None else None
         return report if report is not None and report.view == self._state.directory.view(agent_type) else None
@@ -80,11 +80,11 @@ class CensusReporter:
             self._state.wake_by(self._next_s)
 
     def review(self, agent_type: str) -> None:
-        """The type's hosts, or the report of one, have changed."""
+        """Mark the type's report for review, because its hosts or one of their reports have changed."""
         self._pending.setdefault(agent_type, False)
 
     def take(self, now_s: float) -> Mapping[str, CensusReport] | None:
-        """The reports to publish in this node's record now; None if it needs no change."""
+        """Return the reports to publish in this node's record now; None if it needs no change."""
         if not self._pending:
             return None
         if now_s < self._next_s:
@@ -113,13 +113,13 @@ class _Wait(Struct):
     """A census in progress. Its times are values of ``waited_s``."""
 
     polled_s: float
-    """By the node's clock."""
+    """The time of the last poll, by the node's clock."""
     waited_s: float = 0.0
-    """Excludes the time for which this process was blocked."""
+    """The time waited so far, except while this process was blocked."""
     asked_s: dict[NodeId, float] = field(default_factory=dict)
     """When each node that has yet to respond was first sent CENSUS."""
     cut_off_s: dict[NodeId, float] = field(default_factory=dict)
-    """Since when each of those has had no path."""
+    """Since when each node that has yet to respond has had no path."""
     report_s: float | None = None
     """When the wait for the next report started; None unless this census uses gossip."""
     overdue: int = FIRST_OVERDUE
@@ -138,7 +138,7 @@ class _Census(Struct):
     poll_at_s: float = 0.0
 
     def add_response(self, node_id: NodeId) -> None:
-        """The node has responded. If it has to be asked again, its timeouts restart."""
+        """Record the node's response. If it has to be asked again, its timeouts restart."""
         self.answered.add(node_id)
         if self.wait is not None:
             self.wait.asked_s.pop(node_id, None)
@@ -173,7 +173,7 @@ class CensusTaker:
     # -- inputs ------------------------------------------------------------------------------------------------
 
     def is_complete(self, agent_type: str, now_s: float) -> bool:
-        """Whether the census of the type is complete. If not, it starts now, and ``ended`` follows."""
+        """Return whether the census of the type is complete. If not, it starts now, and ``ended`` follows."""
         census = self._censuses.get(agent_type)
         if census is None:
             census = self._censuses[agent_type] = _Census()
@@ -193,7 +193,7 @@ class CensusTaker:
         return True
 
     def responded(self, peer: NodeId, token: int, now_s: float) -> None:
-        """The last CLAIM of a response has arrived."""
+        """Handle the last CLAIM of a response."""
         for agent_type, census in self._censuses.items():
             if census.tokens.get(peer) == token:
                 del census.tokens[peer]
@@ -203,7 +203,7 @@ class CensusTaker:
                 return
 
     def record_changed(self, old: Record | None, new: Record | None) -> None:
-        """A member's record was replaced: a new report counts as a response, and asks for ours."""
+        """Handle a member's new record: a new report in it counts as a response, and asks for ours."""
         if new is None or (old is not None and old.censuses == new.censuses):
             return
         for agent_type in new.censuses:
@@ -216,7 +216,7 @@ class CensusTaker:
                 self._state.wake_by(0.0)
 
     def hosts_changed(self, change: HostsChanged) -> None:
-        """A type's hosts have changed, and perhaps its agents' homes."""
+        """Discard the responses that a change of the type's hosts has made stale."""
         agent_type = change.agent_type
         self._reporter.review(agent_type)
         if agent_type not in self._open and not self._directory.claimants(agent_type):
@@ -236,7 +236,7 @@ class CensusTaker:
         self._poll_soon(agent_type)
 
     def claims_lost(self, node_id: NodeId) -> None:
-        """The node is no member, so its claims were dropped: ask it as soon as it is a host again."""
+        """Remember that a non-member's claims were dropped, to ask it as soon as it is a host again."""
         self._gone[node_id] = None
         if len(self._gone) > MAX_GONE:
             del self._gone[next(iter(self._gone))]
@@ -245,7 +245,7 @@ class CensusTaker:
         self.link_lost(node_id)
 
     def link_lost(self, node_id: NodeId) -> None:
-        """A CENSUS to the node, or its response, may be lost: repeat it."""
+        """Repeat any open CENSUS to the node, since the query or its response may be lost."""
         for agent_type, census in self._censuses.items():
             if census.tokens.pop(node_id, None) is not None:
                 self._poll_soon(agent_type)
@@ -279,7 +279,7 @@ class CensusTaker:
         return [node for node in self._directory.claimants(agent_type) if node != own and node not in answered]
 
     def _awaits_unidentified(self, census: _Census) -> bool:
-        """Whether a peer that was connected when this node joined has yet to announce what it hosts."""
+        """Return whether a peer that was connected when this node joined has yet to announce what it hosts."""
         if not self._all_identified and not self._has_unidentified_peers():
             self._all_identified = self._state.membership.own.phase is not Phase.JOINING
             return False
@@ -292,7 +292,7 @@ class CensusTaker:
     # -- asking ------------------------------------------------------------------------------------------------
 
     def _takes_part(self, node_id: NodeId, agent_type: str) -> bool:
-        """Whether the node's report can replace its response. Leaving hosts are in no view, and publish none."""
+        """Return whether the node's report can replace its response. Leaving hosts are in no view, and publish none."""
         record = self._state.membership.get(node_id)
         is_host = node_id in self._directory.hosts(agent_type)
         return is_host and record is not None and CENSUS_REPORTS in record.features and node_id not in self._gone
@@ -391,5 +391,5 @@ class CensusTaker:
 
 
 def fencing_store(hosted: HostedType | None) -> str:
-    """The store that has every acknowledged change of the type's agents on that host; empty if there is none."""
+    """Return the store that has every acknowledged change of the type's agents on that host; empty if there is none."""
     return "" if hosted is None or hosted.store == IN_MEMORY or hosted.write_behind else hosted.store

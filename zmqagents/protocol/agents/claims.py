@@ -61,7 +61,7 @@ class Claims:
         self._responses: deque[Iterator[None]] = deque()
         """Responses to CENSUS that need more than one loop iteration."""
         self._homes: dict[str, set[NodeId]] = {}
-        """By type, the other nodes that ``review`` has found to be homes of local agents."""
+        """The other nodes that ``review`` has found to be homes of local agents, by type."""
         self._contests_at_s = 0.0
         self.forgotten = 0
         """Claims dropped because of MAX_ENTRIES."""
@@ -69,22 +69,22 @@ class Claims:
     # -- entries -----------------------------------------------------------------------------------------------
 
     def entry(self, key: AgentKey) -> NodeId | None:
-        """The node that claims the agent, if any."""
+        """Return the node that claims the agent, if any."""
         return self._entries.get(key)
 
     def arrives(self, activation: ActivationEntry, peer: NodeId) -> None:
-        """The peer has handed the agent over. Other nodes that claim it hold duplicate activations."""
+        """Record that the peer has handed the agent over. Other nodes that claim it hold duplicate activations."""
         known = {self._entries.pop(activation.key, peer), *self._contested.pop(activation.key, ())}
         for other in sorted(known - {peer, self._state.node_id}):
             self._resolve_duplicate(activation, other)
 
     def handed_over(self, key: AgentKey, node_id: NodeId) -> None:
-        """This node is the agent's home, and has sent it to another host, which need not claim it."""
+        """Record that this node, the agent's home, has sent it to another host, which need not claim it."""
         if node_id in self._state.membership and node_id != self._state.node_id:
             self._entries.setdefault(key, node_id)
 
     def node_gone(self, node_id: NodeId) -> None:
-        """A member left or seems dead: drop its claims. If it comes back, it is asked again."""
+        """Drop the claims of a member that left or seems dead. If it comes back, it is asked again."""
         self.census.claims_lost(node_id)
         for key in [key for key, losers in self._contested.items() if node_id in losers]:
             self._resolved(key, node_id)
@@ -92,7 +92,7 @@ class Claims:
             self._promote(key)
 
     def link_lost(self, node_id: NodeId) -> None:
-        """Queries and claims sent to the node may be lost: repeat them."""
+        """Repeat the queries and claims sent to the node, since they may be lost."""
         self.census.link_lost(node_id)
         for activation in self._activations:
             if activation.claimed_at == node_id:
@@ -100,7 +100,7 @@ class Claims:
                 self.stale[agent_type_of(activation.key)] = None
 
     def hosts_changed(self, change: HostsChanged) -> None:
-        """A type's hosts have changed, and perhaps its agents' homes: renew its census and this node's claims."""
+        """Renew a type's census and this node's claims, since its agents' homes may have changed."""
         self.census.hosts_changed(change)
         self._homes.pop(change.agent_type, None)
         if change.agent_type in self._activations.types:
@@ -194,7 +194,7 @@ class Claims:
         self._send(winner, f.Rival(key, loser))
 
     def _resolve_duplicate(self, activation: ActivationEntry, other: NodeId) -> None:
-        """The agent is active here and on another node: the activation on the lower node id survives.
+        """Resolve duplicate activations here and on another node: the one on the lower node id survives.
 
         Ours ends only when the other node confirms its own by YIELD: the agent may have moved on since that claim.
         """
@@ -212,7 +212,7 @@ class Claims:
             self._send(winner, f.Rival(activation.key, self._state.node_id))
 
     def _send_yield(self, loser: NodeId, key: AgentKey) -> bool:
-        """The local activation survives. If it is persisted, the loser may have written since it was loaded."""
+        """Send YIELD to the loser, and evict an idle persisted instance here: the loser may have written since."""
         activation, own = self._activations.get(key), self._state.membership.own
         is_idle = activation is not None and activation.state is ACTIVE and not activation.running
         if is_idle and fencing_store(own.types.get(agent_type_of(key))):
@@ -231,7 +231,7 @@ class Claims:
                 del self._contested[key]
 
     def _promote(self, key: AgentKey) -> None:
-        """The entry is wrong: replace it with the lowest node that was to yield, or delete it if there is none."""
+        """Replace a wrong entry with the lowest node that was to yield, or delete it if there is none."""
         other = min(self._contested.get(key, set()) - {self._state.node_id}, default=None)
         if other is None:
             del self._entries[key]
@@ -262,7 +262,7 @@ class Claims:
         return winner is not None and self._send(winner, f.Rival(key, loser))
 
     def rival(self, peer: NodeId, frame: f.Rival) -> None:
-        """The home reports a duplicate of an agent here: end it if its node id is higher, or disclaim the agent."""
+        """Handle a home's RIVAL: end the duplicate if its node id is higher, or disclaim an agent that is gone."""
         activation = self._activations.get(frame.agent)
         if activation is None or not activation.is_claimed(frame.node) or activation.bound_for is not None:
             if activation is not None:
@@ -272,19 +272,19 @@ class Claims:
             self._send_yield(frame.node, frame.agent)
 
     def yielded(self, peer: NodeId, frame: f.Yield) -> None:
-        """The peer has a duplicate of a local agent: ours ends if the peer's id is lower."""
+        """Handle a YIELD: end the local activation if the peer, which has a duplicate, has the lower id."""
         activation = self._activations.get(frame.agent)
         if activation is not None and activation.is_claimed(peer) and peer < self._state.node_id:
             self._migrations.evict(activation, peer)
 
     def disclaimed(self, peer: NodeId, frame: f.Disclaim) -> None:
-        """The peer does not have the agent."""
+        """Drop the peer's claim to an agent that it does not have."""
         self._resolved(frame.agent, peer)
         if self._entries.get(frame.agent) == peer:
             self._promote(frame.agent)
 
     def review(self) -> None:
-        """Where the homes of local agents have changed, claim the agents at the new ones."""
+        """Claim the local agents whose homes have changed at their new homes."""
         while self.stale:
             agent_type, left = next(iter(self.stale.items()))
             if left is None:

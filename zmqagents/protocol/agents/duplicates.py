@@ -63,10 +63,10 @@ class DuplicateFilter:
         self.resent: set[int] = set()
         """Events that were redelivered: the original may still be in transit."""
         self._resent_s = 0.0
-        """When the last of them arrived."""
+        """When the last redelivered event arrived."""
 
     def started(self, receipt: Receipt, event: Event, key: AgentKey) -> None:
-        """A handler starts."""
+        """Record that a handler starts."""
         started = self._started
         # ``_fingerprint``, inlined to save a call per event.
         identity = event.token or event.message_id
@@ -75,12 +75,12 @@ class DuplicateFilter:
             self._prune()
 
     def forget(self, event: Event, key: AgentKey) -> list[Origin | None]:
-        """The handler was interrupted, so a redelivery must run it again. Returns the copies that waited for it."""
+        """Forget an interrupted handler, so that a redelivery runs it again. Returns the copies that waited for it."""
         receipt = self._started.pop(_fingerprint(event, key), None)
         return [] if receipt is None else self.copies.pop((receipt, key), [])
 
     def is_running(self, event: Event, key: AgentKey) -> bool:
-        """Whether the recipient's handler has started and not ended."""
+        """Return whether the recipient's handler has started and not ended."""
         receipt = self._started.get(_fingerprint(event, key))
         return receipt is not None and receipt.unfinished > 0 and not (receipt.ended and key in receipt.ended)
 
@@ -95,7 +95,7 @@ class DuplicateFilter:
         self._prune_at = 2 * len(self._started) + _MIN_PRUNE_SIZE
 
     def is_copy(self, event: Event, key: AgentKey, origin: Origin | None) -> bool:
-        """Whether the recipient is handling this event or has done so. A copy finishes with its original."""
+        """Return whether the recipient is handling this event or has done so. A copy finishes with its original."""
         fingerprint = _fingerprint(event, key)
         if event.losses:
             if len(self.resent) >= self._limit:
@@ -124,7 +124,7 @@ class DuplicateFilter:
         return fingerprint in self._index
 
     def ended(self, receipt: Receipt, key: AgentKey) -> None:
-        """The handler has ended: acknowledge the copies that arrived meanwhile."""
+        """Acknowledge the copies that arrived while the handler ran."""
         for copy in self.copies.pop((receipt, key), ()):
             if copy is not None:
                 self._finished(copy, 1)
@@ -141,5 +141,5 @@ class DuplicateFilter:
 
 
 def _fingerprint(event: Event, key: AgentKey) -> int:
-    """A 64-bit hash of an event and one recipient, equal for all copies."""
+    """Return a 64-bit hash of an event and one recipient, equal for all copies."""
     return hash((event.token or event.message_id, event.topic_type, event.topic_source, event.sender, key))

@@ -74,7 +74,10 @@ _NO_HOST = "no process hosts its type"
 
 
 class EventOrder:
-    """``send`` puts an event on a link, ``here`` delivers it on this node, ``finished`` ends a forwarded one."""
+    """Sends and forwards events in order.
+
+    ``send`` puts an event on a link, ``here`` delivers it on this node, ``finished`` ends a forwarded one.
+    """
 
     def __init__(
         self,
@@ -98,9 +101,9 @@ class EventOrder:
         self.waiting = 0
         """The number of queued events, counted once per recipient."""
         self.homeless = Load()
-        """Those that wait for a host."""
+        """The load of the events that wait for a host."""
         self._homeless_flows: dict[_Flow, float] = {}
-        """When each last had a host that could not be reached."""
+        """The flows that wait for a host, and when each last had one that could not be reached."""
         self._paused_until_s: dict[_Flow, float] = {}
         self._flushing = False
         self._now_s = 0.0
@@ -109,7 +112,7 @@ class EventOrder:
         """The number of unfinished events that this node has forwarded."""
 
     def is_free(self, key: AgentKey, origin: Origin | None = None) -> bool:
-        """Whether an event for a local agent may be delivered now: no earlier one is in transit to another node."""
+        """Return whether an event for a local agent may be delivered: no earlier one is in transit elsewhere."""
         return _flow(key, origin) not in self.flows
 
     def follow(self, event: Event, origin: Origin | None) -> None:
@@ -138,7 +141,7 @@ class EventOrder:
             self._send_all(self.flows.pop(flow).waiting or deque())
 
     def flush(self) -> None:
-        """This node is about to leave: from now on events follow earlier ones instead of waiting for them."""
+        """Make events follow earlier ones instead of waiting for them, because this node is about to leave."""
         self._flushing = True
         self._resume(math.inf)
         for route in list(self.flows.values()):
@@ -162,9 +165,8 @@ class EventOrder:
         if follows and self._send(node_id, event, origin):
             self._count(event, origin, route.node_id)
             return
-        self._enqueue(
-            route, event, origin
-        )  # it has made no hop yet; or that node has left, and its link is about to end
+        # The event has made no hop yet; or that node has left, and its link is about to end.
+        self._enqueue(route, event, origin)
 
     def _enqueue(self, route: _Route, event: Event, origin: Origin | None) -> None:
         if route.waiting is None:
@@ -220,7 +222,10 @@ class EventOrder:
             self._wait_for_host(replace(event, recipients=[key]), origin)
 
     def _target(self, key: AgentKey, type_name: str = "") -> NodeId | None:
-        """Where an event for the agent goes. Earlier ones may be held here, whatever the cache has learned since."""
+        """Return where an event for the agent goes.
+
+        Earlier events may be held here, whatever the cache has learned since.
+        """
         is_here = self._activations.get(key) is not None
         return self._state.node_id if is_here else self._locations.event_target(key, type_name)
 
@@ -237,7 +242,7 @@ class EventOrder:
         self._enqueue(route, event, origin)
 
     def hosts_changed(self) -> None:
-        """Hosts have changed: retry the events that wait for one."""
+        """Retry the events that wait for a host."""
         if self._homeless_flows:
             self._state.wake_by(0.0)
 
@@ -267,7 +272,7 @@ class EventOrder:
             self._expire(flow, now_s - wait_s, reason, with_stored=self.is_stored(waiting[0].event))
 
     def give_up(self, reason: str) -> None:
-        """This node has left: its unsent events are dead letters, unless a previous hop retains them."""
+        """Dead-letter the unsent events after this node has left, unless a previous hop retains them."""
         state = self._state
         for flow in list(self._homeless_flows):
             is_retained = not isinstance(flow, str) and flow[1] in state.membership
@@ -277,9 +282,9 @@ class EventOrder:
                 self._expire(flow, math.inf, reason)
         unsent: list[Sent | _Queued] = [sent for peer in state.peers.values() for sent in peer.outbox.take_deferred()]
         unsent += (waiting for route in self.flows.values() for waiting in route.waiting or ())
-        for one in unsent:
-            if one.origin is None or one.origin.peer not in state.membership:
-                state.effects.append(EventDeadLettered(one.event, reason, may_wait=True))
+        for entry in unsent:
+            if entry.origin is None or entry.origin.peer not in state.membership:
+                state.effects.append(EventDeadLettered(entry.event, reason, may_wait=True))
 
     def _take_homeless(self, flow: _Flow) -> deque[_Queued]:
         """Remove and return the flow's events that wait for a host, in order."""
@@ -328,7 +333,7 @@ class EventOrder:
             self._finished(origin, len(event.recipients))
 
     def done(self, finished: list[Sent]) -> None:
-        """The handlers of events that were sent have ended."""
+        """Finish sent events whose handlers have ended, and send the events that waited for them."""
         for sent in finished:
             origin = sent.origin
             for key in sent.event.recipients:
@@ -353,7 +358,7 @@ class EventOrder:
             self.send(event, origin)
 
     def node_lost(self, node_id: NodeId, unfinished: list[Sent]) -> None:
-        """A link was reset: route its unfinished events again, in order, followed by the queued ones."""
+        """Reroute the unfinished events of a link that was reset, in order, followed by the queued ones."""
         ended = {flow: route for flow, route in self.flows.items() if route.node_id == node_id}
         for flow in ended:
             del self.flows[flow]

@@ -17,7 +17,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import HostedType, Phase
 
 NOWHERE: NodeId = b""
-"""Stands for the node of an agent whose type nobody hosts."""
+"""The placeholder for the node of an agent whose type nobody hosts."""
 
 MAX_KNOWN = 200_000  # about 40 MiB; a full cache is cleared
 
@@ -38,17 +38,17 @@ class LocationCache:
         self.known = self._known.get
         """The cached result of ``target``, or None."""
         self.version = 0
-        """Incremented whenever an earlier result of ``known`` becomes invalid."""
+        """A counter that rises whenever an earlier result of ``known`` becomes invalid."""
 
     def target(self, key: AgentKey, type_name: str = "") -> NodeId | None:
-        """The node to which to send a message for the agent, perhaps this one; None if nobody hosts its type.
+        """Return the node to which to send a message for the agent, perhaps this one; None if nobody hosts its type.
 
         The message's class matters only under a keyless policy. Otherwise the agent's host migrates it if necessary.
         """
         return self._known.get(key) or self._find(key, type_name)
 
     def event_target(self, key: AgentKey, type_name: str = "") -> NodeId | None:
-        """As ``target``, for an event; also None if the only node that can have the agent is leaving.
+        """Return the ``target`` for an event; None also if the only node that can have the agent is leaving.
 
         New events then wait for the next host, so that the leaving node can finish. If this node is leaving itself, it
         still sends them there.
@@ -78,7 +78,10 @@ class LocationCache:
         return node
 
     def leaving_host(self, key: AgentKey) -> NodeId | None:
-        """For an agent that no active node can have, the leaving node to ask: a handler there may await the call."""
+        """Return the leaving node to ask for an agent that no active node can have.
+
+        A handler there may await the call.
+        """
         records = map(self._state.membership.get, self._directory.leaving)
         pinned_at = [record.node_id for record in records if record is not None and key in record.pinned]
         return min(pinned_at) if pinned_at else self._directory.last_home(key)
@@ -94,7 +97,7 @@ class LocationCache:
         return found
 
     def _reachable(self, hosts: Mapping[NodeId, HostedType]) -> Mapping[NodeId, HostedType]:
-        """The hosts that this node can reach; all of them if it can reach none."""
+        """Return the hosts that this node can reach; all of them if it can reach none."""
         peers = self._state.peers
         out = [node_id for node_id in hosts if (peer := peers.get(node_id)) is not None and peer.unreachable]
         if not out:
@@ -102,7 +105,7 @@ class LocationCache:
         return {node_id: hosted for node_id, hosted in hosts.items() if node_id not in out} or hosts
 
     def hosted_while_leaving(self, key: AgentKey) -> bool:
-        """Whether this node is leaving but hosts the type or pins the agent: handlers here may still need it."""
+        """Return whether this node is leaving but hosts the type or pins the agent: handlers here may still need it."""
         own = self._state.membership.own
         return own.phase is Phase.LEAVING and (agent_type_of(key) in own.types or key in own.pinned)
 
@@ -138,7 +141,7 @@ class LocationCache:
             self.forget(key)
 
     def type_changed(self, agent_type: str) -> None:
-        """The pins or the policy of a type have changed: drop the locations of its agents."""
+        """Drop the locations of a type's agents, because its pins or its policy have changed."""
         prefix = agent_type + "/"
         for key in [key for key in self._known if key.startswith(prefix)]:
             self.forget(key)

@@ -74,7 +74,7 @@ class _Migration(Struct):
     """Whether an ordered call waits for the next host."""
     requires: f.Requirement | None = None
     newer_than: NodeId | None = None
-    """The next host's release must be newer than this node's."""
+    """A node whose release must be older than the next host's."""
     is_unloadable: bool = False
     """Whether the state's version is too high for this host, so that no handler can run."""
     state: bytes | None = None
@@ -94,10 +94,11 @@ class MigrationManager:
         release: Callable[[ActivationEntry], None],
         redirect: Callable[[ActivationEntry, NodeId | None], None],
     ) -> None:
-        """``adopt`` sends an ADOPT call; False if the node is no longer a member.
+        """Store the callbacks that carry out a migration.
 
-        ``release`` serves those held messages of an agent that it admits now. ``redirect`` removes an agent and
-        redirects its held messages to the node; None if nobody hosts the type.
+        ``adopt`` sends an ADOPT call; False if the node is no longer a member. ``release`` serves those held messages
+        of an agent that it admits now. ``redirect`` removes an agent and redirects its held messages to the node; None
+        if nobody hosts the type.
         """
         self._state = state
         self._directory = state.directory
@@ -127,7 +128,7 @@ class MigrationManager:
 
     @property
     def has_idle(self) -> bool:
-        """Whether any of those agents doesn't wait for a handler."""
+        """Whether any migrating or queued agent doesn't wait for a handler."""
         return bool(self._packed or self._drained or self._queue)
 
     @property
@@ -138,13 +139,13 @@ class MigrationManager:
     # -- what starts a migration -------------------------------------------------------------------------------
 
     def leave(self) -> None:
-        """This node is leaving: migrate every agent."""
+        """Migrate every agent, because this node is leaving."""
         self.leaving = True
         self._queue.extend(self._activations)
         self._start_next()
 
     def displaced(self, agent_type: str) -> None:
-        """The type's hosts have changed: its agents follow their homes on a rebalance, or if this node is leaving."""
+        """Handle a change of the type's hosts: its agents follow their homes on a rebalance, or if this node leaves."""
         for key, migration in list(self._migrations.items()):
             activation = self._activations.get(key)
             if activation is None or not activation.running or migration.requires is None or self._yields(migration):
@@ -156,12 +157,12 @@ class MigrationManager:
             self._start_next()
 
     def send_home(self, activation: ActivationEntry) -> None:
-        """This node can't serve the agent any more: migrate it if its home is another node, of any release."""
+        """Migrate an agent that this node can no longer serve, if its home is another node, of any release."""
         if activation.state is ACTIVE and self._directory.home(activation.key) not in (None, self._state.node_id):
             self._start(activation, None)
 
     def evict(self, activation: ActivationEntry, winner: NodeId) -> None:
-        """A duplicate on the node ``winner`` survives: the local activation drains, and its held messages go there.
+        """Drain the local activation in favour of its duplicate on ``winner``, which gets the held messages.
 
         One whose state is still being loaded ignores this: its home repeats it.
         """
@@ -174,13 +175,13 @@ class MigrationManager:
             self._start(activation, winner)
 
     def stays(self, activation: ActivationEntry, peer: NodeId) -> None:
-        """The peer's duplicate ends after all, so the agent need not yield to it."""
+        """Stop yielding to the peer, whose duplicate ends after all."""
         migration = self._migrations.get(activation.key)
         if migration is not None and migration.winner == peer:
             migration.winner = None
 
     def arrived(self, activation: ActivationEntry, peer: NodeId, requires: f.Requirement | None) -> None:
-        """The peer has handed the agent over: pass it on if another host is required, or serve its held messages."""
+        """Pass on an agent that the peer has handed over if it needs another host, or serve its held messages."""
         key = activation.key
         if requires is not None and self._directory.home(key) == self._state.node_id:
             newer_than = None if peer in self._directory.leaving else peer
@@ -193,7 +194,7 @@ class MigrationManager:
             self._start_next()
 
     def require_state_version(self, key: AgentKey, version: int) -> bool:
-        """The agent's state has a version that this host can't load: migrate it to a host that can.
+        """Migrate the agent to a host that can load this version of its state.
 
         Returns whether there is one. The messages that were admitted must then be handed back.
         """
@@ -206,7 +207,7 @@ class MigrationManager:
         return True
 
     def _needs_other_host(self, activation: ActivationEntry, type_name: str) -> bool:
-        """Whether the message has to wait for a host that handles its class. If so, the agent migrates there."""
+        """Return whether the message has to wait for a host that handles its class. If so, the agent migrates there."""
         own, agent_type = self._state.membership.own, agent_type_of(activation.key)
         hosted = own.types.get(agent_type) if agent_type in self._directory.mixed else None
         if hosted is None or hosted.release is None or hosted.handles(type_name):
@@ -228,7 +229,7 @@ class MigrationManager:
         return migration
 
     def _next_hop(self, key: AgentKey, requires: f.Requirement, newer_than: NodeId | None) -> NodeId | None:
-        """Where to send the agent for it to reach a host that meets the requirement; None if it stays."""
+        """Return where to send the agent for it to reach a host that meets the requirement; None if it stays."""
         own, home = self._state.node_id, self._directory.home(key)
         host = self._directory.host_for(key, requires, newer_than)
         if host is None or host == own or home is None:
@@ -239,7 +240,7 @@ class MigrationManager:
         return None if hosted is None or hosted.release is None else home  # any other home would keep the agent
 
     def _destination(self, key: AgentKey, migration: _Migration) -> NodeId | None:
-        """The node to which to send the agent now; None if it stays."""
+        """Return the node to which to send the agent now; None if it stays."""
         if migration.requires is not None:
             next_hop = self._next_hop(key, migration.requires, migration.newer_than)
             if next_hop is not None or not self.leaving:
@@ -248,7 +249,7 @@ class MigrationManager:
         return None if home == self._state.node_id else home
 
     def _should_go_home(self, key: AgentKey) -> bool:
-        """Whether the agent's home is another node. A rebalance never returns an agent to an older release."""
+        """Return whether the agent's home is another node. A rebalance never returns an agent to an older release."""
         own, home = self._state.node_id, self._directory.home(key)
         if home is None or home == own:
             return False
@@ -286,7 +287,7 @@ class MigrationManager:
         *,
         is_ordered: bool,
     ) -> bool:
-        """Whether a call may start now; otherwise it must be held. This may start a migration.
+        """Return whether a call may start now; otherwise it must be held. This may start a migration.
 
         An ordered call, such as the attempt at a job, must not overtake earlier ones.
         """
@@ -311,7 +312,7 @@ class MigrationManager:
     def admits_event(
         self, activation: ActivationEntry, type_name: str, peer: NodeId, cause: f.CausalPast | None
     ) -> bool:
-        """As ``admits_call``, for an event whose previous hop is ``peer``."""
+        """Return whether an event from the previous hop ``peer`` may start now. This may start a migration."""
         is_blocked = self._is_blocked(activation, type_name)
         migration, held = self._draining(activation), self._activations
         if is_blocked or migration is None or not migration.events:
@@ -328,14 +329,14 @@ class MigrationManager:
         return self._needs_other_host(activation, type_name)
 
     def delays_cause(self, key: AgentKey, after: tuple[f.Stamp, ...]) -> bool:
-        """Whether one of these events waits for the agent's next host, so that an admitted message has to follow it."""
+        """Return whether one of these events waits for the agent's next host, so an admitted message must follow."""
         migration = self._migrations.get(key)
         if migration is None or migration.requires is None or not self._keeps_order(migration):
             return False
         return self._activations.holds_cause(key, f.CausalPast(b"", after))
 
     def _draining(self, activation: ActivationEntry) -> _Migration | None:
-        """The migration of an agent that still runs handlers, and could start more."""
+        """Return the migration of an agent that still runs handlers, and could start more."""
         migration = self._migrations[activation.key] if activation.state is DRAINING and activation.running else None
         return None if migration is None or migration.is_unloadable else migration
 
@@ -343,12 +344,12 @@ class MigrationManager:
         return self._now_s < migration.started_s + MAX_ORDERED_S
 
     def call_started(self, key: AgentKey, call: Hashable, type_name: str, now_s: float) -> None:
-        """A draining agent has admitted a call. ``call`` identifies it for ``call_ended``."""
+        """Record that a draining agent has admitted a call. ``call`` identifies it for ``call_ended``."""
         self._migrations[key].recent[call] = type_name, now_s
         self._state.wake_by(now_s + PATIENCE_S)
 
     def call_ended(self, key: AgentKey, call: Hashable, *, handed_back: bool) -> None:
-        """A call's handler has ended; or, with ``handed_back``, the application has left it to the next host."""
+        """Record that a call's handler has ended or, with ``handed_back``, was left to the next host."""
         migration, activation = self._migrations.get(key), self._activations.get(key)
         if migration is None or activation is None or call not in migration.recent:
             return
@@ -384,7 +385,7 @@ class MigrationManager:
     # -- the handoff -------------------------------------------------------------------------------------------
 
     def handler_ended(self, activation: ActivationEntry) -> None:
-        """A handler of the agent has ended: if it was the last one, the draining agent is packed."""
+        """Pack a draining agent if its last handler has ended."""
         if activation.state is not DRAINING or activation.running:
             return
         if self._packed >= AT_ONCE:
@@ -399,13 +400,13 @@ class MigrationManager:
             self._state.effects.append(SaveForMigration(activation.key))
 
     def _yields(self, migration: _Migration) -> bool:
-        """Whether the agent yields to a duplicate on a node that is still a member."""
+        """Return whether the agent yields to a duplicate on a node that is still a member."""
         if migration.winner is not None and self._state.membership.get(migration.winner) is None:
             migration.winner = None
         return migration.winner is not None
 
     def packed(self, key: AgentKey, state: bytes | None) -> None:
-        """The agent's state has been saved; None if there is nothing to hand over."""
+        """Hand over an agent whose state has been saved; ``state`` is None if there is nothing to send."""
         activation = self._activations.get(key)
         migration = self._migrations.get(key)
         if activation is None or migration is None or activation.state is not ActivationState.PACKED:
@@ -416,7 +417,7 @@ class MigrationManager:
         self._hand_over(activation, migration)
 
     def abort(self, key: AgentKey) -> bool:
-        """The agent's state can't be sent: cancel a migration for a message's class, and start no other.
+        """Cancel a migration for a message's class, and start no other, because the agent's state can't be sent.
 
         Returns False if the agent has to go all the same.
         """
@@ -457,7 +458,7 @@ class MigrationManager:
         self._state.wake_by(migration.retry_s)
 
     def adoption_ended(self, adoption: Adoption, outcome: f.Reply | f.Error | CallFailure) -> None:
-        """An ADOPT call has ended."""
+        """Finish or retry a handoff whose ADOPT call has ended."""
         activation = self._activations.get(adoption.key)
         migration = self._migrations.get(adoption.key)
         if activation is None or migration is None or activation.bound_for != adoption.to:
@@ -483,7 +484,7 @@ class MigrationManager:
         self._start_next()
 
     def _gone(self, activation: ActivationEntry, to: NodeId | None, lost: str = "") -> None:
-        """The agent has left this node; ``lost`` says why its state was lost, if it was."""
+        """Remove an agent that has left this node; ``lost`` says why its state was lost, if it was."""
         self._end(activation)
         self.gone += 1
         self._state.effects.append(Evicted(activation.key, to, lost))

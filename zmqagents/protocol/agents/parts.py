@@ -61,7 +61,7 @@ class Parts:
             self._state.effects.append(PartReceived(token, frame))
 
     def read(self, frame: f.AnswerPart) -> bool:
-        """The program has consumed this part. Returns whether a new credit awaits transmission."""
+        """Record that the program has consumed this part. Returns whether a new credit awaits transmission."""
         pending = self._state.pending.calls.get(frame.call_id)
         if pending is None or pending.parts is None:  # all parts have arrived
             return False
@@ -78,7 +78,7 @@ class Parts:
     # -- at the agent's node -----------------------------------------------------------------------------------
 
     def asked(self, peer: Peer, call_id: CallId) -> None:
-        """A call has arrived after a CREDIT, so its response is streamed."""
+        """Mark a call's response as streamed if its CREDIT came before it."""
         credit, peer.credit = peer.credit, None
         if credit is not None and credit.call_id == call_id:
             self._state.served.calls[peer.node_id, call_id].parts = PartsOut(credit.weight_bytes)
@@ -93,18 +93,18 @@ class Parts:
             self._state.effects.append(PartsRequested(serving.token))
 
     def are_wanted(self, node_id: NodeId, call_id: CallId) -> bool:
-        """Whether the caller has requested a streamed response, and still waits for it."""
+        """Return whether the caller has requested a streamed response, and still waits for it."""
         serving = self._state.served.calls.get((node_id, call_id))
         return serving is not None and serving.parts is not None
 
     def has_credit(self, node_id: NodeId, call_id: CallId) -> bool:
-        """Whether the caller has credit for another part."""
+        """Return whether the caller has credit for another part."""
         serving = self._state.served.calls.get((node_id, call_id))
         parts = None if serving is None else serving.parts
         return parts is not None and parts.sent_bytes < parts.credit_bytes
 
     def has_capacity(self, node_id: NodeId) -> bool:
-        """Whether a part would be sent at once, and leave capacity on the link for calls and events."""
+        """Return whether a part would be sent at once, and leave capacity on the link for calls and events."""
         peer = self._state.peers.get(node_id)
         return peer is None or peer.link.is_half_empty()
 

@@ -104,7 +104,7 @@ class AgentRouter:
         self.claims.claimed(peer, frame, self._now_s)
 
     def _moved(self, peer: NodeId, frame: f.Moved) -> None:
-        """A peer has forwarded our events for an agent to ``frame.node``."""
+        """Update the cached location after a peer has forwarded our events for an agent to ``frame.node``."""
         del peer
         if self.state.membership.get(frame.node) is not None:
             self.locations.learn(frame.agent, frame.node)
@@ -115,16 +115,16 @@ class AgentRouter:
 
     @property
     def version(self) -> int:
-        """Incremented whenever an earlier result of ``known`` becomes invalid."""
+        """A counter that rises whenever an earlier result of ``known`` becomes invalid."""
         return self.locations.version
 
     def is_active(self, key: AgentKey) -> bool:
-        """Whether the agent is active here and not about to migrate."""
+        """Return whether the agent is active here and not about to migrate."""
         activation = self.activations.get(key)
         return activation is not None and activation.state is ACTIVE
 
     def is_draining(self, key: AgentKey) -> bool:
-        """Whether the agent migrates as soon as its handlers have ended."""
+        """Return whether the agent migrates as soon as its handlers have ended."""
         activation = self.activations.get(key)
         return activation is not None and activation.state is DRAINING
 
@@ -134,7 +134,7 @@ class AgentRouter:
             self.migrations.send_home(activation)
 
     def send_all_home(self, agent_type: str) -> None:
-        """As ``send_home``, for every agent of a type."""
+        """Migrate every active agent of the type whose home is another node."""
         for activation in self.activations.of_type(agent_type):
             self.migrations.send_home(activation)
 
@@ -179,7 +179,7 @@ class AgentRouter:
         self._on_frame[type(frame)](peer, frame)
 
     def record_changed(self, old: Record | None, new: Record | None) -> None:
-        """A node's record, possibly ours, has been replaced. None means that the node is not a member."""
+        """Apply the replacement of a node's record, possibly ours. None means that the node is not a member."""
         changes = self.state.directory.replace(old, new)
         for change in changes:
             policy = self.state.directory.policy(change.agent_type)
@@ -195,19 +195,19 @@ class AgentRouter:
             self.routes.hosts_changed()
 
     def phase_changed(self, old: Phase, new: Phase) -> None:
-        """This node's phase has changed. Once it is leaving, its agents migrate if another host exists."""
+        """Handle a change of this node's phase. Once it is leaving, its agents migrate if another host exists."""
         if new is Phase.LEAVING and old is not Phase.LEAVING:
             self.migrations.leave()
         elif new is Phase.LEFT:
             self.routes.give_up("the process that published it has stopped")
 
     def member_gone(self, node_id: NodeId) -> None:
-        """A member has left or died."""
+        """Drop the locations and claims of a member that has left or died."""
         self.locations.node_gone(node_id)
         self.claims.node_gone(node_id)
 
     def link_lost(self, node_id: NodeId, unfinished: list[Sent]) -> None:
-        """The link with a peer was reset; the peer had not finished the events ``unfinished``."""
+        """Handle the reset of a peer's link, and reroute its ``unfinished`` events."""
         self.claims.link_lost(node_id)
         self.arrivals.link_lost(node_id)
         self.routes.node_lost(node_id, unfinished)
@@ -230,7 +230,7 @@ class AgentRouter:
         return not (self.migrations.under_way or routes.waiting or routes.forwarded or self.activations.held)
 
     def waiting(self) -> Counter[str]:
-        """How many messages wait here because their agent is migrating or has no host, by agent type."""
+        """Return how many messages wait here because their agent is migrating or has no host, by agent type."""
         counts: Counter[str] = Counter()
         for key, held in self.activations.held.items():
             counts[agent_type_of(key)] += len(held)
@@ -240,12 +240,12 @@ class AgentRouter:
         return counts
 
     def active(self) -> list[AgentKey]:
-        """The agents of keyed policies that are active here, without pinned ones."""
+        """Return the agents of keyed policies that are active here, without pinned ones."""
         return [activation.key for activation in self.activations if activation.is_claimed(self.state.node_id)]
 
 
 def _draws(seed: bytes) -> Iterator[float]:
-    """Pseudorandom numbers in [0, 1) for load balancing, reproducible from ``seed``; not for secrets."""
+    """Yield pseudorandom numbers in [0, 1) for load balancing, reproducible from ``seed``; not for secrets."""
     counter = 0
     while True:
         counter += 1

@@ -65,7 +65,7 @@ class Traffic:
             f.EventDone: self._events_done,
             f.Large: self._announced,
             f.Piece: self._on_fragment,
-            f.Segment: _reject_stray_segment,
+            f.Segment: _reject_mixed_segment,
             **dict.fromkeys(_DIRECTORY_FRAMES, self._on_directory_frame),
             **dict.fromkeys((f.EventQuery, f.EventSettled), self._on_order_frame),
             **dict.fromkeys((f.IdleQuery, f.IdleReport), self._on_activity_frame),
@@ -128,14 +128,14 @@ class Traffic:
         self.router.arrivals.answered(node_id, frame)
 
     def can_send(self, node_id: NodeId, window: Window = SMALL) -> bool:
-        """Whether the link and that window have capacity for a call; otherwise the caller should wait."""
+        """Return whether the link and that window have capacity for a call; otherwise the caller should wait."""
         peer = self._state.peers.get(node_id)
         return peer is None or (peer.link.has_capacity() and self._state.pending.has_capacity(node_id, window))
 
     # -- events ------------------------------------------------------------------------------------------------
 
     def publish(self, events: list[tuple[NodeId, f.Event]]) -> list[tuple[NodeId, f.Event]]:
-        """The fast path for sending one local message to the nodes of its recipients.
+        """Send one local message to the nodes of its recipients, by the fast path.
 
         The nodes must accept messages of this size. Returns the events that were not sent: those with several
         recipients, and those blocked by a window or by earlier events. ``can_publish`` checks whether they should
@@ -193,7 +193,7 @@ class Traffic:
         self._state.dirty[peer.node_id] = None
 
     def event_done(self, node_id: NodeId, receipt: Receipt | None, recipient: AgentKey) -> None:
-        """One recipient has handled an event. ``receipt`` is None for a local one."""
+        """Record that one recipient has handled an event. ``receipt`` is None for a local one."""
         arrivals = self.router.arrivals
         arrivals.left(recipient)
         if receipt is None:
@@ -207,12 +207,15 @@ class Traffic:
             receipt.ended.add(recipient)
 
     def event_starting(self, node_id: NodeId, number: int) -> f.Event | None:
-        """The peer is about to handle the suspect with this sequence number. Returns it, if it is unfinished."""
+        """Record that the peer is about to handle the suspect with this sequence number.
+
+        Returns it, if it is unfinished.
+        """
         peer = self._state.peers.get(node_id)
         return None if peer is None else peer.outbox.starting(number)
 
     def event_cut_off(self, recipient: AgentKey) -> None:
-        """An event's handler was interrupted, because this node is leaving.
+        """Record that an event's handler was interrupted, because this node is leaving.
 
         The publisher is not notified, so it retains the event and sends it to the agent's next home when the link ends.
         """
@@ -223,7 +226,7 @@ class Traffic:
             self._state.dirty[origin.peer] = None
 
     def can_publish(self, node_id: NodeId, *, small: bool = False) -> bool:
-        """Whether the link and the event window have capacity for an event.
+        """Return whether the link and the event window have capacity for an event.
 
         ``small``: it weighs at most SMALL_BYTES. For NOWHERE or an unreachable member: whether another event may wait
         for a host.
@@ -248,7 +251,7 @@ class Traffic:
         return self.router.routes.waiting + sum(len(peer.outbox) for peer in self._state.peers.values())
 
     def _unfinished(self) -> Iterator[f.Event]:
-        """The events that ``unfinished_events`` counts, and those held for agents here."""
+        """Yield the events that ``unfinished_events`` counts, and those held for agents here."""
         for peer in self._state.peers.values():
             yield from (sent.event for sent in peer.outbox)
         for route in self.router.routes.flows.values():
@@ -295,7 +298,7 @@ class Traffic:
             self.router.arrivals.event(peer.node_id, receipt, frame, self._now_s)
 
     def _announced(self, peer: Peer, number: int, large: f.Large) -> None:
-        """A large frame is announced: it counts against its window now, and is handled once it is complete."""
+        """Count an announced large frame against its window now; it is handled once it is complete."""
         frame = large.frame
         weight = weight_bytes(frame) + large.size_bytes
         receipt = None
@@ -363,7 +366,7 @@ class Traffic:
             self._state.effects.append(CallEnded(token, node_id, outcome))
 
     def link_lost(self, node_id: NodeId, adoptions: list[tuple[Adoption, CallFailure]], unfinished: list[Sent]) -> None:
-        """The link with a peer was reset: see ``NodeState``."""
+        """Fail the adoptions and reroute the unfinished events of a link that was reset."""
         for adoption, fate in adoptions:
             self.router.migrations.adoption_ended(adoption, fate)
         own = [sent for sent in unfinished if sent.origin is None]
@@ -385,5 +388,5 @@ class Traffic:
         self.order.tick(now_s)
 
 
-def _reject_stray_segment(_peer: Peer, _number: int, _segment: f.Segment) -> None:
+def _reject_mixed_segment(_peer: Peer, _number: int, _segment: f.Segment) -> None:
     raise RemoteProtocolError(WireCode.BAD_FIELD, "SEGMENTs share an envelope with other frames")

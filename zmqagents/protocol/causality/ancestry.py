@@ -18,23 +18,23 @@ DETACHED = CausalPast(b"", ())
 
 
 def origin_of(node_id: NodeId) -> bytes:
-    """How a node appears in ``CausalPast.origins``."""
+    """Return a node's entry in ``CausalPast.origins``."""
     return node_id[-ORIGIN_BYTES:]
 
 
 def split_origins(origins: bytes) -> list[bytes]:
-    """The entries of ``CausalPast.origins``."""
+    """Return the entries of ``CausalPast.origins``."""
     return [origins[start : start + ORIGIN_BYTES] for start in range(0, len(origins), ORIGIN_BYTES)]
 
 
 @lru_cache(maxsize=4_096)
 def fingerprint(key: AgentKey) -> bytes:
-    """How an agent appears in a stamp."""
+    """Return the hash that stands for an agent in a stamp."""
     return crc32(key.encode(errors="replace")).to_bytes(4, "big")
 
 
 def audience_of(keys: Iterable[AgentKey]) -> bytes:
-    """``Stamp.audience`` for these recipients."""
+    """Return ``Stamp.audience`` for these recipients."""
     return b"".join(map(fingerprint, sorted(keys)[:MAX_AUDIENCE]))
 
 
@@ -44,7 +44,7 @@ class Ancestry:
     __slots__ = ("_cause", "_inherited", "_latest")
 
     def __init__(self, origin: bytes, key: AgentKey, cause: CausalPast | None, stamp: Stamp | None) -> None:
-        """The agent ``key``, on the node ``origin``, handles a message with this ``cause`` and ``stamp``."""
+        """Inherit the ``cause`` and ``stamp`` of a message that the agent ``key`` handles on the node ``origin``."""
         origins, after = (origin, ()) if cause is None else (cause.origins, cause.after)
         if origins and origin not in origins:
             if len(origins) >= MAX_ORIGINS * ORIGIN_BYTES:  # the first is the most likely to wait
@@ -54,19 +54,19 @@ class Ancestry:
             after = (*_not_implied(after, stamp), stamp)
         if after:
             own = fingerprint(key)  # events for this agent alone have arrived, so nothing can overtake them
-            after = tuple([one for one in after if one.audience != own][-MAX_INHERITED:])
+            after = tuple([earlier for earlier in after if earlier.audience != own][-MAX_INHERITED:])
         self._inherited = after
         self._cause = CausalPast(origins, after)
         self._latest: Stamp | None = None
-        """Of its last event. It is not in ``_cause``, which a series of events to the same agents can thus share."""
+        """The stamp of the last event. It is not in ``_cause``, so that events to the same agents can share that."""
 
     def cause(self) -> CausalPast:
-        """The cause of a call."""
+        """Return the cause of a call."""
         cause = self._cause
         return cause if self._latest is None else CausalPast(cause.origins, (*cause.after, self._latest))
 
     def publish(self, stamp: Stamp) -> CausalPast:
-        """The cause of an event, which the handler's later messages must not overtake."""
+        """Record an event that the handler's later messages must not overtake, and return its cause."""
         latest = self._latest
         if latest is not None and (latest.audience != stamp.audience or latest.sender != stamp.sender):
             published = _not_implied(self.cause().after[len(self._inherited) :], stamp)
@@ -76,7 +76,7 @@ class Ancestry:
 
 
 def _not_implied(stamps: tuple[Stamp, ...], new: Stamp) -> list[Stamp]:
-    """The stamps, without those that precede ``new`` by the publisher's own order, and those that nobody gets."""
+    """Return the stamps, except those that precede ``new`` in the publisher's own order or have no audience."""
     return [
         old
         for old in stamps

@@ -64,16 +64,16 @@ class Activity:
         self.reports: dict[NodeId, f.IdleReport] = {}
         """The latest report of each node that we have queried."""
         self.end = self._running.pop
-        """The work that ``begin`` was given has ended."""
+        """A function that ends the work that was passed to ``begin``."""
 
     def begin(self, work: object, key: AgentKey, cause: f.CausalPast) -> None:
-        """Work for the agent starts here; ``work`` is any object that identifies it."""
+        """Record that work for the agent starts here; ``work`` is any object that identifies it."""
         self._running[work] = key, cause.origins
         if self._periods:
             self._end_periods(cause.origins)
 
     def sent(self, node_id: NodeId, cause: f.CausalPast | None) -> None:
-        """A call or an event is sent to that node."""
+        """Record that a call or an event is sent to that node."""
         if cause is None:
             return
         origins = cause.origins
@@ -96,7 +96,7 @@ class Activity:
             self._periods.pop(origin, None)
 
     def member_gone(self, node_id: NodeId) -> None:
-        """A member has left or died, and its trails are lost with it."""
+        """Forget a member that has left or died, and mark the trails through it as incomplete."""
         self.reports.pop(node_id, None)
         self._last_sent.pop(node_id, None)
         self._periods.pop(origin_of(node_id), None)
@@ -204,7 +204,7 @@ class IdleWait:
         return not self._asked
 
     def _participants(self) -> list[NodeId]:
-        """The nodes that may have work of ours, and can report it."""
+        """Return the nodes that may have work of ours, and can report it."""
         state, reports = self._state, self._reports.values()
         nodes = [state.node_id, *self._reports, *(node_id for report in reports for node_id in report.trail)]
         if not all(report.complete for report in reports) or any(map(state.is_lost, nodes)):

@@ -60,7 +60,7 @@ class Waiter(Struct, eq=False):
 
     @property
     def lane(self) -> Hashable:
-        """Events queue by stream. Calls queue only behind calls that wait for the same events."""
+        """The key of the waiter's queue: an event's stream, or a call's agent and the events that it waits for."""
         return (self.key, self.after) if self.stamp is None else _stream(self.key, self.stamp)
 
 
@@ -87,7 +87,10 @@ class CausalOrder:
         unfinished: Callable[[], Iterable[f.Event]],
         needs_next_host: Callable[[AgentKey, tuple[f.Stamp, ...]], bool],
     ) -> None:
-        """``needs_next_host`` returns whether one of these events is held until its agent has migrated."""
+        """Start without marks or waiters.
+
+        ``needs_next_host`` returns whether one of the given events is held until its agent has migrated.
+        """
         self._needs_next_host = needs_next_host
         self._state = state
         self._send = send
@@ -104,18 +107,18 @@ class CausalOrder:
         """Events that the shell holds back because a window is full; the shell adds and removes them, by any key."""
 
     def __len__(self) -> int:
-        """The number of messages that wait."""
+        """Return the number of messages that wait."""
         return sum(len(lane.waiting) + lane.woken for lane in self._lanes.values())
 
     def stamp(self, sender: AgentKey | None, audience: bytes) -> f.Stamp:
-        """The stamp for the next event published here."""
+        """Return the stamp for the next event published here."""
         self._last_number += 1
         return f.Stamp(self._state.node_id, b"" if sender is None else fingerprint(sender), self._last_number, audience)
 
     # -- starting handlers -------------------------------------------------------------------------------------
 
     def admit(self, key: AgentKey, cause: f.CausalPast, stamp: f.Stamp | None) -> bool:
-        """Whether the handler may start now. If so, an event counts as started."""
+        """Return whether the handler may start now. If so, an event counts as started."""
         after = cause.after
         if after and self._missing(key, after):
             return False
@@ -134,13 +137,13 @@ class CausalOrder:
         """Queue a message that was not admitted. It is never woken from within this call."""
         lane = self._lanes.setdefault(waiter.lane, _Lane(waiter.since_s + FIRST_QUERY_S))
         # An event that is sent again after a lost link may arrive behind later ones that wait for it.
-        insort(lane.waiting, waiter, key=lambda one: 0 if one.stamp is None else one.stamp.number)
+        insort(lane.waiting, waiter, key=lambda other: 0 if other.stamp is None else other.stamp.number)
         if lane.waiting[0] is waiter and (missing := self._missing(waiter.key, waiter.after)):
             self._block(lane, _stream(waiter.key, missing[0]))
         self._state.wake_by(lane.query_at_s)
 
     def resume(self, waiter: Waiter, *, starts: bool) -> None:
-        """The wait is over: the handler ``starts`` now, or was cancelled."""
+        """End a wait, because the handler ``starts`` now or was cancelled."""
         lane = self._lanes[waiter.lane]
         if waiter.woken:
             lane.woken -= 1
@@ -154,7 +157,9 @@ class CausalOrder:
 
     def _missing(self, key: AgentKey, after: tuple[f.Stamp, ...]) -> list[f.Stamp]:
         own, marks = fingerprint(key), self._marks
-        missing = [one for one in after if own in one.audience and marks.get(_stream(key, one), 0) < one.number]
+        missing = [
+            stamp for stamp in after if own in stamp.audience and marks.get(_stream(key, stamp), 0) < stamp.number
+        ]
         return [] if missing and self._state.directory.is_keyless(key) else missing
 
     def _advance(self, stream: _Stream, number: int) -> None:
@@ -214,8 +219,11 @@ class CausalOrder:
                 return
 
     def _redirect(self, lane: _Lane) -> None:
-        """The waiters count as running handlers, so the migration would wait for them, and they for it."""
-        waiting, lane.waiting = lane.waiting, deque(one for one in lane.waiting if not one.movable)
+        """Wake the lane's movable waiters, to be handed back.
+
+        They count as running handlers, so the migration would wait for them, and they for it.
+        """
+        waiting, lane.waiting = lane.waiting, deque(waiter for waiter in lane.waiting if not waiter.movable)
         for waiter in waiting:
             if waiter.movable:
                 lane.woken += 1
@@ -254,7 +262,7 @@ class CausalOrder:
             self._send(peer, f.EventSettled(frame.agent, frame.stamp))
 
     def _is_settled(self, key: AgentKey, stamp: f.Stamp, now_s: float) -> bool:
-        """Whether this node knows that the event is no longer in transit to the agent."""
+        """Return whether this node knows that the event is no longer in transit to the agent."""
         stream = _stream(key, stamp)
         if self._marks.get(stream, 0) >= stamp.number:
             return True
@@ -272,7 +280,7 @@ class CausalOrder:
 
     def _waits_here(self, stream: _Stream, stamp: f.Stamp) -> bool:
         lane = self._lanes.get(stream)
-        return lane is not None and (lane.woken > 0 or any(one.stamp == stamp for one in lane.waiting))
+        return lane is not None and (lane.woken > 0 or any(waiter.stamp == stamp for waiter in lane.waiting))
 
 
 def _stream(key: AgentKey, stamp: f.Stamp) -> _Stream:

@@ -40,7 +40,7 @@ class _Rule(Struct, frozen=True):
     max_count: int
     """The size of the table. For forwarded members, which are all listed, the number of concurrent dials."""
     first_wait_s: float = 0.0
-    """After a failed attempt; doubles each time."""
+    """The wait after a failed attempt; it doubles each time."""
     max_wait_s: float = 0.0
     try_s: float = float("inf")
     """Timeout of one attempt."""
@@ -134,9 +134,9 @@ class Candidates:
                 self.drop(candidate.reason, candidate.node_id)
 
     def _is_taken(self, endpoint: str) -> bool:
-        """Whether another node is known to listen there."""
+        """Return whether another node is known to listen there."""
         there = [connection for connection in self._data.at(endpoint) if connection.dial.up]
-        return any(one.refused or (one.node_id is not None and one.dial.met) for one in there)
+        return any(other.refused or (other.node_id is not None and other.dial.met) for other in there)
 
     # -- members at forwarders ---------------------------------------------------------------------------------
 
@@ -154,7 +154,7 @@ class Candidates:
             self._attempt(candidate, record.endpoints, now_s)
 
     def leave_direct(self, peer: Peer, now_s: float) -> None:
-        """Close the direct connection to such a member, and try again later."""
+        """Close the direct connection to a forwarded member, and try again later."""
         was = peer.path
         if peer.dialled is not None:
             self._data.close(peer.dialled)
@@ -204,7 +204,7 @@ class Candidates:
             self._direct_attempts -= candidate.reason is Reason.FORWARDED
 
     def _candidate_for(self, connection: DataConnection) -> Candidate | None:
-        """The candidate whose attempt the connection is."""
+        """Return the candidate whose attempt the connection is."""
         for table in self._nodes.values():
             candidate = table.get(connection.sought) if connection.sought is not None else None
             if candidate is not None and candidate.connection is connection:
@@ -212,7 +212,7 @@ class Candidates:
         return None
 
     def up(self, connection: DataConnection, now_s: float) -> None:
-        """A connection to an unidentified node is up: ask for its id. Only one connection per endpoint is kept.
+        """Ask the unidentified node on a new connection for its id. Only one connection per endpoint is kept.
 
         A ROUTER keeps the newest connection of a node and closes the others. Their DEALERs would reconnect and displace
         that one in turn, faster than a distant node can respond. A connection of a known peer takes precedence, then
@@ -227,7 +227,7 @@ class Candidates:
             if other is kept:
                 continue
             both = self._candidate_for(other), self._candidate_for(kept)
-            take_turns = all(one is not None and one.reason is Reason.FORWARDED for one in both)
+            take_turns = all(candidate is not None and candidate.reason is Reason.FORWARDED for candidate in both)
             self.failed(other, now_s, soon=take_turns)
         if kept is connection:
             self._request_id(connection, now_s)
@@ -237,7 +237,7 @@ class Candidates:
         connection.asked_s = now_s
 
     def answered(self, path: int, node_id: NodeId, now_s: float) -> None:
-        """The node that was asked on ``path`` is ``node_id``: the connection belongs to that peer now.
+        """Assign the connection ``path`` to ``node_id``, which has identified itself there.
 
         The response may arrive on another path, as a ROUTER uses the newest connection of a node.
         """

@@ -24,13 +24,13 @@ class DataConnection(Struct, eq=False):
     node_id: NodeId | None = None
     """The peer it belongs to; None until the node there has identified itself."""
     sought: NodeId | None = None
-    """For a candidate, the node that is expected there; otherwise None."""
+    """The node that is expected there; None unless it is a candidate."""
     refused: bool = False
     """Whether the node there refused us. It is not asked again on this connection."""
     asked_s: float = 0.0
     """When the node there was last asked for its id."""
     again_s: float | None = None
-    """If it has no endpoints, or all lead to other nodes: when to dial again. Its path is closed until then."""
+    """When to dial again if it has no endpoints, or all lead to other nodes. Its path is closed until then."""
     progress: tuple[int, int, int] | None = None
     """The progress of the peer's link at the last check in ``idle.py``."""
     idle_at_s: float = math.inf
@@ -51,21 +51,21 @@ class DataConnections:
         return iter(list(self._by_path.values()))
 
     def get(self, path: PathId) -> DataConnection | None:
-        """The connection with that path; None if it is closed, or no data connection."""
+        """Return the connection with that path; None if it is closed, or no data connection."""
         return self._by_path.get(path)
 
     def at(self, endpoint: str) -> list[DataConnection]:
-        """The connections to the endpoint, up or not."""
+        """Return the connections to the endpoint, up or not."""
         return [connection for connection in self._by_path.values() if connection.dial.endpoint == endpoint]
 
     def dial_to(self, node_id: NodeId) -> Dial | None:
-        """The state of our connection to the peer; None if there is none."""
+        """Return the state of our connection to the peer; None if there is none."""
         peer = self._state.peers.get(node_id)
         connection = self._by_path.get(peer.dialled) if peer is not None and peer.dialled is not None else None
         return connection.dial if connection is not None else None
 
     def peer_on(self, path: PathId) -> Peer | None:
-        """The peer that the connection belongs to, if any."""
+        """Return the peer that the connection belongs to, if any."""
         connection = self._by_path.get(path)
         node_id = connection.node_id if connection is not None else None
         return self._state.peers.get(node_id) if node_id is not None else None
@@ -112,7 +112,7 @@ class DataConnections:
         del self._by_path[path]
 
     def up(self, connection: DataConnection) -> Peer | None:
-        """The handshake is complete. Returns the peer, if it is known."""
+        """Record a completed handshake. Returns the peer, if it is known."""
         connection.dial.succeeded()
         if connection.node_id is None:
             return None
@@ -121,7 +121,7 @@ class DataConnections:
         return peer
 
     def down(self, connection: DataConnection, now_s: float) -> Peer | None:
-        """The connection was lost or refused; its socket reconnects. Returns the peer whose path broke, if any."""
+        """Record a lost or refused connection, whose socket reconnects. Returns the peer whose path broke, if any."""
         connection.dial.lost(now_s)
         connection.refused = False
         peer = self.peer_on(connection.path)
@@ -143,7 +143,7 @@ class DataConnections:
             self._state.peer(connection.node_id).dialled = connection.path
 
     def leave_endpoint(self, connection: DataConnection, now_s: float) -> None:
-        """Another node is there, for example because two hosts share an address: dial the next endpoint, or wait."""
+        """Dial the next endpoint, or wait, because another node is at this one: two hosts may share an address."""
         if connection.node_id is not None:
             self._state.peer(connection.node_id).dialled_up = False
         connection.dial.mistaken(now_s)
@@ -154,7 +154,7 @@ class DataConnections:
             self.reopen(connection)
 
     def leave_silent(self, now_s: float) -> None:
-        """Where an endpoint neither responds nor refuses, dial the peer's next one."""
+        """Dial the peer's next endpoint wherever the current one neither responds nor refuses."""
         for connection in self:
             if connection.again_s is not None:
                 if connection.again_s <= now_s:
@@ -164,7 +164,7 @@ class DataConnections:
                 self.reopen(connection)
 
     def met(self, path: PathId) -> None:
-        """The peer itself responded to HELLO on the path."""
+        """Record that the peer itself responded to HELLO on the path."""
         connection = self._by_path.get(path)
         if connection is not None:
             connection.dial.meets()

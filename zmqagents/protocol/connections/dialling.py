@@ -57,12 +57,12 @@ class ConnectionManager:
             self.reach(self._state.peer(node_id), endpoints, now_s)
 
     def remove_seed(self, endpoint: str) -> None:
-        """The name of a seed no longer resolves to this endpoint."""
+        """Stop dialling an endpoint that a seed's name no longer resolves to."""
         self.seeds.remove(endpoint)
         self.candidates.withdraw(endpoint)
 
     def reachable(self, node_id: NodeId, now_s: float) -> Peer | None:
-        """The peer of a member, dialled if it has no path; None if the node is no member."""
+        """Return the peer of a member, dialled if it has no path; None if the node is no member."""
         record = self._state.membership.get(node_id)
         if record is None or node_id == self._state.node_id:
             return None
@@ -99,7 +99,7 @@ class ConnectionManager:
         self.data.open(others or endpoints, now_s, peer=peer)
 
     def path_up(self, path: int, now_s: float) -> None:
-        """A data connection is up."""
+        """Greet, identify or attach to the other end of a data connection that has come up."""
         connection = self.data.get(path)
         if connection is None:
             self.attachments.path_up(path, now_s)
@@ -111,13 +111,13 @@ class ConnectionManager:
             self._greeter.greet_anew(peer, path, now_s)
 
     def gossip_up(self, endpoint: str, now_s: float) -> None:
-        """A connection with a member's PUB is up."""
+        """Record that a connection with a member's PUB is up."""
         for node_id, dial in self.gossip.at(endpoint):
             dial.succeeded()
             self.candidates.hurry(node_id, now_s)
 
     def changed(self, change: MemberChange, now_s: float) -> None:
-        """A member joined, changed, left or died: keep dialling one that died."""
+        """Adjust the dialling to a member that joined, changed, left or died; a dead one is still dialled."""
         record = change.record
         if self.discovered.changed(change, now_s):
             self.reach(self._state.peer(record.node_id), record.endpoints, now_s)
@@ -132,7 +132,7 @@ class ConnectionManager:
             self._follow(record, change.previous, now_s)
 
     def _follow(self, record: Record, previous: Record, now_s: float) -> None:
-        """A member's endpoints have changed: redial it, unless the connection is up and its endpoint remains."""
+        """Redial a member whose endpoints have changed, unless the connection is up and its endpoint remains."""
         peer, dial = self._state.peers.get(record.node_id), self.data.dial_to(record.node_id)
         if peer is None:
             return
@@ -159,7 +159,7 @@ class ConnectionManager:
         self.attachments.listen(now_s)
 
     def has_unidentified_peers(self) -> bool:
-        """Whether a connected node has yet to send its record, for example because its program is busy."""
+        """Return whether a connected node has yet to send its record, for example because its program is busy."""
         membership = self._state.membership
         return self.seeds.has_unidentified(connected=True) or any(
             peer.path is not None and membership.get(node_id) is None and not membership.has_tombstone(node_id)
@@ -169,25 +169,26 @@ class ConnectionManager:
     # -- evidence for the failure detector ---------------------------------------------------------------------
 
     def dials_to(self, node_id: NodeId) -> list[Dial]:
-        """The state of each connection to the node."""
+        """Return the state of each connection to the node."""
         gossip, data = self.gossip.dial_to(node_id), self.data.dial_to(node_id)
         forwarded = self.attachments.evidence(node_id)
-        if (
-            forwarded is not None
-        ):  # its endpoints may be unroutable from here, so dials that never connected don't count
+        if forwarded is not None:
+            # Its endpoints may be unroutable from here, so dials that never connected don't count.
             peer = self._state.peers.get(node_id)
             gossip = gossip if peer is not None and peer.gossip_heard_s > -math.inf else None
             data = data if data is not None and data.complete else None
         return [dial for dial in (gossip, data, forwarded) if dial is not None]
 
     def is_in_grace_period(self, node_id: NodeId, now_s: float) -> bool:
-        """Whether it is too early to suspect the node."""
-        if self._state.membership.is_crowded and not any(one.complete or one.refused for one in self.dials_to(node_id)):
+        """Return whether it is too early to suspect the node."""
+        if self._state.membership.is_crowded and not any(
+            dial.complete or dial.refused for dial in self.dials_to(node_id)
+        ):
             return True  # first handshakes are slow during a mass start, and false deaths would add to the load
         return self.attachments.is_in_grace_period(node_id, now_s)
 
     def listens_to(self, node_id: NodeId) -> bool:
-        """Whether heartbeats of the node should arrive here."""
+        """Return whether heartbeats of the node should arrive here."""
         peer = self._state.peers.get(node_id)
         if peer is not None and peer.sync.listen_again_s is not None:
             return True

@@ -37,7 +37,7 @@ FIRST_RETRY_S, LAST_RETRY_S = 20.0, 600.0  # most likely it has another key, or 
 
 
 def is_pending(dial: Dial, age_s: float) -> bool:
-    """Whether a first contact is likely enough to respond that it counts against the limit on concurrent dials."""
+    """Return whether a first contact is likely enough to respond to count against the limit on concurrent dials."""
     return age_s < (RESPONDS_WITHIN_S if dial.up else CONNECTS_WITHIN_S)
 
 
@@ -63,7 +63,7 @@ class DiscoveredNodes:
         self._credited_s = 0.0
 
     def __len__(self) -> int:
-        """The number of peers queued for dialling."""
+        """Return the number of peers queued for dialling."""
         return len(self._waiting)
 
     @property
@@ -88,7 +88,7 @@ class DiscoveredNodes:
         return False
 
     def _size(self) -> int:
-        """How large the cluster seems to be."""
+        """Estimate the cluster's size."""
         return max(self._state.membership.live_count, len(self._data) + 1) + len(self._waiting)
 
     def _detect_crowd(self, now_s: float) -> None:
@@ -109,7 +109,7 @@ class DiscoveredNodes:
         return (place(node_id) - place(self._state.node_id)) % 1 * size < CONTACTS
 
     def changed(self, change: MemberChange, now_s: float) -> bool:
-        """A member joined, changed or is gone. True if it was waiting here, and the caller should still dial it."""
+        """Handle a member's change. True if it was waiting here, and the caller should still dial it."""
         node_id = change.record.node_id
         self._joining.discard(node_id)
         if change.record.phase is Phase.JOINING and change.change is not MemberEvent.DIED:
@@ -130,13 +130,16 @@ class DiscoveredNodes:
             return []
         is_newcomer = membership.own.phase is Phase.JOINING or membership.live_count < CLIQUE_MAX
         count = self._free_slots(now_s) if is_newcomer else self._take_turn(now_s)
-        due = [(key, one.endpoints) for key, one in list(self._waiting.items())[:count] if self.take_token(now_s)]
+        due = [(key, peer.endpoints) for key, peer in list(self._waiting.items())[:count] if self.take_token(now_s)]
         for node_id, endpoints in due:
             self._dial(node_id, endpoints, now_s)
         return due
 
     def _free_slots(self, now_s: float) -> int:
-        """Until a node has responded, each failed dial adds a slot, so unreachable nodes barely delay a join."""
+        """Return how many more nodes a newcomer may dial now.
+
+        Until a node has responded, each failed dial adds a slot, so unreachable nodes barely delay a join.
+        """
         if self._size() <= CLIQUE_MAX:
             return len(self._waiting)
         recent = [
@@ -152,7 +155,7 @@ class DiscoveredNodes:
         return 0 if pending else max(CONTACTS, len(recent))
 
     def _take_turn(self, now_s: float) -> int:
-        """1 if it is this member's turn to dial the longest-waiting node, else 0."""
+        """Return 1 if it is this member's turn to dial the longest-waiting node, else 0."""
         membership = self._state.membership
         wait_s = DIAL_UNKNOWN_AFTER_S if membership.is_large else SMALL_DIAL_UNKNOWN_AFTER_S
         turn_s = place(self._state.node_id) * membership.live_count / UNKNOWN_DIALS_PER_S
@@ -175,7 +178,7 @@ class DiscoveredNodes:
             del self._dialled[next(iter(self._dialled))]
 
     def take_token(self, now_s: float) -> bool:
-        """Whether the rate limit allows one more dial of a node that only discovery has reported."""
+        """Take a rate-limit token to dial a node that only discovery has reported; False if there is none."""
         earned = max(0.0, now_s - self._credited_s) / UNKNOWN_EVERY_S
         self._credit, self._credited_s = min(self._credit + earned, UNKNOWN_AT_ONCE), now_s
         if self._credit < 1:

@@ -98,11 +98,11 @@ class Attachments:
     # -- queries -----------------------------------------------------------------------------------------------
 
     def owns(self, path: PathId) -> bool:
-        """Whether the path leads to a forwarder."""
+        """Return whether the path leads to a forwarder."""
         return path in self._by_path
 
     def evidence(self, node_id: NodeId) -> Dial | None:
-        """The node's state at the forwarders, expressed as a connection; None if it was never attached."""
+        """Return the node's state at the forwarders, expressed as a connection; None if it was never attached."""
         peer = self._state.peers.get(node_id)
         if (peer is not None and peer.forwarded is not None) or self._state.forwarder_of(node_id) is not None:
             return Dial(("",), 0.0, up=True, complete=True)
@@ -111,9 +111,9 @@ class Attachments:
         return Dial(("",), peer.unforwarded_s, complete=True)
 
     def is_in_grace_period(self, node_id: NodeId, now_s: float) -> bool:
-        """Whether a forwarder may be the reason that the node is not reached: it was lost, which proves nothing.
+        """Return whether a forwarder may be the reason that the node is not reached.
 
-        Or its ROSTER doesn't list the newcomer yet.
+        The forwarder may be lost, which proves nothing, or its ROSTER may not list a newcomer yet.
         """
         if now_s - self._newcomers.get(node_id, -math.inf) < self._roster_delay_s:
             return True
@@ -123,33 +123,39 @@ class Attachments:
         return now_s - peer.unforwarded_s < self._state.limits.stretch * NEVER_UP_AFTER_S
 
     def joined(self, node_id: NodeId, now_s: float) -> None:
-        """The node has become a member; a ROSTER that lists it may be in transit."""
+        """Start a new member's grace period: a ROSTER that lists it may be in transit."""
         if self._all:
             self._newcomers[node_id] = now_s
 
     def author(self, path: PathId, parts: Sequence[f.Part]) -> NodeId | None:
-        """The sender of a forwarded message, as verified by the forwarder; None on another path."""
+        """Return the sender of a forwarded message, as verified by the forwarder; None on another path."""
         return bytes(parts[0][4:20]) if parts and self.owns(path) else None
 
     def endpoint_of(self, path: PathId | None) -> str:
-        """The endpoint of the forwarder on that path; empty if there is none."""
+        """Return the endpoint of the forwarder on that path; empty if there is none."""
         attachment = self._by_path.get(path) if isinstance(path, int) else None
         return attachment.endpoint if attachment is not None else ""
 
     def is_awaited(self) -> bool:
-        """Whether to wait for a first ROSTER: of any forwarder until there is one, then of those that are connected."""
-        open_ones = [one for one in self._all.values() if not one.refused and one.path is not None]
+        """Return whether to wait for a first ROSTER: of any forwarder until there is one, then of connected ones."""
+        dialled = [
+            attachment for attachment in self._all.values() if not attachment.refused and attachment.path is not None
+        ]
         if not self._serving:
-            return bool(open_ones)
-        return any(one.dial.up and not one.attached for one in open_ones)
+            return bool(dialled)
+        return any(attachment.dial.up and not attachment.attached for attachment in dialled)
 
     def is_attached(self) -> bool:
-        """Whether any forwarder relays for us."""
+        """Return whether any forwarder relays for us."""
         return bool(self._serving)
 
     def missing(self) -> list[str]:
-        """The endpoints of forwarders that don't relay for us."""
-        return [one.endpoint for one in self._all.values() if not one.attached and one.path is not None]
+        """Return the endpoints of forwarders that don't relay for us."""
+        return [
+            attachment.endpoint
+            for attachment in self._all.values()
+            if not attachment.attached and attachment.path is not None
+        ]
 
     # -- connections -------------------------------------------------------------------------------------------
 
@@ -159,7 +165,7 @@ class Attachments:
             self._all[endpoint].withdrawn = False
             return
         if len(self._all) >= MAX_FORWARDERS:
-            down = [one for one in self._all.values() if not one.dial.up]
+            down = [other for other in self._all.values() if not other.dial.up]
             if not down:
                 return
             self._disconnect(down[0])
@@ -168,7 +174,7 @@ class Attachments:
         self._dial(attachment)
 
     def withdraw(self, endpoint: str) -> None:
-        """A configured name no longer has this address: forget the forwarder as soon as it doesn't relay for us."""
+        """Forget the forwarder at an address that its name no longer has, as soon as it doesn't relay for us."""
         if endpoint in self._all:
             self._all[endpoint].withdrawn = True
 
@@ -185,14 +191,14 @@ class Attachments:
             attachment.dial.up = False
 
     def path_up(self, path: int, now_s: float) -> None:
-        """The connection with a forwarder is up."""
+        """Send ATTACH to a forwarder whose connection has come up."""
         attachment = self._by_path.get(path)
         if attachment is not None:
             attachment.dial.succeeded()
             self._send_attach(attachment, now_s)
 
     def path_down(self, path: int, now_s: float) -> None:
-        """The connection with a forwarder was lost or refused; its socket reconnects."""
+        """Detach from a forwarder whose connection was lost or refused; its socket reconnects."""
         attachment = self._by_path.get(path)
         if attachment is not None:
             attachment.dial.lost(now_s)
@@ -201,7 +207,7 @@ class Attachments:
             self._detach(attachment, "the connection with it was lost", now_s)
 
     def send_failed(self, path: int) -> None:
-        """A message to a forwarder was rejected. Links resend by themselves; LISTEN is sent again."""
+        """Schedule LISTEN again after a message to a forwarder was rejected. Links resend by themselves."""
         attachment = self._by_path.get(path)
         if attachment is not None:
             attachment.listen_sent = False
@@ -257,12 +263,12 @@ class Attachments:
     def _attach(self, attachment: ForwarderAttachment, now_s: float) -> None:
         attachment.attached, attachment.listen_sent, attachment.attach_at_s = True, False, math.inf
         attachment.refused = False
-        older = [one for one in self._serving if one.forwarder_id == attachment.forwarder_id]
+        older = [other for other in self._serving if other.forwarder_id == attachment.forwarder_id]
         self._serve([*self._serving, attachment])
-        for one in older:  # its ROUTER has given our routing id to the newer connection
-            self._drop(one)
-            self._reroute(one, now_s)
-            self._disconnect(one)
+        for replaced in older:  # its ROUTER has given our routing id to the newer connection
+            self._drop(replaced)
+            self._reroute(replaced, now_s)
+            self._disconnect(replaced)
         if not older:
             self._state.effects.append(ForwarderGained(attachment.endpoint))
 
@@ -275,7 +281,7 @@ class Attachments:
         *,
         reported_gone: bool = True,
     ) -> None:
-        """Nodes were attached or detached; ``reported_gone`` if the forwarder itself reported it."""
+        """Apply a change of the roster; ``reported_gone`` if the forwarder itself reported the departures."""
         attachment.roster |= gained
         attachment.roster -= (gone := set(gone))
         self._refusing -= gone
@@ -290,7 +296,7 @@ class Attachments:
         self._greet_at_s = min(self._greet_at_s, now_s + GREET_UNKNOWN_EVERY_S)
 
     def _bye(self, attachment: ForwarderAttachment, frame: f.Bye, now_s: float) -> None:
-        """The forwarder stops relaying for us, or refuses to."""
+        """Handle a forwarder's BYE: it stops relaying for us, or refuses to."""
         text = frame.text[:1_000] or "it ends"
         if frame.code in REFUSALS:
             attachment.refused = True
@@ -313,12 +319,14 @@ class Attachments:
         attachment.attached = attachment.listen_sent = False
         attachment.roster = set()
         attachment.relays.clear()
-        self._serve([one for one in self._serving if one is not attachment])
+        self._serve([other for other in self._serving if other is not attachment])
 
     def _serve(self, serving: list[ForwarderAttachment]) -> None:
         """Set the forwarders that relay for us."""
-        self._serving = sorted(serving, key=lambda one: one.forwarder_id)
-        self._state.forwarders = {one.path: one.roster for one in self._serving if one.path is not None}
+        self._serving = sorted(serving, key=lambda attachment: attachment.forwarder_id)
+        self._state.forwarders = {
+            attachment.path: attachment.roster for attachment in self._serving if attachment.path is not None
+        }
 
     # -- the paths of peers ------------------------------------------------------------------------------------
 
@@ -359,39 +367,43 @@ class Attachments:
                 self._greeter.greet(peer, peer.forwarded, now_s)
 
     def avoid(self, node_id: NodeId) -> None:
-        """The node refused us: don't greet it again until it has been detached."""
+        """Stop greeting a node that refused us, until it has been detached."""
         if self._state.forwarder_of(node_id) is not None:
             self._refusing.add(node_id)
 
     # -- gossip ------------------------------------------------------------------------------------------------
 
     def relays_gossip_of(self, node_id: NodeId) -> bool:
-        """Whether a forwarder was asked for the member's gossip."""
-        return any(node_id in one.relays for one in self._serving)
+        """Return whether a forwarder was asked for the member's gossip."""
+        return any(node_id in attachment.relays for attachment in self._serving)
 
     def listen(self, now_s: float) -> None:
         """Ask one forwarder for the gossip of each wanted member whose own PUB is not heard."""
         if not self._serving:
             return
-        asked: dict[int, set[NodeId]] = {one.path: set() for one in self._serving if one.path is not None}
+        asked: dict[int, set[NodeId]] = {
+            attachment.path: set() for attachment in self._serving if attachment.path is not None
+        }
         for node_id in self._gossip.wanted:
             if self._gossip.hears(node_id, now_s):
                 continue
-            current = next((one.path for one in self._serving if node_id in one.relays), None)
+            current = next((attachment.path for attachment in self._serving if node_id in attachment.relays), None)
             path = self._state.forwarder_of(node_id, current)
             if path is not None:
                 asked[path].add(node_id)
-        for one in self._serving:
-            if one.path is None:
+        for attachment in self._serving:
+            if attachment.path is None:
                 continue
-            wanted = asked[one.path]
-            if not one.listen_sent:
-                self._state.send_on_path(one.path, ANYONE, f.Listen(True, sorted(wanted), []))
-            elif wanted != one.relays:
+            wanted = asked[attachment.path]
+            if not attachment.listen_sent:
+                self._state.send_on_path(attachment.path, ANYONE, f.Listen(True, sorted(wanted), []))
+            elif wanted != attachment.relays:
                 self._state.send_on_path(
-                    one.path, ANYONE, f.Listen(False, sorted(wanted - one.relays), sorted(one.relays - wanted))
+                    attachment.path,
+                    ANYONE,
+                    f.Listen(False, sorted(wanted - attachment.relays), sorted(attachment.relays - wanted)),
                 )
-            one.relays, one.listen_sent = wanted, True
+            attachment.relays, attachment.listen_sent = wanted, True
 
     # -- time --------------------------------------------------------------------------------------------------
 
@@ -401,25 +413,25 @@ class Attachments:
             self._newcomers = {
                 node_id: at_s for node_id, at_s in self._newcomers.items() if now_s - at_s < self._roster_delay_s
             }
-        for one in list(self._all.values()):
-            if one.withdrawn and not one.attached:
-                self._disconnect(one)
-                del self._all[one.endpoint]
-            elif one.path is None:
-                if not any(other.forwarder_id == one.forwarder_id for other in self._serving):
-                    self._dial(one)
-            elif one.attached and now_s - one.heard_s > self._silent_after_s:
-                self._detach(one, f"it has said nothing for {self._silent_after_s:g} s", now_s)
-                self._send_attach(one, now_s)
-            elif one.attached and now_s - max(one.heard_s, one.pinged_s) > PING_AFTER_S:
-                one.pinged_s = now_s
-                self._state.send_on_path(one.path, ANYONE, f.Ping(0, 0))
-            elif one.dial.up and one.attach_at_s <= now_s:
-                self._send_attach(one, now_s)
+        for attachment in list(self._all.values()):
+            if attachment.withdrawn and not attachment.attached:
+                self._disconnect(attachment)
+                del self._all[attachment.endpoint]
+            elif attachment.path is None:
+                if not any(other.forwarder_id == attachment.forwarder_id for other in self._serving):
+                    self._dial(attachment)
+            elif attachment.attached and now_s - attachment.heard_s > self._silent_after_s:
+                self._detach(attachment, f"it has said nothing for {self._silent_after_s:g} s", now_s)
+                self._send_attach(attachment, now_s)
+            elif attachment.attached and now_s - max(attachment.heard_s, attachment.pinged_s) > PING_AFTER_S:
+                attachment.pinged_s = now_s
+                self._state.send_on_path(attachment.path, ANYONE, f.Ping(0, 0))
+            elif attachment.dial.up and attachment.attach_at_s <= now_s:
+                self._send_attach(attachment, now_s)
         if self._greet_at_s <= now_s:
             self._greet_at_s = now_s + GREET_UNKNOWN_EVERY_S if self._serving else math.inf
-            for one in self._serving:
-                self._greet_unknown(one, one.roster, now_s)
+            for attachment in self._serving:
+                self._greet_unknown(attachment, attachment.roster, now_s)
 
     def _send_attach(self, attachment: ForwarderAttachment, now_s: float) -> None:
         if attachment.path is None:

@@ -30,30 +30,30 @@ class GossipConnections:
         self._shared_since_s: dict[str, float] = {}
 
     def dial_to(self, node_id: NodeId) -> Dial | None:
-        """The state of the connection with the member's PUB; None if there is none."""
+        """Return the state of the connection with the member's PUB; None if there is none."""
         dial = self._dials.get(node_id)
         if dial is None or len(self._users.get(dial.endpoint, ())) < 2 or dial.refused:
             return dial
         return Dial(dial.endpoints, self._shared_since_s[dial.endpoint])
 
     def is_up(self, node_id: NodeId) -> bool:
-        """Whether the connection with the member's own PUB is up."""
+        """Return whether the connection with the member's own PUB is up."""
         dial = self.dial_to(node_id)
         return dial is not None and dial.up
 
     def hears(self, node_id: NodeId, now_s: float) -> bool:
-        """Whether gossip arrives from the member's own PUB."""
+        """Return whether gossip arrives from the member's own PUB."""
         peer = self._state.peers.get(node_id)
         if peer is None or not self.is_up(node_id):
             return False
         return now_s - peer.gossip_heard_s < UNHEARD_BEATS * self._state.limits.heartbeat_s
 
     def nodes(self) -> list[NodeId]:
-        """The members with a gossip connection, as a copy."""
+        """Return the members with a gossip connection, as a copy."""
         return list(self._dials)
 
     def at(self, endpoint: str) -> list[tuple[NodeId, Dial]]:
-        """The members that are dialled at the endpoint."""
+        """Return the members that are dialled at the endpoint."""
         return [(node_id, self._dials[node_id]) for node_id in self._users.get(endpoint, ())]
 
     # -- subscriptions -----------------------------------------------------------------------------------------
@@ -80,7 +80,7 @@ class GossipConnections:
     # -- dialling ----------------------------------------------------------------------------------------------
 
     def refused(self, node_id: NodeId, now_s: float) -> None:
-        """The member's endpoint refused the connection: dial the next one, if any."""
+        """Record a refused connection, and dial the member's next endpoint, if any."""
         dial = self._dials[node_id]
         old = dial.endpoint
         if dial.record_refusal():
@@ -89,7 +89,7 @@ class GossipConnections:
             self._use(node_id, now_s)
 
     def leave_silent(self, now_s: float) -> None:
-        """Where a member's gossip doesn't arrive, dial its next endpoint."""
+        """Dial the next endpoint of each member whose gossip doesn't arrive."""
         silent_after_s = SILENT_BEATS * self._state.limits.heartbeat_s
         for node_id, dial in self._dials.items():
             peer = self._state.peers.get(node_id)

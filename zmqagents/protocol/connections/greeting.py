@@ -110,17 +110,17 @@ class Greeter:
                 self._state.wake_by(peer.greeting.due_s)
 
     def is_unanswered(self, peer: Peer, path: PathId) -> bool:
-        """Whether an unidentified peer has ignored several HELLOs on the path that we dialled."""
+        """Return whether an unidentified peer has ignored several HELLOs on the path that we dialled."""
         repeated = path == peer.dialled and peer.greeting.wait_s >= PROBE_FROM_S
         return repeated and not peer.link.up and self.is_unidentified(peer.node_id)
 
     def is_unidentified(self, node_id: NodeId) -> bool:
-        """Whether there is neither a record nor a tombstone of the node."""
+        """Return whether there is neither a record nor a tombstone of the node."""
         membership = self._state.membership
         return membership.get(node_id) is None and not membership.has_tombstone(node_id)
 
     def refuse_incompatible(self, node_id: NodeId, path: PathId) -> None:
-        """The node greets as versions before 0.1.0 did, or ignores our greeting as they do."""
+        """Refuse a node that greets as versions before 0.1.0 did, or ignores our greeting as they do."""
         text = "incompatible versions of zmqagents: one can't read the other's greeting; upgrade the older side"
         self.refuse(node_id, path, WireCode.VERSION_MISMATCH, text)
 
@@ -140,7 +140,7 @@ class Greeter:
             self._refuse(peer, path, WireCode.VERSION_MISMATCH, mismatch)
 
     def if_compatible(self, record: Record | None) -> Record | None:
-        """The record, or None if its node and this one have no common protocol version."""
+        """Return the record, or None if its node and this one have no common protocol version."""
         own = self._state.membership.own
         return None if record is None or f.mismatch(own.protocol, record.protocol) else record
 

@@ -21,7 +21,7 @@ from zmqagents.protocol.wire.ids import PathId
 CLOSES_IDLE = "idle-close"
 """The feature in the record of a node that takes part."""
 CLOSE_TOKEN = 2**32 - 2
-"""Of the PING that proposes to close its connection, and of the PONG that agrees."""
+"""The token of the PING that proposes to close its connection, and of the PONG that agrees."""
 
 UNUSED_AFTER_S = 5.0  # for a link that has never carried data: it only served a join, a pull or a probe
 IDLE_AFTER_S = 120.0  # for the others: longer than the pauses of a conversation that waits for a model
@@ -53,7 +53,7 @@ class IdleConnections:
                     self._state.send_on_link(connection.path, peer, f.Ping(CLOSE_TOKEN, 0))
 
     def proposed(self, peer: Peer, path: PathId, now_s: float) -> None:
-        """The peer proposes to close the connection that it has dialled. No response means no."""
+        """Handle the peer's proposal to close the connection that it has dialled. No response means no."""
         record = self._state.membership.get(peer.node_id)
         if record is None or not record.endpoints or not isinstance(path, bytes) or not self._is_dispensable(peer):
             return
@@ -64,7 +64,7 @@ class IdleConnections:
         self._state.send_on_link(path, peer, f.Pong(CLOSE_TOKEN))
 
     def agreed(self, peer: Peer, path: PathId) -> None:
-        """The peer has agreed: close the connection, unless it has been used since."""
+        """Close a connection that the peer has agreed to close, unless it has been used since."""
         connection = self._dialling.data.get(path)
         if connection is None or path != peer.dialled:
             return
@@ -75,7 +75,7 @@ class IdleConnections:
             self._state.send_on_link(path, peer, f.Ping(0, 0))  # so that the peer uses it again
 
     def _is_dispensable(self, peer: Peer) -> bool:
-        """Whether nothing is in flight with the peer, and enough others remain connected to help with a probe."""
+        """Return whether nothing is in flight with the peer, and enough others stay connected to help with probes."""
         state = self._state
         record = state.membership.get(peer.node_id)
         return (

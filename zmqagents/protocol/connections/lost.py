@@ -43,7 +43,7 @@ class LostConnections:
     # -- connections that we have dialled ----------------------------------------------------------------------
 
     def path_down(self, path: int, now_s: float) -> None:
-        """A data connection was lost; its socket reconnects."""
+        """Handle a lost data connection; its socket reconnects."""
         connection = self._data.get(path)
         if connection is None:
             self._dialling.attachments.path_down(path, now_s)
@@ -53,7 +53,7 @@ class LostConnections:
             self._greeter.greet(peer, peer.path, now_s)
 
     def path_refused(self, path: int, now_s: float) -> None:
-        """A data connection was refused: dial the peer's next endpoint, or check whether the peer is dead."""
+        """Handle a refused data connection: dial the peer's next endpoint, or check whether the peer is dead."""
         connection = self._data.get(path)
         self.path_down(path, now_s)
         if connection is None:
@@ -75,7 +75,7 @@ class LostConnections:
             self.forget(node_id)
 
     def wrong_node(self, path: PathId, source: NodeId, now_s: float) -> None:
-        """Another node, ``source``, responded on the path: if the peer had responded there before, it is dead.
+        """Handle a response from the wrong node, ``source``: a peer that had responded on the path before is dead.
 
         Ignored if the path now belongs to ``source``: the response was to an envelope for the earlier peer.
         """
@@ -98,7 +98,7 @@ class LostConnections:
             self.declare_dead(node_id, now_s)
 
     def gossip_down(self, endpoint: str, now_s: float) -> None:
-        """The connection with a member's PUB was lost."""
+        """Handle a lost connection with a member's PUB."""
         for node_id, dial in self._gossip.at(endpoint):
             dial.lost(now_s)
             peer = self._state.peers.get(node_id)
@@ -106,7 +106,7 @@ class LostConnections:
                 self.redundant.redial(peer, now_s)
 
     def gossip_refused(self, endpoint: str, now_s: float) -> None:
-        """A connection with a member's PUB was refused."""
+        """Handle a refused connection with a member's PUB."""
         self.gossip_down(endpoint, now_s)
         for node_id, _ in self._gossip.at(endpoint):
             self._gossip.refused(node_id, now_s)
@@ -115,7 +115,7 @@ class LostConnections:
     # -- connections that others have dialled ------------------------------------------------------------------
 
     def send_failed(self, path: PathId, now_s: float) -> None:
-        """The transport rejected a message on ``path``. The link sends it again after the next HELLO or PING."""
+        """Handle a message that the transport rejected. The link sends it again after the next HELLO or PING."""
         if isinstance(path, int):
             self._dialling.attachments.send_failed(path)
             return
@@ -164,7 +164,7 @@ class LostConnections:
     # -- teardown ----------------------------------------------------------------------------------------------
 
     def refused(self, peer: Peer) -> None:
-        """The handshake with a non-member was refused, by either side. It gets no HELLO until it has a new path."""
+        """Forget a non-member after either side refused the handshake. It gets no HELLO until it has a new path."""
         self._dialling.attachments.avoid(peer.node_id)
         connection = self._data.get(peer.dialled) if peer.dialled is not None else None
         if connection is not None and self._dialling.seeds.include((connection.dial.endpoint,)):

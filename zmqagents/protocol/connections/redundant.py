@@ -65,7 +65,7 @@ class RedundantConnections:
             self._state.send_on_link(peer.node_id, peer, f.Ping(_TOKEN, 0))
 
     def answered(self, peer: Peer, path: PathId, now_s: float) -> None:
-        """A PONG arrived on ``path``: if that is the peer's own connection, close ours."""
+        """Close our connection if this PONG has arrived on the peer's own."""
         idle = self._idle.get(peer.node_id)
         own = peer.dialled
         if idle is None or not idle.asked or own is None or not isinstance(path, bytes) or not self._is_redundant(peer):
@@ -85,11 +85,11 @@ class RedundantConnections:
             self._dialling.dial(peer, record.endpoints, now_s)
 
     def forget(self, node_id: NodeId) -> None:
-        """The node is gone."""
+        """Forget a node that is gone."""
         self._idle.pop(node_id, None)
 
     def _is_redundant(self, peer: Peer) -> bool:
-        """Whether our connection looks redundant, and is ours to close."""
+        """Return whether our connection looks redundant, and is ours to close."""
         state = self._state
         return (
             peer.node_id < state.node_id

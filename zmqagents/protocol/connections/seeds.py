@@ -52,22 +52,22 @@ class Seeds:
                 self._data.close(connection.path)
 
     def include(self, endpoints: tuple[str, ...]) -> bool:
-        """Whether one of the endpoints is a seed."""
+        """Return whether one of the endpoints is a seed."""
         return any(endpoint in self._seeds for endpoint in endpoints)
 
     def answered(self, endpoint: str, node_id: NodeId) -> None:
-        """That node is at the endpoint, which need not be a seed."""
+        """Record which node is at the endpoint, if that is a seed."""
         if endpoint in self._seeds:
             self._seeds[endpoint].node_id = node_id
 
     def unanswered(self) -> list[str]:
-        """The seeds at which no node has been found yet."""
+        """Return the seeds at which no node has been found yet."""
         taken = self._member_endpoints()
         return [endpoint for endpoint, seed in self._seeds.items() if seed.node_id is None and endpoint not in taken]
 
     def has_unidentified(self, *, connected: bool = False) -> bool:
-        """Whether a node at a seed may yet identify itself; with ``connected``, only if its connection is up."""
-        dials = [one.dial for one in self._unidentified() if not one.refused]
+        """Return whether a node at a seed may yet identify itself; with ``connected``, only if its connection is up."""
+        dials = [connection.dial for connection in self._unidentified() if not connection.refused]
         if connected:
             return any(dial.up for dial in dials)
         if not all(dial.refused for dial in dials):
@@ -80,7 +80,9 @@ class Seeds:
         due = [(endpoint, seed) for endpoint, seed in self._seeds.items() if seed.checked_s + REDIAL_S <= now_s]
         if not due:
             return
-        taken = self._member_endpoints() | {one.dial.endpoint for one in self._data if one.sought is None}
+        taken = self._member_endpoints() | {
+            connection.dial.endpoint for connection in self._data if connection.sought is None
+        }
         dials = [connection.dial for connection in self._unidentified()]
         pending = sum(is_pending(dial, now_s - dial.since_s) for dial in dials)
         budget = max(CLIQUE_MAX, len(dials) - pending) - pending
@@ -93,7 +95,7 @@ class Seeds:
                 self._data.open((endpoint,), now_s)
 
     def _unidentified(self) -> list[DataConnection]:
-        return [one for one in self._data if one.node_id is None and one.sought is None]
+        return [connection for connection in self._data if connection.node_id is None and connection.sought is None]
 
     def _member_endpoints(self) -> set[str]:
         return {endpoint for record in self._state.membership.live() for endpoint in record.endpoints}

@@ -24,7 +24,7 @@ class DeltaBatch:
     def __init__(self, state: NodeState) -> None:
         self._state = state
         self._records: dict[NodeId, list[bytes]] = {}
-        """For each node a record, or changes to it, or a record and then changes."""
+        """The updates of each node: a record, or changes to it, or a record and then changes."""
         self._deaths: dict[NodeId, int] = {}
         self._last_s = -math.inf
         self._due_s: float | None = None

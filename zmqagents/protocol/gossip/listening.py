@@ -71,7 +71,7 @@ class LinkGossip:
             self._listen(peer, now_s)
 
     def _is_unheard(self, node_id: NodeId, now_s: float) -> bool:
-        """Whether neither the member's PUB nor a forwarder can be expected to deliver its gossip."""
+        """Return whether neither the member's PUB nor a forwarder can be expected to deliver its gossip."""
         state, dial = self._state, self._connections.dial_to(node_id)
         if dial is not None and dial.up and dial.met:  # a silent member is busy, and would be as silent on its link
             return False
@@ -100,7 +100,7 @@ class LinkGossip:
         return peer if peer is not None and peer.link.up and peer.has_direct_path else None
 
     def _stand_ins(self) -> list[NodeId]:
-        """Linked full members outside the overlay's selection; preferably the present ones."""
+        """Return linked full members outside the overlay's selection; preferably the present ones."""
         membership = self._state.membership
         candidates = [
             node_id
@@ -128,7 +128,7 @@ class LinkGossip:
             state.control(peer, f.Listen(True, [peer.node_id], []))
 
     def heard(self, peer: Peer, now_s: float) -> None:
-        """Gossip has arrived on the peer's link."""
+        """Postpone LISTEN after gossip has arrived on the peer's link, or ask an unwanted source to stop."""
         if peer.node_id in self._sources:
             peer.sync.listen_again_s = now_s + UNHEARD_BEATS * self._state.limits.heartbeat_s
         elif _serves_gossip(self._state.membership.get(peer.node_id)):

@@ -12,7 +12,7 @@ from zmqagents.protocol.wire.ids import NodeId
 
 REVIEW_EVERY_S = 0.1  # in large clusters, so that a burst of joins changes the connections only once
 SHED_ABOVE = 80
-"""Connections are closed only above so many live members: hysteresis for clusters that hover around FULL_MESH_MAX."""
+"""The number of live members above which connections are closed: hysteresis for clusters near FULL_MESH_MAX."""
 
 
 class GossipSubscriptions:
@@ -33,7 +33,7 @@ class GossipSubscriptions:
         self._review_at_s = 0.0
 
     def changed(self, change: MemberChange, now_s: float) -> None:
-        """A member joined, changed or is gone. Call ``settle`` afterwards."""
+        """Record that a member joined, changed or is gone. Call ``settle`` afterwards."""
         node_id = change.record.node_id
         if change.record.quiet:  # it publishes nothing, and relays nothing
             self._quiet.pop(node_id, None)

@@ -29,18 +29,20 @@ PULL_BYTES_PER_S = 16_384  # a pull lists every node: with 1,000 nodes one pull 
 ENTRY_BYTES = 29  # of a SYNC_PULL
 MISMATCHES_BEFORE_PULL = 2  # a single heartbeat may have overtaken another node's delta
 JOINS_WITHIN = 0.5
-"""If a node's own heartbeat is due within this fraction of the interval, it sends it as soon as it hears another's. So
-heartbeats synchronise after an interval or two, as fireflies do, and an idle process wakes up once for all of them.
-With less than half, two groups could persist."""
+"""The fraction of the interval by which a node sends its heartbeat early when it hears another's.
+
+So heartbeats synchronise after an interval or two, as fireflies do, and an idle process wakes up once for all of them.
+With less than half, two groups could persist.
+"""
 MIN_SYNCED_PEERS = 3
-"""In a large cluster, a newcomer is synchronised once so many members have sent it their tables."""
+"""How many members of a large cluster must send a newcomer their tables before it is synchronised."""
 
 
 class Sync:
     """The gossip of one node.
 
-    ``replaced`` is called when our own record has changed, ``changed`` with every change of a member. ``doubts`` says
-    whether a member that others report dead is to be asked itself, so that it can refute.
+    ``replaced`` is called when our own record has changed, ``changed`` with every change of a member.
+    ``can_refute_death`` returns whether a member that others report dead seems connected, and should get the report.
     """
 
     def __init__(
@@ -49,7 +51,7 @@ class Sync:
         subscriptions: GossipSubscriptions,
         replaced: Callable[[Record, Record], None],
         changed: Callable[[MemberChange, float], None],
-        doubts: Callable[[NodeId, float], bool],
+        can_refute_death: Callable[[NodeId, float], bool],
         now_s: float,
     ) -> None:
         self._state = state
@@ -57,7 +59,7 @@ class Sync:
         self._deltas = DeltaBatch(state)
         self._replaced = replaced
         self._changed = changed
-        self._doubts = doubts
+        self._can_refute_death = can_refute_death
         self._heartbeat_at_s = now_s
         self._mismatches: dict[NodeId, int] = {}
         self._asked: NodeId | None = None
@@ -211,7 +213,7 @@ class Sync:
         self._flush(now_s)
 
     def _may_be_missed(self, change: MemberChange) -> bool:
-        """Whether others may not hear this change from its author's PUB, even in a full mesh.
+        """Return whether others may not hear this change from its author's PUB, even in a full mesh.
 
         A quiet member has no PUB, that of a member with new endpoints has lost its subscribers, and those of a newcomer
         may still be connecting. Peers with a link hear it there.
@@ -228,7 +230,7 @@ class Sync:
         return moved or (activated and has_late_listeners)
 
     def _check_own_record(self, author: NodeId, records: Iterable[bytes]) -> None:
-        """Raises RemoteProtocolError if the sender's own record was rejected, since only the sender can correct it."""
+        """Raise RemoteProtocolError if the sender's own record was rejected, since only the sender can correct it."""
         held = self._state.membership.encoded(author)
         for encoded in records:
             if encoded != held and author_of(encoded) == author:
@@ -274,7 +276,7 @@ class Sync:
         self._flush(now_s)
 
     def declare_dead(self, node_id: NodeId, version: int, now_s: float) -> None:
-        """This node's own connections show that the node is dead at ``version``: publish that."""
+        """Mark a node dead at ``version`` on the evidence of our own connections, and publish that."""
         if self._mark_dead(node_id, version, now_s):
             self._deltas.death(node_id, version)
         self._flush(now_s)
@@ -316,7 +318,7 @@ class Sync:
                 self.pull(peer, now_s)
 
     def link_up(self, peer: Peer, now_s: float) -> None:
-        """The link is up: notify the peer if this node has a tombstone for it, and pull if necessary."""
+        """Notify a newly linked peer if this node has a tombstone for it, and pull if necessary."""
         peer.sync.pull_wait_s = 0.0  # a response may have been lost with the old path
         dead_version = self._state.membership.tombstone_version(peer.node_id)
         if dead_version is not None:
@@ -357,9 +359,9 @@ class Sync:
                 self._pull_unsynced(now_s)
 
     def _reported_dead(self, node_id: NodeId, version: int, now_s: float) -> bool:
-        """Others report the node dead; returns whether that removed a member here."""
+        """Handle a report that the node is dead; return whether that removed a member here."""
         record = self._state.membership.get(node_id)
-        if record is None or node_id == self._state.node_id or not self._doubts(node_id, now_s):
+        if record is None or node_id == self._state.node_id or not self._can_refute_death(node_id, now_s):
             return self._mark_dead(node_id, version, now_s)
         if record.version <= version:
             self._state.peer(node_id).accused_version = version
@@ -367,5 +369,5 @@ class Sync:
         return False
 
     def forget(self, node_id: NodeId) -> None:
-        """The node is no longer a member."""
+        """Forget a node that is no longer a member."""
         self._mismatches.pop(node_id, None)

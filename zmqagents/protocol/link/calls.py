@@ -53,7 +53,7 @@ SMALL, MEDIUM, LARGE, NESTED = Window  # for speed: attribute access on an enum 
 
 
 def window_of(payload_bytes: int, chain: ChainId | None) -> Window:
-    """The window for a call with such a payload; ``chain`` is set for nested calls."""
+    """Return the window for a call with such a payload; ``chain`` is set for nested calls."""
     if chain is not None:
         return NESTED
     if payload_bytes <= MAX_SMALL_BYTES:
@@ -71,10 +71,10 @@ class CallLimits(Struct, frozen=True, kw_only=True):
     window_calls: int = 16_384
     window_bytes: int = 64 << 20
     nested: int = 4
-    """The window of nested calls is so many times as large."""
+    """The size of the window of nested calls, as a multiple of the others."""
 
     def by_window(self) -> tuple[tuple[int, int], ...]:
-        """The largest number of calls and of bytes for each window."""
+        """Return the largest number of calls and of bytes for each window."""
         own = self.window_calls, self.window_bytes
         return own, own, own, (self.nested * self.window_calls, self.nested * self.window_bytes)
 
@@ -104,7 +104,7 @@ class Pending(Struct, Generic[TokenT]):
     weight_bytes: int
     load: Load
     parts: ReceivedParts | None = None
-    """Set if the caller wants a streamed response."""
+    """The state of the streamed response, if the caller wants one."""
 
 
 def _loads() -> tuple[Load, ...]:
@@ -115,9 +115,9 @@ class _Unanswered(Struct):
     """The calls that one peer has yet to respond to."""
 
     loads: tuple[Load, ...] = field(default_factory=_loads)
-    """By window."""
+    """The load of each window."""
     abandoned: dict[CallId, tuple[Load, int]] = field(default_factory=dict)
-    """The abandoned ones among them: the load that counts each, and its weight."""
+    """The abandoned calls, each with the load that counts it and its weight."""
 
 
 class PendingCalls(Generic[TokenT]):
@@ -126,7 +126,7 @@ class PendingCalls(Generic[TokenT]):
     def __init__(self, limits: CallLimits | None = None) -> None:
         self._limits = (limits or CallLimits()).by_window()
         self.calls: dict[CallId, Pending[TokenT]] = {}
-        """The pending ones."""
+        """The pending calls, by id."""
         self._unanswered: dict[NodeId, _Unanswered] = {}
         self._deadlines: list[tuple[float, CallId]] = []
         self._last_id = 0
@@ -136,22 +136,22 @@ class PendingCalls(Generic[TokenT]):
         return len(self.calls)
 
     def next_id(self) -> CallId:
-        """A new call id."""
+        """Return a new call id."""
         self._last_id += 1
         return self._last_id
 
     def has_capacity(self, peer: NodeId, window: Window = SMALL) -> bool:
-        """Whether that window of the peer has capacity for one more call."""
+        """Return whether that window of the peer has capacity for one more call."""
         unanswered = self._unanswered.get(peer)
         return unanswered is None or unanswered.loads[window].fits(*self._limits[window])
 
     def unanswered(self, peer: NodeId) -> int:
-        """Number of calls that the peer has yet to respond to, including abandoned ones."""
+        """Return the number of calls that the peer has yet to respond to, including abandoned ones."""
         unanswered = self._unanswered.get(peer)
         return 0 if unanswered is None else sum([load.count for load in unanswered.loads])
 
     def is_unanswered(self, call_id: CallId, peer: NodeId) -> bool:
-        """Whether the peer has yet to respond to that call, even if it is abandoned."""
+        """Return whether the peer has yet to respond to that call, even if it is abandoned."""
         pending, unanswered = self.calls.get(call_id), self._unanswered.get(peer)
         return (pending is not None and pending.peer == peer) or (
             unanswered is not None and call_id in unanswered.abandoned
@@ -166,7 +166,7 @@ class PendingCalls(Generic[TokenT]):
         weight_bytes: int = 0,
         window: Window = SMALL,
     ) -> None:
-        """A call is being sent to ``peer``; it counts with ``weight_bytes`` in that window."""
+        """Register a call to ``peer``; it counts with ``weight_bytes`` in that window."""
         unanswered = self._unanswered.get(peer)
         if unanswered is None:
             unanswered = self._unanswered[peer] = _Unanswered()
@@ -198,7 +198,7 @@ class PendingCalls(Generic[TokenT]):
         return pending
 
     def abandon(self, call_id: CallId) -> Pending[TokenT] | None:
-        """The caller no longer waits for the call; None if it has ended already."""
+        """Remove and return a call whose caller no longer waits; None if it has ended already."""
         pending = self.calls.pop(call_id, None)
         if pending is not None:
             self._unanswered[pending.peer].abandoned[call_id] = pending.load, pending.weight_bytes
@@ -229,7 +229,7 @@ class PendingCalls(Generic[TokenT]):
         return expired
 
     def deadline_s(self) -> float | None:
-        """The earliest deadline of a pending call, if any."""
+        """Return the earliest deadline of a pending call, if any."""
         while self._deadlines and self._deadlines[0][1] not in self.calls:
             heapq.heappop(self._deadlines)
         return self._deadlines[0][0] if self._deadlines else None
@@ -242,7 +242,7 @@ class Serving(Struct, Generic[TokenT]):
     load: Load
     token: TokenT | None = None
     parts: PartsOut | None = None
-    """Set if the caller wants a streamed response."""
+    """The state of the streamed response, if the caller wants one."""
 
 
 class ServedCalls(Generic[TokenT]):
@@ -251,7 +251,7 @@ class ServedCalls(Generic[TokenT]):
     def __init__(self, limits: CallLimits | None = None) -> None:
         self._limits = (limits or CallLimits()).by_window()
         self.calls: dict[tuple[NodeId, CallId], Serving[TokenT]] = {}
-        """Those that still need a response."""
+        """The calls that still need a response."""
         self._loads: dict[NodeId, tuple[Load, ...]] = {}
 
     def __len__(self) -> int:
@@ -280,7 +280,7 @@ class ServedCalls(Generic[TokenT]):
         return serving
 
     def end(self, peer: NodeId, call_id: CallId) -> bool:
-        """The handler has ended; False if the call no longer needs a response."""
+        """Remove a call whose handler has ended; False if it no longer needs a response."""
         serving = self.calls.pop((peer, call_id), None)
         if serving is None:
             return False
@@ -288,12 +288,12 @@ class ServedCalls(Generic[TokenT]):
         return True
 
     def get(self, peer: NodeId, call_id: CallId) -> TokenT | None:
-        """The token of a call, for a CANCEL; None if there is none."""
+        """Return the token of a call, for a CANCEL; None if there is none."""
         serving = self.calls.get((peer, call_id))
         return None if serving is None else serving.token
 
     def lose_peer(self, peer: NodeId) -> list[TokenT | None]:
-        """The peer is gone: forget its calls and return their tokens."""
+        """Forget the calls of a peer that is gone, and return their tokens."""
         self._loads.pop(peer, None)
         lost = [key for key in self.calls if key[0] == peer]
         return [self.calls.pop(key).token for key in lost]

@@ -35,17 +35,17 @@ class Receipt(Struct, eq=False, gc=False):
     """Tracks an event for local agents, received from a peer or from this node."""
 
     unfinished: int
-    """The recipients that have not finished it."""
+    """The number of recipients that have not finished the event."""
     inbox: EventInbox | None = None
     """The inbox of the session in which it arrived; None for an event of this node."""
     number: int = 0
-    """Its sequence number there."""
+    """The event's sequence number in that session."""
     weight_bytes: int = 0
     hops: int = 0
     ended: set[AgentKey] | None = None
     """The recipients that have finished it, if there are others that have not."""
     ranks: dict[AgentKey, int] | None = None
-    """By recipient that has handed it back: its place among that agent's events, which it keeps from then on."""
+    """The event's fixed place among the events of each recipient that has handed it back."""
 
     def finish(self, recipients: int = 1) -> bool:
         """Count recipients that have finished it. Returns whether to notify its sender that all have."""
@@ -96,15 +96,15 @@ class _HopCounts:
         return bool(self._counts)
 
     def has_any_from(self, hops: int) -> bool:
-        """Whether any has made as many hops, or more."""
+        """Return whether any event has made at least ``hops`` hops."""
         return any(other >= hops for other in self._counts)
 
     def add(self, hops: int) -> None:
-        """One more is unfinished."""
+        """Count an unfinished event."""
         self._counts[hops] = self._counts.get(hops, 0) + 1
 
     def remove(self, hops: int) -> None:
-        """One is finished."""
+        """Stop counting a finished event."""
         self._counts[hops] -= 1
         if not self._counts[hops]:
             del self._counts[hops]
@@ -142,7 +142,7 @@ class EventOutbox:
             yield from waiting
 
     def has_capacity(self, hops: int = 0, *, small: bool = False) -> bool:
-        """Whether one more event with that hop count may be sent; always, if none is unfinished.
+        """Return whether one more event with that hop count may be sent; always, if none is unfinished.
 
         ``small`` says that the event is small, and that the peer has the feature SMALL_EVENTS.
         """
@@ -159,7 +159,7 @@ class EventOutbox:
         self._later.setdefault(sent.event.hops, deque()).append(sent)
 
     def take(self, *, small_events: bool = False) -> Sent | None:
-        """The next deferred event that fits into the window; ``small_events`` is the peer's feature."""
+        """Take the next deferred event that fits into the window; ``small_events`` is the peer's feature."""
         hops = max(self._later, default=None)  # if this one doesn't fit, none does
         if hops is None:
             return None
@@ -171,12 +171,12 @@ class EventOutbox:
         return sent
 
     def take_deferred(self) -> list[Sent]:
-        """Remove and return all that wait for the window."""
+        """Remove and return all events that wait for the window."""
         deferred, self._later = self._later, {}
         return [sent for hops in sorted(deferred, reverse=True) for sent in deferred[hops]]
 
     def sent(self, number: int, sent: Sent) -> None:
-        """The event was sent with this sequence number."""
+        """Record that the event was sent with this sequence number."""
         self._events[number] = sent
         if sent.event.hops:
             self._forwarded.add(sent.event.hops)
@@ -201,7 +201,7 @@ class EventOutbox:
         return finished
 
     def starting(self, number: int) -> Event | None:
-        """The peer is about to handle this suspect. Returns it, if it is unfinished."""
+        """Record that the peer is about to handle this suspect. Returns it, if it is unfinished."""
         sent = self._events.get(number)
         if sent is None:
             return None
@@ -209,7 +209,7 @@ class EventOutbox:
         return sent.event
 
     def drain(self, *, crashed: bool = False) -> list[Sent]:
-        """The link was reset: remove and return the unfinished and the deferred events, in order.
+        """Remove and return the unfinished and the deferred events, in order, after a reset of the link.
 
         Only the starts of suspects are reported, so any other event may have been running when the peer ``crashed``.
         """

@@ -46,11 +46,11 @@ class PayloadBuffer(Protocol):
         """Append the next fragment."""
 
     def getvalue(self) -> f.MessagePayload:
-        """The whole payload, after the last fragment."""
+        """Return the whole payload, after the last fragment."""
 
 
 BufferFactory: TypeAlias = Callable[[Fragmentable, int], PayloadBuffer]
-"""Creates the buffer for a frame's payload of that many bytes."""
+"""A function that creates the buffer for a frame's payload of that many bytes."""
 
 
 def in_memory(_frame: Fragmentable, size_bytes: int) -> PayloadBuffer:
@@ -74,7 +74,7 @@ class FragmentLimits(Struct, frozen=True, kw_only=True):
     min_fragment_bytes: int = 1 << 16
     """The smallest fragment, except for the last: lets other frames through on a slow network."""
     min_paced_bytes: int = 1 << 12
-    """The same on a paced link (``pacing.py``), and the smallest fragment to accept."""
+    """The smallest fragment on a paced link (``pacing.py``), and the smallest to accept."""
     max_fragment_bytes: int = 1 << 18
     """The largest fragment, for fast networks: a single ZeroMQ part, which needs no joining."""
     shared_bytes: int = 256 << 20
@@ -112,7 +112,7 @@ class CongestionWindow:
         self._round_min_s = math.inf
 
     def acknowledged(self, number: int, took_s: float, in_flight_bytes: int, last_sent: int) -> None:
-        """A fragment was acknowledged ``took_s`` after it was sent; until now ``in_flight_bytes`` were in flight."""
+        """Adjust the window to a fragment acknowledged after ``took_s``, with ``in_flight_bytes`` still in flight."""
         self._round_bytes = max(self._round_bytes, in_flight_bytes)
         self._round_min_s = min(self._round_min_s, took_s)
         if number < self._round_ends:
@@ -188,7 +188,7 @@ class Fragmenter:
         return bool(self.frames or self.in_flight)
 
     def begin(self, number: int, frame: Fragmentable, weight_bytes: int) -> f.Large:
-        """The LARGE to send instead of the frame; ``next_fragment`` returns its payload."""
+        """Queue the frame's payload for ``next_fragment``, and return the LARGE to send instead of the frame."""
         payload = memoryview(frame.payload) if isinstance(frame.payload, bytes | memoryview) else frame.payload
         outgoing = self.frames[number] = _Outgoing(number, frame, payload, weight_bytes)
         self._waiting.append(outgoing)
@@ -199,12 +199,12 @@ class Fragmenter:
         return f.Large(len(payload), replace(frame, payload=b""))
 
     def can_start(self, size_bytes: int) -> bool:
-        """Whether a payload that is fragmented only for a paced link could begin at once."""
+        """Return whether a payload that is fragmented only for a paced link could begin at once."""
         has_capacity = self._shared_bytes + size_bytes <= self._limits.shared_bytes and len(self.frames) < MAX_PACED
         return has_capacity and not self._waiting
 
     def predecessors_of(self, frame: f.DataFrame) -> list[int]:
-        """The numbers of the ``ordered`` frames that have to be complete before this one. "" stands for any agent."""
+        """Return the numbers of the ``ordered`` frames to complete before this one. "" stands for any agent."""
         agents = _agents_of(frame)
         if not agents:
             return []
@@ -229,7 +229,7 @@ class Fragmenter:
         return not in_flight_bytes or in_flight_bytes + self._pace.fragment_bytes <= self._pace.window_bytes
 
     def next_fragment(self, number: int, now_s: float, paced_bytes: float = math.inf) -> f.Piece:
-        """The next fragment, to be sent with that sequence number. Requires ``has_unsent``.
+        """Return the next fragment, to be sent with that sequence number. Requires ``has_unsent``.
 
         ``paced_bytes`` is the window of a paced link.
         """
@@ -240,7 +240,7 @@ class Fragmenter:
         return self._cut(self._sharing[-1], number, size_bytes)
 
     def next_fragment_of(self, large_number: int, number: int) -> f.Piece | None:
-        """As ``next_fragment``, for one of the ``ordered`` frames and regardless of the window; None at its end."""
+        """Return the next fragment of one of the ``ordered`` frames, regardless of the window; None at its end."""
         if large_number not in self.ordered:
             return None
         return self._cut(self.frames[large_number], number, self._limits.max_fragment_bytes)
@@ -268,7 +268,7 @@ class Fragmenter:
             self._shared_bytes += size_bytes
 
     def acknowledged(self, ack: int, now_s: float) -> None:
-        """The peer has received all frames up to number ``ack``."""
+        """Release the fragments that the peer has acknowledged, up to number ``ack``."""
         in_flight = self.in_flight
         last_sent = in_flight[-1].number if in_flight else 0
         while in_flight and in_flight[0].number <= ack:
@@ -300,13 +300,16 @@ class Fragmenter:
             self._shared_bytes -= len(outgoing.payload)
 
     def unfinished(self) -> Iterator[tuple[float, int, Fragmentable, int]]:
-        """For each frame: number of its last fragment (infinite if never sent), own number, frame, and weight."""
+        """Yield (last fragment's number or infinity if unsent, own number, frame, weight) for each frame."""
         for outgoing in self.frames.values():
             yield outgoing.last or math.inf, outgoing.number, outgoing.frame, outgoing.weight_bytes
 
 
 def _agents_of(frame: f.DataFrame) -> frozenset[AgentKey]:
-    """The agents for which the frame is a message. An operation that is addressed to the node has the agent ""."""
+    """Return the agents for which the frame is a message.
+
+    An operation that is addressed to the node has the agent "".
+    """
     if isinstance(frame, f.Event):
         return frozenset(frame.recipients)
     return frozenset({frame.agent} if isinstance(frame, f.Request | f.Agent) else ())
@@ -317,7 +320,7 @@ Ordered: TypeAlias = f.Event | f.AnswerPart | f.Reply | f.Error
 
 
 def _order_of(frame: Ordered) -> AgentKey | CallId | None:
-    """What such frames have in common."""
+    """Return the key by which the frame is kept in order: its sender or its call id."""
     return frame.sender if isinstance(frame, f.Event) else frame.call_id
 
 
@@ -331,7 +334,7 @@ class PartialFrame(Struct, eq=False):
     began_s: float
     missing_bytes: int
     payload: PayloadBuffer | None = None
-    """None until the first fragment arrives."""
+    """The payload so far; None until the first fragment arrives."""
 
 
 class Reassembler:
@@ -346,7 +349,7 @@ class Reassembler:
         self._started_bytes = 0
         """Total size of the payloads that have started to arrive."""
         self.held: dict[AgentKey | CallId | None, deque[tuple[Any, Ordered, PartialFrame | None]]] = {}
-        """Held frames, events with their receipts, by what they have in common; the first one is incomplete."""
+        """Held frames, events with their receipts, by ``_order_of``; the first of each queue is incomplete."""
 
     def __bool__(self) -> bool:
         return bool(self._incoming)
@@ -406,7 +409,7 @@ class Reassembler:
         return True
 
     def release(self, completed: Ordered) -> list[tuple[Any, Ordered]]:
-        """What may be handled now that this frame is complete, in order, with the receipts of events."""
+        """Return the frames that may be handled now that this one is complete, in order, with events' receipts."""
         order = _order_of(completed)
         waiting = self.held.get(order)
         if waiting is None:

@@ -222,7 +222,10 @@ class Link:
         return number
 
     def _is_large(self, frame: f.DataFrame) -> TypeGuard[Fragmentable]:
-        """Whether to fragment it. On a paced link, smaller payloads would hold up other frames for long."""
+        """Return whether to fragment the frame.
+
+        On a paced link, smaller payloads would hold up other frames for long.
+        """
         limits = self._limits.fragments
         if not isinstance(frame, Fragmentable):
             return False
@@ -262,18 +265,18 @@ class Link:
             self.send(fragment, len(fragment.payload))
 
     def _wants_fragment(self) -> bool:
-        """A paced link queues few of them, because small frames have to wait for those."""
+        """Return whether to queue a fragment. A paced link queues few, because small frames wait behind them."""
         if self._pacer.window_bytes == math.inf:
             return self._large.has_fragment
         return self._large.has_unsent and self._waiting_bytes - self._inflight_bytes < self._pacer.window_bytes
 
     def has_capacity(self) -> bool:
-        """Whether a small new frame would be sent with the next ``transmit``, rather than wait for acknowledgements."""
+        """Return whether a small new frame would leave with the next ``transmit``, not wait for acknowledgements."""
         waiting = len(self._queued) + len(self._unacked)
         return not waiting or (waiting < self._limits.window_frames and self._waiting_bytes < self._limits.window_bytes)
 
     def is_half_empty(self) -> bool:
-        """Whether parts of responses may be sent now: the other half of the window is for calls and events."""
+        """Return whether parts of responses may be sent now: the other half of the window is for calls and events."""
         waiting = len(self._queued) + len(self._unacked)
         limits = self._limits
         return not waiting or (waiting < limits.window_frames // 2 and self._waiting_bytes < limits.window_bytes // 2)
@@ -284,12 +287,12 @@ class Link:
         return not (self._queued or self._large) and self._ack_at_s is None and self._probe_at_s is None
 
     def is_quiet(self) -> bool:
-        """Whether everything sent has been acknowledged."""
+        """Return whether everything sent has been acknowledged."""
         return not self._queued and not self._unacked and not self._large
 
     @property
     def progress(self) -> tuple[int, int, int]:
-        """Changes with every data frame sent or received and with every reset."""
+        """A value that changes with every data frame sent or received and with every reset."""
         return (self.session, self._next_number, self._delivered)
 
     @property
@@ -298,7 +301,7 @@ class Link:
         return self._next_number > 1 or self._delivered > 0
 
     def _admits(self, size_bytes: int) -> bool:
-        """Whether the window has capacity for a frame of ``size_bytes``; an empty window accepts any."""
+        """Return whether the window has capacity for a frame of ``size_bytes``; an empty window accepts any."""
         limits = self._limits
         return not self._unacked or (
             len(self._unacked) < limits.window_frames and self._inflight_bytes + size_bytes <= limits.window_bytes
@@ -309,7 +312,7 @@ class Link:
         return bool(self._queued) and self._admits(self._queued[0].size_bytes) and not is_held_back
 
     def wants_transmit(self, now_s: float) -> bool:
-        """Whether ``transmit`` would return anything now."""
+        """Return whether ``transmit`` would return anything now."""
         if not self.up:
             return False
         if self._can_take() or self._wants_fragment():
@@ -318,7 +321,7 @@ class Link:
         return due is not None and due <= now_s
 
     def transmit(self, now_s: float) -> list[list[f.Part]]:
-        """The multipart messages to send now: the data that the window admits, and any ACK or PING that is due."""
+        """Return the messages to send now: the data that the window admits, and any ACK or PING that is due."""
         if not self.up:
             return []
         messages: list[list[f.Part]] = []
@@ -355,7 +358,7 @@ class Link:
         return [entry.frame for entry in batch]
 
     def _take_segments(self, now_s: float) -> list[f.Frame]:
-        """As ``_take_batch`` on a paced link. Only the last segment can leave its frame incomplete."""
+        """Take the segments for a paced link's next envelope. Only the last segment can leave its frame incomplete."""
         pacer = self._pacer
         pacer.resume(now_s)
         if not pacer.has_capacity:
@@ -382,7 +385,7 @@ class Link:
         self._highest_sent = max(self._highest_sent, batch[-1].number)
 
     def _fitting(self) -> list[Queued]:
-        """The first of the queue, as many as the window and one envelope admit; an empty window admits any frame."""
+        """Return the first queued frames that fit the window and one envelope; an empty window admits any frame."""
         queued, limits = self._queued, self._limits
         max_frames = min(limits.batch_frames, limits.window_frames - len(self._unacked))
         max_bytes = self._large.envelope_bytes if self._large.in_flight else limits.batch_bytes
@@ -411,7 +414,7 @@ class Link:
             self._encode_batch(first + middle, frames[middle:], messages)
 
     def envelope(self, controls: Iterable[f.ControlFrame]) -> f.Envelope:
-        """An envelope of control frames; its header carries this link's acknowledgement."""
+        """Return an envelope of control frames; its header carries this link's acknowledgement."""
         return f.Envelope(self.own, self.peer, self.session, 0, self.peer_session, self._delivered, list(controls))
 
     def _take_acks(self, now_s: float) -> list[f.ControlFrame]:
@@ -424,7 +427,10 @@ class Link:
         return acks
 
     def response_to(self, ping: f.Ping, now_s: float) -> list[f.ControlFrame]:
-        """The PONG. The peer takes what it doesn't acknowledge for lost, and its header omits an incomplete frame."""
+        """Return the PONG, behind a SEGMENT_ACK if a frame is incomplete.
+
+        The envelope's header omits that frame, and the peer treats whatever is not acknowledged as lost.
+        """
         acks: list[f.ControlFrame] = [self._joiner.ack(now_s)] if self._joiner.received else []
         return [*acks, f.Pong(ping.token)]
 
@@ -438,7 +444,7 @@ class Link:
         return f.Ping(self._probe_token, self._highest_sent)
 
     def _sent_position(self) -> Position:
-        """The end of what was sent on this path. Frames that wait for their retransmission don't count."""
+        """Return the end of what was sent on this path. Frames that wait for their retransmission don't count."""
         frames = self._unacked[-1].number if self._unacked else 0
         return max(Position(frames, 0), self._pacer.flights[-1].end if self._pacer.flights else Position(0, 0))
 
@@ -463,13 +469,13 @@ class Link:
     # -- greeting ----------------------------------------------------------------------------------------------
 
     def path_usable(self) -> None:
-        """A path is usable, and the caller sends HELLO on it (SPEC.md section 4)."""
+        """Record that a path is usable, and the caller sends HELLO on it (SPEC.md section 4)."""
         self._hello_pending = True
         if self.status is LinkStatus.IDLE:
             self.status = LinkStatus.GREETING
 
     def start_pacing(self, now_s: float, *, may_be_slow: bool, is_on_subnet: bool) -> None:
-        """The link is up on a new path, and the peer reads segments."""
+        """Set up pacing on a new path to a peer that reads segments."""
         limits = self._limits.pacing
         is_likely_fast = may_be_slow and is_on_subnet and not self._has_lost_burst
         self._first_window_bytes = limits.subnet_bytes if is_likely_fast else limits.initial_bytes
@@ -479,7 +485,7 @@ class Link:
             self._probe_at_s = now_s  # measures the round trip before any transfer fills the queue
 
     def stop_pacing(self) -> None:
-        """This node is leaving, and will read no more acknowledgements: send all that the link's window admits."""
+        """Send all that the link's window admits: this node is leaving, and will read no more acknowledgements."""
         self._pacer.window_bytes = math.inf
 
     def hello(self, session: int, known_session: int) -> Greeting:
@@ -522,9 +528,9 @@ class Link:
             raise LocalProtocolError(f"session {session} does not follow {self.session}")
         left: list[tuple[float, Queued]] = [(entry.number, entry) for entry in (*self._unacked, *self._queued)]
         if self._large:
-            left = [one for one in left if not isinstance(one[1].frame, f.Large | f.Piece)]
+            left = [pair for pair in left if not isinstance(pair[1].frame, f.Large | f.Piece)]
             left += [(last, Queued(number, frame, size)) for last, number, frame, size in self._large.unfinished()]
-            left.sort(key=lambda one: (one[0], one[1].number))
+            left.sort(key=lambda pair: (pair[0], pair[1].number))
         sent = self._highest_sent
         abandoned = Abandoned(
             [entry for last, entry in left if last <= sent], [entry for last, entry in left if last > sent]
@@ -580,7 +586,7 @@ class Link:
         self._postpone_probe(now_s)
 
     def _postpone_probe(self, now_s: float) -> None:
-        """The peer has acknowledged something new."""
+        """Postpone the next PING, because the peer has acknowledged something new."""
         self._probe_wait_s = self._limits.probe_after_s
         self._probe_at_s = now_s + self._probe_wait_s if self._unacked or self._pacer.flights else None
 
@@ -605,7 +611,7 @@ class Link:
         return fresh
 
     def _join(self, first: int, segments: list[f.Frame], now_s: float) -> list[tuple[int, f.DataFrame]]:
-        """As ``_deliver``, for an envelope of segments. Raises RemoteProtocolError."""
+        """Join an envelope's segments, and return the frames that they complete. Raises RemoteProtocolError."""
         joiner = self._joiner
         joiner.read(now_s)
         self._ack_at_s = now_s
@@ -637,7 +643,7 @@ class Link:
         return self._gap if self._gap is not None and self._gap.position == self._received_position() else None
 
     def _report_gap(self, next_number: int, now_s: float) -> None:
-        """Only once: every later envelope shows the same gap, and each report costs the retransmission of a window."""
+        """Report a gap, but only once: later envelopes show it too, and each report costs resending a window."""
         if self.gap is None:
             self._gap = Gap(self._received_position(), next_number, now_s + GAP_AGAIN_S)
             self._gap_seen = True
@@ -674,7 +680,7 @@ class Link:
     # -- time --------------------------------------------------------------------------------------------------
 
     def deadline_s(self) -> float | None:
-        """When ``transmit`` is next due for an ACK or PING; None if neither is pending."""
+        """Return when ``transmit`` is next due for an ACK or PING; None if neither is pending."""
         if not self.up:
             return None
         if self._ack_at_s is None:

@@ -62,7 +62,10 @@ class PacingLimits(Struct, frozen=True, kw_only=True):
     initial_bytes: int = 4 << 10
     """The first window on a path: at 256 kbit/s, four links can start together without outlasting ZMTP's timeout."""
     subnet_bytes: int = 128 << 10
-    """The same within a subnet. An ordinary message leaves at once, even if its sender then blocks the event loop."""
+    """The first window within a subnet.
+
+    An ordinary message leaves at once, even if its sender then blocks the event loop.
+    """
     min_bytes: int = 1 << 10
     """The smallest window and segment. Headers add a sixth to it."""
     max_bytes: int = 2 << 20
@@ -77,7 +80,7 @@ class Position(NamedTuple):
     frames: int
     """The number of the last complete frame."""
     offset: int
-    """The bytes of the next one."""
+    """The byte offset in the next frame."""
 
 
 class LoopWatch:
@@ -99,18 +102,18 @@ class LoopWatch:
         self._expected_s = min(self._expected_s, self.due_s)
 
     def tick(self, now_s: float) -> None:
-        """The node ticks."""
+        """Record a tick of the node, and how late it is."""
         if now_s - self._ticked_s >= WATCH_EVERY_S / 2:  # a second tick in the same wake-up says nothing
             self._late_s, self._ticked_s = self._overdue_s(now_s), now_s
         self.due_s = now_s + WATCH_EVERY_S if now_s < self._until_s else math.inf
         self._expected_s = min(self.due_s, now_s + UNWATCHED_TICK_S)
 
     def blocked_s(self, now_s: float) -> float:
-        """How long input that is read now may have waited. It can miss one iteration of the loop, but not two."""
+        """Return how long input that is read now may have waited. It can miss one loop iteration, but not two."""
         return self._late_s + self._overdue_s(now_s)
 
     def _overdue_s(self, now_s: float) -> float:
-        """If a tick is clearly late, the loop may have been blocked ever since the previous one."""
+        """Return how late the tick is. If it is clearly late, count all the time since the previous one."""
         late_s = now_s - self._expected_s
         return now_s - self._ticked_s if late_s > 2 * WATCH_EVERY_S else max(late_s, 0.0)
 
@@ -122,7 +125,7 @@ class _Flight(NamedTuple):
     size_bytes: int
     sent_s: float
     in_flight_bytes: int
-    """When it was sent, including itself."""
+    """The bytes in flight when the envelope was sent, including its own."""
 
 
 class Pacer:
@@ -142,7 +145,7 @@ class Pacer:
         self.restart(math.inf)
 
     def restart(self, window_bytes: float) -> None:
-        """The path is new, or has lost something: forget what is in flight. An infinite window paces nothing."""
+        """Forget what is in flight, on a new path or after a loss. An infinite window paces nothing."""
         self.flights: deque[_Flight] = deque()
         self._in_flight_bytes = 0
         self._encoded = b""
@@ -157,11 +160,11 @@ class Pacer:
         if window_bytes >= limits.max_bytes:
             self._congested_bytes = math.inf
         self.window_bytes = max(window_bytes, limits.min_bytes) if window_bytes < limits.max_bytes else math.inf
-        """Infinite unless the link is paced."""
+        """The congestion window; infinite unless the link is paced."""
         self.segment_bytes = int(min(max(window_bytes / SEGMENTS_PER_WINDOW, limits.min_bytes), MAX_SEGMENT_BYTES))
 
     def is_needed(self, waiting_bytes: int) -> bool:
-        """Whether to send segments, with so many bytes queued or unacknowledged."""
+        """Return whether to send segments, with so many bytes queued or unacknowledged."""
         return 2 * waiting_bytes > self.window_bytes or bool(self._encoded)
 
     @property
@@ -170,16 +173,16 @@ class Pacer:
         return not self.flights or self._in_flight_bytes + self.segment_bytes <= self.window_bytes
 
     def resume(self, now_s: float) -> None:
-        """Segments are about to be sent. After a pause, other links may be using what this one had measured."""
+        """Shrink a congested path's window after a pause: other links may be using what this one had measured."""
         if not self.flights and self._congested_bytes < math.inf and now_s - self._flown_s >= IDLE_S:
             self._set_window(min(self.window_bytes, self._limits.initial_bytes))
 
     def has_started(self, number: int) -> bool:
-        """Whether any segment of the frame was sent, on whichever path."""
+        """Return whether any segment of the frame was sent, on whichever path."""
         return self.sent > Position(number - 1, 0) or self.acknowledged > Position(number - 1, 0)
 
     def cut(self, number: int, frame: f.DataFrame, max_bytes: int) -> f.Segment:
-        """The next segment of the first queued frame."""
+        """Return the next segment of the first queued frame."""
         if not self._encoded or self.sent.frames != number - 1:
             self._encoded, self.sent = encode_frame(frame), Position(number - 1, 0)
         encoded = self._encoded
@@ -191,14 +194,14 @@ class Pacer:
         return f.Segment(offset, len(encoded), data)
 
     def flown(self, size_bytes: int, now_s: float) -> None:
-        """The segments since the last call leave in one envelope."""
+        """Record that the segments since the last call leave in one envelope."""
         self._in_flight_bytes += size_bytes
         self.flights.append(_Flight(self.sent, size_bytes, now_s, self._in_flight_bytes))
         self._flown_s = now_s
         self._loop.watch(now_s)
 
     def arrived(self, position: Position) -> bool:
-        """The peer has everything up to there. Returns whether that is news."""
+        """Record that the peer has everything up to ``position``. Returns whether that is progress."""
         if position <= self.acknowledged:
             return False
         self.acknowledged = position
@@ -230,7 +233,7 @@ class Pacer:
             self._congested_bytes = self.window_bytes
 
     def _gain(self, blocked_s: float) -> float:
-        """The window's growth per round trip. Its constant part evens out the shares of links in one queue."""
+        """Return the window's growth per round trip. Its constant part evens out the shares of links in one queue."""
         if self.window_bytes >= self._congested_bytes:
             return STEADY_GAIN + self._limits.min_bytes / self.window_bytes
         gain = CAUTIOUS_GAIN if self.window_bytes < CAUTIOUS_BELOW_BYTES else 1.0
@@ -250,7 +253,7 @@ class SegmentJoiner:
         """Since when the latest segments can have waited here; None once they are acknowledged."""
 
     def read(self, now_s: float) -> None:
-        """An envelope of segments was read, whether or not they are new."""
+        """Record that an envelope of segments was read, whether or not they are new."""
         self._unread_since_s = now_s - self._loop.blocked_s(now_s)
         self._loop.watch(now_s)
 
@@ -270,6 +273,6 @@ class SegmentJoiner:
         return self._unread_since_s is not None
 
     def ack(self, now_s: float) -> f.SegmentAck:
-        """The acknowledgement of all segments so far."""
+        """Return the acknowledgement of all segments so far."""
         since_s, self._unread_since_s = self._unread_since_s, None
         return f.SegmentAck(len(self.received), 0 if since_s is None else max(round((now_s - since_s) * 1_000), 0))

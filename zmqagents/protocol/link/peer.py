@@ -17,7 +17,7 @@ class HelloTimer(Struct):
     """When HELLO is repeated; maintained by ``connections/greeting.py``."""
 
     due_s: float | None = None
-    """None if no response is awaited."""
+    """When the next HELLO is due; None if no response is awaited."""
     wait_s: float = 0.0
     """The current backoff; 0 before the first one on a new path."""
     ignored: tuple[int, float] | None = None
@@ -36,7 +36,7 @@ class LivenessState(Struct):
     verify_at_s: float | None = None
     """When to verify that it still has the link; None unless all is acknowledged and its handlers are awaited."""
     needed_since_s: float | None = None
-    """The same, but it outlasts resets of the link, and ends only when the link works."""
+    """Since when messages have needed a connection; it outlasts resets, and ends only when the link works."""
     has_held_events: bool = False
     """Whether events have waited for it outside its link since the last check."""
     is_reported: bool = False
@@ -70,7 +70,7 @@ class Conduct(Struct):
     stalled_at: int = -1
     """The acknowledgement of the latest PONG that proved a loss."""
     stalls: int = 0
-    """How many PONGs in a row have done so, on one path."""
+    """How many PONGs in a row have proved a loss at ``stalled_at``, on one path."""
 
 
 class Peer(Struct):
@@ -80,19 +80,19 @@ class Peer(Struct):
     link: Link
     outbox: EventOutbox
     reassembler: Reassembler
-    """Its large frames that are incomplete."""
+    """The peer's incomplete large frames."""
     label: str = ""
 
     # Session state outside the link.
     handling: EventInbox = field(default_factory=EventInbox)
-    """Its events that are being handled here."""
+    """The peer's events that are being handled here."""
     controls: list[ControlFrame] = field(default_factory=list)
     """Control frames for the next transmission."""
     credit: Credit | None = None
     """A CREDIT that arrived ahead of its call."""
     conduct: Conduct = field(default_factory=Conduct)
     highest_call_id: int = -1
-    """Of the calls that it has made here."""
+    """The highest id of the calls that the peer has made here."""
     said_bye: bool = False
     """Whether it has sent BYE in this session: it reads nothing that it has not acknowledged."""
 
@@ -113,7 +113,7 @@ class Peer(Struct):
     unforwarded_s: float | None = None
     """Since when it is attached to none of our forwarders, if it was before."""
     reported_gone: bool = False
-    """Whether the forwarder reported that; otherwise the forwarder itself is lost."""
+    """Whether the forwarder reported the peer gone; otherwise the forwarder itself is lost."""
     unreachable: bool = False
     """Whether it stays a member although we can't get a connection with it."""
     violation: str = ""

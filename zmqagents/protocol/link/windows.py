@@ -31,16 +31,16 @@ class Load(Struct, gc=False):
         self.weight_bytes += weight_bytes
 
     def remove(self, weight_bytes: int) -> None:
-        """A message has been finished."""
+        """Stop counting a finished message."""
         self.count -= 1
         self.weight_bytes -= weight_bytes
 
     def fits(self, window_count: int, window_bytes: int) -> bool:
-        """Whether the window has capacity for one more message; always if it is empty."""
+        """Return whether the window has capacity for one more message; always if it is empty."""
         return not self.count or (self.count < window_count and self.weight_bytes < window_bytes)
 
     def admit(self, weight_bytes: int, what: str, window_count: int, window_bytes: int) -> None:
-        """As ``add``, for a message received. RemoteProtocolError if the peer exceeds its window EXCESS times."""
+        """Count a received message. Raises RemoteProtocolError if the peer exceeds its window EXCESS times."""
         if self.count and (self.count >= EXCESS * window_count or self.weight_bytes >= EXCESS * window_bytes):
             raise RemoteProtocolError(
                 WireCode.TOO_LARGE,
@@ -52,7 +52,7 @@ class Load(Struct, gc=False):
 
 
 def weight_bytes(frame: DataFrame) -> int:
-    """The frame's weight in a window."""
+    """Return the frame's weight in a window."""
     if type(frame) is Request:  # fast paths for the most common kinds
         weight = FRAME_WEIGHT_BYTES + len(frame.agent) + len(frame.message_id) + len(frame.type_name)
         weight += len(frame.content_type) + len(frame.payload)
@@ -70,7 +70,7 @@ def weight_bytes(frame: DataFrame) -> int:
 
 
 def weight_of_event(event: Event) -> int:
-    """The event's weight in a window."""
+    """Return the event's weight in a window."""
     weight = FRAME_WEIGHT_BYTES + len(event.topic_type) + len(event.topic_source) + len(event.message_id)
     weight += len(event.type_name) + len(event.content_type) + len(event.payload)
     for recipient in event.recipients:

@@ -25,7 +25,7 @@ class Departures:
         self._until_s: dict[NodeId, float] = {}
 
     def left(self, node_id: NodeId, now_s: float) -> None:
-        """Gossip says that the node has left: drop it now, or once its BYE has arrived."""
+        """Drop a node that gossip says has left: now, or once its BYE has arrived."""
         peer = self._state.peers.get(node_id)
         if peer is None or not peer.link.up or not self._awaits(peer):
             self._forget(node_id)
@@ -34,7 +34,7 @@ class Departures:
         self._state.wake_by(now_s + BYE_TIMEOUT_S)
 
     def _awaits(self, peer: Peer) -> bool:
-        """Whether anything of ours is unanswered, unfinished or unacknowledged there."""
+        """Return whether anything of ours is unanswered, unfinished or unacknowledged there."""
         return bool(self._state.pending.unanswered(peer.node_id) or peer.outbox or not peer.link.is_quiet())
 
     def tick(self, now_s: float) -> None:

@@ -59,23 +59,23 @@ class Dial:
         return self.refusals + self.mistakes >= max(len(self.endpoints), 1)
 
     def succeeded(self) -> None:
-        """The handshake is complete."""
+        """Record a completed handshake."""
         self.up = self.complete = self.proven = True
         self.refusals = 0
 
     def lost(self, now_s: float) -> None:
-        """The connection was lost; its socket reconnects."""
+        """Record that the connection was lost; its socket reconnects."""
         if self.up:
             self.since_s = self.tried_s = now_s
         self.up = False
 
     def meets(self) -> None:
-        """The target itself was heard at the endpoint."""
+        """Record that the target itself was heard at the endpoint."""
         self.met = True
         self.moves = self.mistakes = 0
 
     def is_overdue(self, now_s: float, silent_after_s: float = math.inf, *, stretch: float = 1.0) -> bool:
-        """Whether the next endpoint is to be tried: this one is silent, or is up and the target was not heard there."""
+        """Return whether to try the next endpoint: this one is silent, or is up and the target was not heard there."""
         if len(self.endpoints) < 2 or (self.up and self.met):
             return False
         wait_s = stretch * (silent_after_s if self.up else TRY_S)
@@ -90,12 +90,12 @@ class Dial:
         self.moves += 1
 
     def mistaken(self, now_s: float) -> None:
-        """Another node is at the endpoint, and the target never was: dial the next one."""
+        """Dial the next endpoint, because another node is at this one and the target never was."""
         self.mistakes += 1
         self.move(now_s)
 
     def record_refusal(self) -> bool:
-        """An attempt was refused. True if another endpoint is to be dialled now."""
+        """Record a refused attempt. True if another endpoint is to be dialled now."""
         self.up = False
         self.refusals = max(self.refusals + 1, len(self.endpoints) if self.proven else 0)
         if len(self.endpoints) == 1 or (self.refused and self.refusals % REFUSALS_EACH):

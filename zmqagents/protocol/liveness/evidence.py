@@ -27,21 +27,25 @@ up to 1.0 s until the next PING reveals that, these 1.0 s, up to 0.25 s until th
 probes. One that is frozen right after a message looks busy instead (SPEC.md section 1)."""
 
 HEARD_WITHIN_S = 3.0
-"""A node that nobody can dial is alive while its own connection delivers a message at least this often: three
-heartbeats, and below the 5 s target for detecting a death."""
+"""How often the own connection of a node that nobody can dial must deliver a message for it to count as alive.
+
+That is three heartbeats, and below the 5 s target for detecting a death.
+"""
 
 LATE_READ_S = 0.05
-"""A message read this soon after a connection's loss may have been sent before it: libzmq reads everything that has
-arrived before it reports the loss, and we read both in the same loop iteration."""
+"""How soon after a connection's loss a message that is read may still have been sent before it.
+
+libzmq reads everything that has arrived before it reports the loss, and we read both in the same loop iteration.
+"""
 
 
 def lost_since_s(dials: list[Dial]) -> float:
-    """When the last of these connections, all of them down, was lost; or when dialling started, if none ever was."""
+    """Return when the last of these connections, all down, was lost; or when dialling started, if none ever was."""
     return max(dial.since_s for dial in [dial for dial in dials if dial.complete] or dials)
 
 
 def is_out_of_reach(dials: list[Dial], heard_s: float, now_s: float, *, stretch: float = 1.0) -> bool:
-    """Whether a member seems dead, by its connections and the time of its last message."""
+    """Return whether a member seems dead, by its connections and the time of its last message."""
     if not dials or any(dial.up for dial in dials):
         return False
     complete = any(dial.complete for dial in dials)

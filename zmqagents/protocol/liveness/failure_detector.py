@@ -58,13 +58,13 @@ class Dials(Protocol):
     """What the detector needs of the connections."""
 
     def dials_to(self, node_id: NodeId) -> list[Dial]:
-        """The state of each connection to the node."""
+        """Return the state of each connection to the node."""
 
     def is_in_grace_period(self, node_id: NodeId, now_s: float) -> bool:
-        """Whether it is too early to suspect the node."""
+        """Return whether it is too early to suspect the node."""
 
     def listens_to(self, node_id: NodeId) -> bool:
-        """Whether heartbeats of the node should arrive here."""
+        """Return whether heartbeats of the node should arrive here."""
 
     def reach(self, peer: Peer, endpoints: tuple[str, ...], now_s: float) -> None:
         """Dial the peer if it has no path."""
@@ -82,11 +82,11 @@ class FailureDetector:
         self.suspicions = Suspicions(state, self, dials.reach, declare_dead)
         self.seeking = ReverseDialler(state, self.suspicions.helpers, dials.reach)
         self._stuck_s = min(state.limits.stretch * STUCK_AFTER_S, max(STUCK_AFTER_S, state.limits.reach_wait_s))
-        """On a slow link, a first connection takes longer; but that must not make a sender exceed its own limit."""
+        """How long frames may wait for a path: longer on a slow link, but not stretched beyond the sender's limit."""
         self._check_at_s: float | None = None
         self._checked_s = 0.0
         self._awake_at_s: float | None = None
-        """After a suspension: when the messages that waited meanwhile have been read; else None."""
+        """When the messages that waited during a suspension will have been read; else None."""
         self._woke_s = -math.inf
         """When this process last resumed after a suspension."""
         self._declare_dead = declare_dead
@@ -105,7 +105,7 @@ class FailureDetector:
             self.suspicions.accuse(node_id, now_s)
 
     def is_out_of_reach(self, node_id: NodeId, now_s: float) -> bool:
-        """Whether no connection leads to the member: neither ours, nor its own with us, nor a forwarder's."""
+        """Return whether no connection leads to the member: neither ours, nor its own with us, nor a forwarder's."""
         if self._dials.is_in_grace_period(node_id, now_s):
             return False
         dials = self._dials.dials_to(node_id)
@@ -118,7 +118,7 @@ class FailureDetector:
         return peer is None or self._try_accepted(peer, dials, now_s) is False
 
     def reaches(self, node_id: NodeId, now_s: float) -> bool | None:
-        """Whether there is a connection with the member; None if it is being tested."""
+        """Return whether there is a connection with the member; None if it is being tested."""
         dials = self._dials.dials_to(node_id)
         if any(dial.up for dial in dials):
             return True
@@ -131,8 +131,8 @@ class FailureDetector:
         tried = any(dial.refused for dial in dials) or now_s - lost_since_s(dials) >= RESPOND_WITHIN_S
         return False if tried else None
 
-    def doubts_death(self, node_id: NodeId, now_s: float) -> bool:
-        """Whether a member that others report dead seems to be connected with this node."""
+    def can_refute_death(self, node_id: NodeId, now_s: float) -> bool:
+        """Return whether a member that others report dead seems to be connected with this node."""
         if any(dial.up for dial in self._dials.dials_to(node_id)):
             return True
         peer = self._state.peers.get(node_id)
@@ -142,7 +142,7 @@ class FailureDetector:
         return accepted is not False
 
     def _try_accepted(self, peer: Peer, dials: list[Dial], now_s: float) -> bool | None:
-        """Whether the peer's own connection to our ROUTER is up; None while a PING tests it.
+        """Return whether the peer's own connection to our ROUTER is up; None while a PING tests it.
 
         libzmq rejects messages for a connection that is gone. So a PING that it accepts proves the connection, even if
         the peer's program is too busy to respond.
@@ -164,14 +164,14 @@ class FailureDetector:
         return None
 
     def accepted_lost(self, peer: Peer) -> None:
-        """The peer's own connection to our ROUTER is gone: it was lost after the last check."""
+        """Record that the peer's own connection to our ROUTER was lost since the last check."""
         if peer.accepted:
             peer.liveness.accepted_lost_s = self._checked_s
         peer.accepted = False
         peer.liveness.pinged_s = -math.inf
 
     def standing(self, node_id: NodeId, now_s: float) -> MemberState:
-        """The member's state, for display."""
+        """Return the member's state, for display."""
         peer = self._state.peers.get(node_id)
         if peer is not None and peer.unreachable:
             return MemberState.UNREACHABLE
@@ -187,11 +187,11 @@ class FailureDetector:
     # -- time --------------------------------------------------------------------------------------------------
 
     def has_stalled(self, now_s: float) -> bool:
-        """Whether this process was suspended, and has resumed only just now."""
+        """Return whether this process was suspended, and has resumed only just now."""
         return self._awake_at_s is not None or (self._check_at_s is not None and now_s - self._check_at_s > ASLEEP_S)
 
     def has_stalled_since(self, since_s: float, now_s: float) -> bool:
-        """Whether this process was suspended since then, and may have read messages too late."""
+        """Return whether this process was suspended since then, and may have read messages too late."""
         return self._woke_s >= since_s or self.has_stalled(now_s)
 
     def tick(self, now_s: float) -> bool:
@@ -206,7 +206,7 @@ class FailureDetector:
         if self._pinged and self._recheck_at_s <= now_s:
             pinged, self._pinged = self._pinged, {}
             for node_id, reported_dead in pinged.items():
-                if reported_dead and not self.doubts_death(node_id, now_s):
+                if reported_dead and not self.can_refute_death(node_id, now_s):
                     self._declare_dead(node_id, now_s)
                 else:
                     self.check(node_id, now_s)
@@ -280,9 +280,8 @@ class FailureDetector:
 
     def _check_accepted(self, peer: Peer, record: Record, now_s: float) -> None:
         """Test the own connection of a peer that can't be dialled, as nothing else shows whether it is alive."""
-        if (
-            peer.dialled_up or peer.closed_redundant
-        ):  # a redundant connection is closed only while that to the PUB is up
+        # A redundant connection is closed only while the connection to the PUB is up.
+        if peer.dialled_up or peer.closed_redundant:
             peer.liveness.accepted_lost_s = None
             return
         if not peer.accepted and peer.liveness.accepted_lost_s is None:
@@ -300,7 +299,7 @@ class FailureDetector:
 
 
 def _has_disconnected(peer: Peer, dials: list[Dial], now_s: float) -> bool:
-    """Whether a peer that can't be dialled has lost its own connection, and has not reconnected."""
+    """Return whether a peer that can't be dialled has lost its own connection, and has not reconnected."""
     accepted_lost_s = peer.liveness.accepted_lost_s
     if peer.accepted or accepted_lost_s is None or not dials or any(dial.complete for dial in dials):
         return False

@@ -29,7 +29,7 @@ class Restarts:
         self._superseded: OrderedDict[tuple[NodeId, NodeId], None] = OrderedDict()
 
     def changed(self, change: MemberChange, now_s: float) -> None:
-        """A member joined, changed, left or died."""
+        """Track a member's change, and declare dead the older incarnations that a newcomer replaces."""
         new, old = change.record, change.previous
         if old is not None:
             self._drop(old)
@@ -54,7 +54,7 @@ class Restarts:
             self._incarnations.pop(record.instance_id, None)
 
     def _supersedes(self, new: Record, older: Record) -> bool:
-        """Whether ``new`` replaces ``older``; True once per pair. A node that is leaving may finish its work."""
+        """Return whether ``new`` replaces ``older``; True once per pair. A leaving node may finish its work."""
         pair = (older.node_id, new.node_id)
         if not 0 < older.started_ms < new.started_ms or older.phase is Phase.LEAVING or pair in self._superseded:
             return False

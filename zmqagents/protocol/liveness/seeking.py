@@ -34,13 +34,13 @@ class ReverseDialler:
         helpers: Callable[[NodeId, float], list[Peer]],
         reach: Callable[[Peer, tuple[str, ...], float], None],
     ) -> None:
-        """``helpers`` returns a few members that may be connected with another; ``reach`` is called to dial a peer."""
+        """Store the callbacks: ``helpers`` returns members that may be connected with a node, ``reach`` dials one."""
         self._state = state
         self._helpers = helpers
         self._reach = reach
 
     def seek(self, node_id: NodeId, dial: Dial, now_s: float) -> None:
-        """If a member was never reached by ``dial`` and has no other path, ask others to relay a SEEK."""
+        """Ask others to relay a SEEK if ``dial`` has never reached the member, and it has no other path."""
         record = self._state.membership.get(node_id)
         if dial.complete or record is None:
             return
@@ -77,7 +77,10 @@ class ReverseDialler:
                 state.control(sought, frame)
 
     def _dial_members(self, now_s: float) -> None:
-        """Others probably can't dial this node either, and their helpers may have no link with it."""
+        """Dial all full members of a medium-sized cluster.
+
+        They probably can't dial this node either, and their helpers may have no link with it.
+        """
         state = self._state
         if state.membership.live_count > CLIQUE_MAX and not state.membership.is_large:
             for record in state.membership.live():

@@ -39,13 +39,13 @@ class Evidence(Protocol):
     """What the connections of this node show."""
 
     def is_out_of_reach(self, node_id: NodeId, now_s: float) -> bool:
-        """Whether no connection leads to the member."""
+        """Return whether no connection leads to the member."""
 
     def reaches(self, node_id: NodeId, now_s: float) -> bool | None:
-        """Whether there is a connection with the member; None if it is being tested."""
+        """Return whether there is a connection with the member; None if it is being tested."""
 
     def has_stalled(self, now_s: float) -> bool:
-        """Whether this process was suspended, and has resumed only just now."""
+        """Return whether this process was suspended, and has resumed only just now."""
 
 
 class _Suspicion(Struct):
@@ -83,7 +83,7 @@ class Suspicions:
         reach: Callable[[Peer, tuple[str, ...], float], None],
         declare_dead: Callable[[NodeId, float], None],
     ) -> None:
-        """``reach`` is called to dial a peer, ``declare_dead`` for a member that is dead."""
+        """Store the callbacks: ``reach`` dials a peer, and ``declare_dead`` marks a member dead."""
         self._state = state
         self._evidence = evidence
         self._reach = reach
@@ -167,7 +167,7 @@ class Suspicions:
                 self._state.control(peer, f.Probe(suspicion.token, node_id))
 
     def helpers(self, suspect: NodeId, now_s: float) -> list[Peer]:
-        """The members to ask: connected and recently heard ones first, others in each round."""
+        """Return the members to ask: connected and recently heard ones first, others in each round."""
         state = self._state
         eligible = [
             peer
@@ -186,7 +186,7 @@ class Suspicions:
         return rotated[:HELPERS]
 
     def _vouched_for(self, node_id: NodeId, suspicion: _Suspicion, now_s: float) -> None:
-        """A helper is connected with the member: it is alive, or the helper has not noticed yet."""
+        """Mark a member unreachable that a helper is connected with, and ask again later: it may just have died."""
         suspicion.unanswered.clear()
         suspicion.unasked.clear()
         quick = suspicion.rounds <= QUICK_ROUNDS

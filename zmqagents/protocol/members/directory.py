@@ -64,7 +64,10 @@ class Directory:
     """The index over all live records; call ``replace`` with each change."""
 
     def __init__(self, outliving_s: float = 0.0, own: NodeId | None = None) -> None:
-        """Subscriptions outlive their node by ``outliving_s``. Those of ``own`` last for all of its drain."""
+        """Create an empty index.
+
+        Subscriptions outlive their node by ``outliving_s``. Those of ``own`` last for all of its drain.
+        """
         self._own = own
         self.outliving_s = outliving_s
         self._now_s = 0.0
@@ -74,7 +77,7 @@ class Directory:
         """The agent types that have had a host or a pinned agent."""
         self._claimants: dict[str, dict[NodeId, HostedType]] = {}
         self._announced: dict[str, Counter[tuple[str, str]]] = {}
-        """For each type, the policies and stores that its hosts name, and how many hosts name each pair."""
+        """How many hosts name each pair of policy and store, by type."""
         self._conflicting: set[str] = set()
         self._views: dict[str, int] = {}
         self.mixed: set[str] = set()
@@ -96,7 +99,7 @@ class Directory:
         self._homes_count = 0
         self._topics: dict[str, tuple[str, ...]] = {}
         self.version = 0
-        """Incremented whenever the result of a query may have changed."""
+        """A counter that rises whenever the result of a query may have changed."""
 
     def replace(self, old: Record | None, new: Record | None) -> list[HostsChanged]:
         """Update the index for one member; ``old`` is None if it has joined, ``new`` is None if it is gone.
@@ -140,7 +143,7 @@ class Directory:
     # -- homes -------------------------------------------------------------------------------------------------
 
     def home(self, agent: AgentKey) -> NodeId | None:
-        """The agent's home; None if no active node hosts its type.
+        """Return the agent's home; None if no active node hosts its type.
 
         If a type has no hosts but some pinned agents, its other agents get a node that pins one of these. That node
         responds with an error.
@@ -170,35 +173,35 @@ class Directory:
         return self._home_among(hosts, agent)
 
     def _home_among(self, hosts: Mapping[NodeId, HostedType], agent: AgentKey) -> NodeId | None:
-        """Only full members share a type's agents. Where there are none, the oldest quiet member has them all."""
+        """Return the agent's home among the hosts that are full members; without any, the oldest quiet member."""
         quiet = self.quiet
         full = [(node_id, hosted.weight) for node_id, hosted in hosts.items() if node_id not in quiet]
         return rendezvous_home(agent, full) or min(hosts, key=lambda node_id: (quiet[node_id], node_id), default=None)
 
     def last_home(self, agent: AgentKey) -> NodeId | None:
-        """As ``home``; but while no active node hosts the type, the home among the leaving nodes that do."""
+        """Return the agent's home; while no active node hosts the type, its home among the leaving nodes that do."""
         return self.home(agent) or self._home_among(self.claimants(agent_type_of(agent)), agent)
 
     def pinned_at(self, agent: AgentKey) -> NodeId | None:
-        """The node that pins the agent, the lowest id if several do; None if none does."""
+        """Return the node that pins the agent, the lowest id if several do; None if none does."""
         pinned = self._pins.get(agent)
         return min(pinned) if pinned else None
 
     def hosts(self, agent_type: str) -> Mapping[NodeId, HostedType]:
-        """The active nodes that host the type, each with its policy and weight."""
+        """Return the active nodes that host the type, each with its policy and weight."""
         return self._hosts.get(agent_type, {})
 
     def is_keyless(self, agent: AgentKey) -> bool:
-        """Whether each message for the agent may go to another instance, so that there is no order to keep."""
+        """Return whether each message for the agent may go to another instance, so that there is no order to keep."""
         policy = self.policy(agent_type_of(agent))
         return isinstance(policy, Policy) and not policy.keyed and self.pinned_at(agent) is None
 
     def process_count(self, agent_type: str) -> int:
-        """Number of active nodes that host the type or pin an agent of it."""
+        """Return the number of active nodes that host the type or pin an agent of it."""
         return len(self._hosts.get(agent_type, {}).keys() | self._pinned_types.get(agent_type, {}).keys())
 
     def has_had_host(self, agent_type: str) -> bool:
-        """Whether an active node has ever hosted the type or pinned an agent of it. Once true, it stays true."""
+        """Return whether an active node has ever hosted the type or pinned an agent of it. Once true, it stays true."""
         if self.process_count(agent_type):
             self._known_types.add(agent_type)  # also beyond MAX_KNOWN_TYPES
         return agent_type in self._known_types
@@ -238,7 +241,7 @@ class Directory:
     # -- policies and claims -----------------------------------------------------------------------------------
 
     def policy(self, agent_type: str) -> Policy | PolicyConflict:
-        """The policy that the type's hosts name; ``by_key`` if there are no hosts or the policy is unknown."""
+        """Return the policy that the type's hosts name; ``by_key`` if there are no hosts or the policy is unknown."""
         announced = self._announced.get(agent_type)
         if announced is None:
             return Policy.BY_KEY
@@ -253,7 +256,7 @@ class Directory:
         return self._conflicting
 
     def conflicts(self) -> list[PolicyConflict]:
-        """For each type whose hosts name different policies or stores, two of these hosts."""
+        """Return two disagreeing hosts of each type whose hosts name different policies or stores."""
         return [self._conflict(agent_type) for agent_type in sorted(self._conflicting)]
 
     def _conflict(self, agent_type: str) -> PolicyConflict:
@@ -261,16 +264,16 @@ class Directory:
         announced = {
             node_id: hosted.store if stores else hosted.policy for node_id, hosted in self._hosts[agent_type].items()
         }
-        one = min(node_id for node_id, text in announced.items() if text)
-        other = min(node_id for node_id, text in announced.items() if text and text != announced[one])
-        return PolicyConflict(agent_type, one, announced[one], other, announced[other], stores)
+        first = min(node_id for node_id, text in announced.items() if text)
+        other = min(node_id for node_id, text in announced.items() if text and text != announced[first])
+        return PolicyConflict(agent_type, first, announced[first], other, announced[other], stores)
 
     def view(self, agent_type: str) -> bytes:
-        """An 8-byte hash of the type's hosts and weights, equal on nodes that know the same ones."""
+        """Return an 8-byte hash of the type's hosts and weights, equal on nodes that know the same ones."""
         return self._views.get(agent_type, 0).to_bytes(VIEW_BYTES, "big")
 
     def claimants(self, agent_type: str) -> Mapping[NodeId, HostedType]:
-        """The nodes where agents of the type may be active: its active and leaving hosts."""
+        """Return the nodes where agents of the type may be active: its active and leaving hosts."""
         return self._claimants.get(agent_type, {})
 
     def _check_conflict(self, agent_type: str) -> None:
@@ -296,7 +299,7 @@ class Directory:
     # -- releases ----------------------------------------------------------------------------------------------
 
     def handles(self, agent_type: str, type_name: str, node_id: NodeId | None = None) -> bool:
-        """Whether any active host of the type, or else that node, handles the message class.
+        """Return whether any active host of the type, or else that node, handles the message class.
 
         A node that announces nothing about the type, such as one that only pins agents of it, handles every class.
         """
@@ -307,14 +310,14 @@ class Directory:
         return agent_type in self._pinned_types or any(hosted.handles(type_name) for hosted in hosts)
 
     def hosts_handling(self, agent_type: str, type_name: str) -> Mapping[NodeId, HostedType]:
-        """The active hosts that handle the message class; all of them if none does."""
+        """Return the active hosts that handle the message class; all of them if none does."""
         hosts = self.hosts(agent_type)
         if agent_type not in self.mixed:
             return hosts
         return {node_id: hosted for node_id, hosted in hosts.items() if hosted.handles(type_name)} or hosts
 
     def host_for(self, agent: AgentKey, requires: Requirement, newer_than: NodeId | None = None) -> NodeId | None:
-        """The agent's best host among those that announce that they meet the requirement: its home, if that does.
+        """Return the agent's best host among those known to meet the requirement: its home, if that does.
 
         With ``newer_than``, only hosts of a newer release than that node's count.
         """
@@ -332,7 +335,7 @@ class Directory:
         return self._home_among(hosts, agent)
 
     def is_older(self, agent_type: str, node_id: NodeId, *, than: NodeId) -> bool:
-        """Whether a host is known to run an older release than another. Without one, its state version is 1."""
+        """Return whether a host is known to run an older release than another. Without one, its state version is 1."""
         hosted = self.claimants(agent_type).get(than) if agent_type in self.mixed else None
         if hosted is None or hosted.release is None:
             return False
@@ -370,7 +373,10 @@ class Directory:
     # -- topics ------------------------------------------------------------------------------------------------
 
     def agent_types(self, topic_type: str) -> tuple[str, ...]:
-        """The agent types that subscribe to the topic type (kinds 0 and 1). The agents' key is the topic's source."""
+        """Return the agent types that subscribe to the topic type (kinds 0 and 1).
+
+        The agents' key is the topic's source.
+        """
         types = self._topics.get(topic_type)
         if types is None:
             found: dict[str, None] = dict.fromkeys(self._exact.get(topic_type, ()))
@@ -474,7 +480,7 @@ def _claimed(record: Record | None) -> Mapping[str, HostedType]:
 def _changes(
     node_id: NodeId, old: Mapping[str, HostedType], new: Mapping[str, HostedType], claims: Iterable[str]
 ) -> Iterator[HostsChanged]:
-    """The changes for each type when one node hosts ``new`` instead of ``old``; ``claims`` names types to add."""
+    """Yield the changes for each type when one node hosts ``new`` instead of ``old``; ``claims`` names types to add."""
     changed_claims = frozenset(claims)
     for agent_type in sorted(old.keys() | new.keys() | changed_claims):
         before, after = old.get(agent_type), new.get(agent_type)

@@ -72,7 +72,7 @@ class _Entry(NamedTuple):
 
     @property
     def live(self) -> bool:
-        """False only for our own entry, which stays after this node has left."""
+        """Whether the node has not left. Only our own entry stays after that."""
         return self.record.phase is not LEFT
 
 
@@ -88,9 +88,9 @@ class Membership:
         self._digest = 0
         self._crowded_until_s: float | None = None
         self.changes = 0
-        """Counts the changes of the table."""
+        """The number of changes of the table."""
         self.refutations = 0
-        """Counts the times that this node was declared dead."""
+        """The number of times that this node was declared dead."""
         self.own = own
         """Our record as published; ``publish`` replaces it."""
         self.own_encoded = encode_record(own)
@@ -116,37 +116,37 @@ class Membership:
         return new
 
     def own_since(self, version: int) -> list[bytes]:
-        """What a node needs that has this version of our record: the changes since then, or the whole record."""
+        """Return the changes to our record since this version, or else the whole record."""
         count = self.own.version - version
         return list(self._own_changes)[-count:] if 0 < count <= len(self._own_changes) else [self.own_encoded]
 
     # -- reading -----------------------------------------------------------------------------------------------
 
     def get(self, node_id: NodeId) -> Record | None:
-        """The record of a live node."""
+        """Return the record of a live node."""
         entry = self._entries.get(node_id)
         return entry.record if entry is not None and entry.record.phase is not LEFT else None
 
     def is_quiet(self, node_id: NodeId) -> bool:
-        """Whether the node is a quiet member (SPEC.md section 13)."""
+        """Return whether the node is a quiet member (SPEC.md section 13)."""
         record = self.get(node_id)
         return record is not None and record.quiet > 0
 
     def shares_host(self, record: Record) -> bool:
-        """Whether the record's endpoints differ from ours only in their ports."""
-        ours, theirs = ({endpoint.rstrip(digits) for endpoint in one.endpoints} for one in (self.own, record))
+        """Return whether the record's endpoints differ from ours only in their ports."""
+        ours, theirs = ({endpoint.rstrip(digits) for endpoint in member.endpoints} for member in (self.own, record))
         return bool(ours) and ours == theirs
 
     def __contains__(self, node_id: NodeId) -> bool:
         return node_id in self._entries
 
     def encoded(self, node_id: NodeId) -> bytes | None:
-        """The record of a live node, encoded as it was received."""
+        """Return the record of a live node, encoded as it was received."""
         entry = self._entries.get(node_id)
         return entry.encoded if entry is not None and entry.live else None
 
     def live(self) -> Iterator[Record]:
-        """The records of all live nodes, including this one."""
+        """Return the records of all live nodes, including this one."""
         return (entry.record for entry in self._entries.values())
 
     @property
@@ -165,11 +165,11 @@ class Membership:
         return self._crowded_until_s is not None
 
     def expect_crowd(self, now_s: float) -> None:
-        """Many nodes are starting together."""
+        """Record that many nodes are starting together."""
         self._crowded_until_s = now_s + CROWDED_S
 
     def unheld(self, records: Iterable[bytes]) -> list[bytes]:
-        """The records that are not in the table byte for byte; merging the others would change nothing."""
+        """Return the records that are not in the table byte for byte; merging the others would change nothing."""
         held = self._held
         return [encoded for encoded in records if encoded not in held]
 
@@ -179,16 +179,16 @@ class Membership:
         return self._digest.to_bytes(8, "big")
 
     def has_tombstone(self, node_id: NodeId) -> bool:
-        """Whether there is a tombstone for the node: it died or left."""
+        """Return whether there is a tombstone for the node: it died or left."""
         return node_id in self._tombstones
 
     def tombstone_version(self, node_id: NodeId) -> int | None:
-        """The version of the node's tombstone; None if there is none."""
+        """Return the version of the node's tombstone; None if there is none."""
         tombstone = self._tombstones.get(node_id)
         return tombstone[0] if tombstone is not None else None
 
     def versions(self) -> list[VersionEntry]:
-        """The versions of all entries and tombstones, for a SYNC_PULL."""
+        """Return the versions of all entries and tombstones, for a SYNC_PULL."""
         held: list[VersionEntry] = [(node_id, entry.version, False) for node_id, entry in self._entries.items()]
         held.extend((node_id, version, True) for node_id, (version, _) in self._tombstones.items())
         return held[:MAX_NODES]
@@ -239,14 +239,14 @@ class Membership:
         return entry.encoded if entry is not None and entry.version == version else None
 
     def _known_pages(self, encoded: bytes) -> tuple[MapPage[SubscriptionEntry], ...]:
-        """The subscription pages of the record that this one replaces, to be reused."""
+        """Return the subscription pages of the record that this one replaces, to be reused."""
         author = author_of(encoded)
         entry = self._entries.get(author) if author is not None else None
         subscriptions = entry.record.subscriptions if entry is not None else ()
         return subscriptions.pages if isinstance(subscriptions, Pages) else ()
 
     def _read_own(self, record: Record) -> None:
-        """If another node has a newer version of our record (made to refute a death), publish a still higher one."""
+        """Publish a higher version if another node has a newer one of our record (made to refute a death)."""
         if record.version > self.own.version:
             self._supersede(record.version)
 
@@ -288,7 +288,7 @@ class Membership:
     # -- anti-entropy ------------------------------------------------------------------------------------------
 
     def newer_than(self, entries: Iterable[VersionEntry]) -> tuple[list[list[bytes]], list[DeathEntry], bool]:
-        """The response to a SYNC_PULL: chunks of records, deaths, and whether the puller has anything newer."""
+        """Return the response to a SYNC_PULL: chunks of records, deaths, and whether the puller has anything newer."""
         theirs = {entry[0]: (entry[1], entry[2]) for entry in entries}
         records = [
             entry.encoded

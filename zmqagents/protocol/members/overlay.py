@@ -33,12 +33,12 @@ _RING = 1 << _PLACE_BITS
 
 @lru_cache(maxsize=16_384)  # twice the nodes that a table holds
 def _placed(node_id: NodeId) -> bytes:
-    """The id, prefixed with its place on the ring, so that sorting gives the order of the ring."""
+    """Return the id, prefixed with its place on the ring, so that sorting gives the order of the ring."""
     return hashlib.blake2b(node_id, digest_size=_PLACE_BYTES).digest() + node_id
 
 
 def place(node_id: NodeId) -> float:
-    """The id's place on the ring, in [0, 1)."""
+    """Return the id's place on the ring, in [0, 1)."""
     return int.from_bytes(_placed(node_id)[:_PLACE_BYTES], "big") / _RING
 
 
@@ -66,7 +66,7 @@ class Ring:
             del members[index]
 
     def neighbours(self, own: NodeId, *, mesh_max: int = FULL_MESH_MAX) -> set[NodeId]:
-        """The members that ``own`` listens to; it must be on the ring."""
+        """Return the members that ``own`` listens to; it must be on the ring."""
         members = self._in_order()
         count = len(members)
         if count <= mesh_max:
@@ -79,7 +79,7 @@ class Ring:
         return found
 
     def _fingers(self, own: NodeId, successor: bytes) -> set[NodeId]:
-        """The successors of own + 2^k, from the farthest finger down to the next member."""
+        """Return the successors of own + 2^k, from the farthest finger down to the next member."""
         members = self._members
         start = int.from_bytes(_placed(own)[:_PLACE_BYTES], "big")
         fingers: set[NodeId] = set()

@@ -42,7 +42,10 @@ class Policy(str, Enum):
 
     @classmethod
     def named(cls, text: str) -> Policy:
-        """The policy of that name. An unknown one counts as ``by_key``; its hosts know it, and redirect messages."""
+        """Return the policy of that name.
+
+        An unknown one counts as ``by_key``; its hosts know it, and redirect messages.
+        """
         return _POLICIES.get(text, cls.BY_KEY)
 
 
@@ -51,14 +54,14 @@ _POLICIES = {policy.value: policy for policy in Policy}
 
 
 def rendezvous_score(node_id: NodeId, agent: AgentKey, weight: int) -> float:
-    """A host's weighted rendezvous score for an agent; the highest wins. Weight 0 always scores 0."""
+    """Return a host's weighted rendezvous score for an agent; the highest wins. Weight 0 always scores 0."""
     digest = hashlib.blake2b(node_id + agent.encode(), digest_size=8).digest()
     uniform = ((int.from_bytes(digest, "big") >> 12) + 0.5) / (1 << 52)  # 52 bits: a double holds it, and it is below 1
     return weight / -math.log(uniform)
 
 
 def rendezvous_home(agent: AgentKey, hosts: Iterable[tuple[NodeId, int]]) -> NodeId | None:
-    """The agent's home among ``hosts``, pairs of node id and weight; None if there are none."""
+    """Return the agent's home among ``hosts``, pairs of node id and weight; None if there are none."""
     best = 0.0
     home: NodeId | None = None
     for node_id, weight in hosts:
@@ -87,7 +90,7 @@ class Balancer:
         load_of: Callable[[NodeId], int],
         random: Callable[[], float],
     ) -> NodeId | None:
-        """The host of the next message; None if there are none. ValueError for a keyed policy.
+        """Choose the host of the next message; None if there are none. ValueError for a keyed policy.
 
         Each ``group`` of messages has its own round. ``load_of`` gives the number of messages in flight to a host,
         ``random`` numbers in [0, 1).
@@ -124,11 +127,11 @@ class _RoundRobin:
         self._credits = {host: 0 for _, host in order}
 
     def has(self, hosts: Mapping[NodeId, int]) -> bool:
-        """Whether the round is over exactly these hosts."""
+        """Return whether the round is over exactly these hosts."""
         return self._credits.keys() == hosts.keys()
 
     def turn(self, shares: Mapping[NodeId, int]) -> NodeId:
-        """The next host."""
+        """Return the next host."""
         credit_of = self._credits
         for host in credit_of:
             credit_of[host] += shares[host]
@@ -138,7 +141,7 @@ class _RoundRobin:
 
 
 def _shares(hosts: Mapping[NodeId, HostedType]) -> dict[NodeId, int]:
-    """The weights of the hosts that may be chosen; all 1 if every weight is 0."""
+    """Return the weights of the hosts that may be chosen; all 1 if every weight is 0."""
     shares = {node_id: hosted.weight for node_id, hosted in hosts.items() if hosted.weight}
     return shares or dict.fromkeys(hosts, 1)
 
@@ -154,7 +157,7 @@ def _draw(shares: Mapping[NodeId, int], random: Callable[[], float]) -> NodeId:
 
 
 def _less_loaded(shares: dict[NodeId, int], load_of: Callable[[NodeId], int], random: Callable[[], float]) -> NodeId:
-    """Of two random hosts, the one with fewer messages in flight per share; the first if equal."""
+    """Return whichever of two random hosts has fewer messages in flight per share; the first if equal."""
     first = _draw(shares, random)
     second = _draw({host: share for host, share in shares.items() if host != first}, random)
     # load / share, compared without division: shares are integers of any size.

@@ -25,7 +25,7 @@ from zmqagents.protocol.wire.records import ANY_MESSAGE, HostedType, Release
 
 
 def rank_hosts(hosts: Mapping[NodeId, HostedType], started_ms: Mapping[NodeId, int]) -> dict[NodeId, int]:
-    """The rank of each host that announces a release: higher for newer releases, and equal within one."""
+    """Return the rank of each host that announces a release: higher for newer releases, and equal within one."""
     releases = {node_id: hosted.release for node_id, hosted in hosts.items() if hosted.release is not None}
     deployed_ms: dict[Release, int] = {}
     for node_id, release in releases.items():

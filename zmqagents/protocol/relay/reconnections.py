@@ -30,21 +30,21 @@ class Reconnections:
         return len(self._until_s)
 
     def lost(self, node_id: NodeId, now_s: float) -> None:
-        """The node's connection has ended."""
+        """Start to probe a node whose connection has ended."""
         self._until_s[node_id] = now_s + RETURN_WITHIN_S
         self.wake_s = min(self.wake_s, now_s + TRY_S)
 
     def forget(self, node_id: NodeId) -> None:
-        """The node is attached again, has left, or was refused."""
+        """Stop probing a node that is attached again, has left, or was refused."""
         self._until_s.pop(node_id, None)
         self._tried.pop(node_id, None)
 
     def failed(self, node_id: NodeId) -> None:
-        """A probe failed: the node has no connection yet."""
+        """Record that a probe failed: the node has no connection yet."""
         self._tried.pop(node_id, None)
 
     def tick(self, now_s: float) -> tuple[list[NodeId], list[NodeId]]:
-        """The nodes that are back, and the nodes to probe now."""
+        """Return the nodes that are back, and the nodes to probe now."""
         if now_s < self.wake_s:
             return [], []
         back = list(self._tried)

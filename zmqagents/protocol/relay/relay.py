@@ -128,7 +128,7 @@ class Relay:
             self._route(sender, head[22:38], parts)
 
     def unreachable(self, node_id: NodeId, now_s: float) -> None:
-        """A message to the node could not be sent, because it has no connection any more."""
+        """Detach a node that has no connection any more, and watch for its return."""
         self._now_s = now_s
         self._returns.failed(node_id)
         if node_id in self._nodes:
@@ -138,18 +138,18 @@ class Relay:
                 self._wake()
 
     def unsent(self, node_id: NodeId) -> None:
-        """The last message to the node found no connection. ``unreachable`` may follow."""
+        """Record that the last message to the node found no connection. ``unreachable`` may follow."""
         self._returns.failed(node_id)
 
     def overflowed(self, node_id: NodeId, now_s: float) -> None:
-        """A message was dropped because the node reads too slowly. It will get the whole roster again."""
+        """Schedule the whole roster for a node that has lost a message because it reads too slowly."""
         self._now_s = now_s
         node = self._nodes.get(node_id)
         if node is not None:
             node.stale = True
 
     def disconnected(self, now_s: float) -> None:
-        """A connection has ended: probe all nodes to find out whose."""
+        """Probe all nodes to find out whose connection has ended."""
         self._now_s = now_s
         self._rosters.probe(now_s)
         self._wake()
@@ -187,7 +187,7 @@ class Relay:
         return sends
 
     def take_events(self) -> list[RelayEvent]:
-        """Events since the last call; only the latest 1,024 if there were more."""
+        """Remove and return the events since the last call; only the latest 1,024 if there were more."""
         events = list(self._events)
         self._events.clear()
         return events

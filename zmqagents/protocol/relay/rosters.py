@@ -56,22 +56,22 @@ class RosterPublisher:
         self._misses: dict[NodeId, None] = {}  # nodes with something missing
         self._report_missing_s = math.inf
         self.silent = False
-        """Set while the forwarder shuts down: no more updates or keep-alives."""
+        """Whether the forwarder is shutting down, and sends no more updates or keep-alives."""
 
     # -- inputs ------------------------------------------------------------------------------------------------
 
     def node_attached(self, node_id: NodeId, now_s: float) -> None:
-        """The node has been attached."""
+        """Queue the roster change for an attached node."""
         self._sweep_s = min(self._sweep_s, now_s + SWEEP_S)
         self._change(node_id, now_s, attached=True)
 
     def node_detached(self, node_id: NodeId, now_s: float) -> None:
-        """The node has been detached."""
+        """Queue the roster change for a detached node."""
         self._misses.pop(node_id, None)
         self._change(node_id, now_s, attached=False)
 
     def missed(self, node_id: NodeId, destination: NodeId, now_s: float) -> None:
-        """The node has sent a message to ``destination``, which is not attached."""
+        """Queue a notice to the node that ``destination``, which it has sent a message to, is not attached."""
         missing = self._nodes[node_id].missing
         if len(missing) < MAX_NODES:
             missing[destination] = None
@@ -79,7 +79,7 @@ class RosterPublisher:
             self._report_missing_s = min(now_s, self._report_missing_s)
 
     def probe(self, now_s: float) -> None:
-        """A connection has ended: probe all nodes now and again a little later, at most ten times a second."""
+        """Probe all nodes after a connection has ended: now and a little later, at most ten times a second."""
         if not self._probes_s:
             self._probes_s = [now_s, now_s + PROBE_AGAIN_S]
         elif len(self._probes_s) == 1:  # the second probe of an earlier call; this call may need another

@@ -25,7 +25,7 @@ class Listeners:
         return self._count
 
     def of(self, publisher: NodeId) -> Collection[NodeId]:
-        """The listeners of ``publisher``, in the order in which they subscribed."""
+        """Return the listeners of ``publisher``, in the order in which they subscribed."""
         return self._listeners.get(publisher, _NOBODY)
 
     def replace(self, listener: NodeId, publishers: Iterable[NodeId]) -> int:

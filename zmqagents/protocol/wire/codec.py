@@ -117,7 +117,7 @@ def read(decoder: msgspec.msgpack.Decoder[T], data: f.Part, max_bytes: int = MAX
 
 
 def _code_of(error: Exception) -> WireCode:
-    """The wire code for an error of msgspec, which distinguishes these kinds only in its text."""
+    """Return the wire code for an error of msgspec, which distinguishes these kinds only in its text."""
     if isinstance(error, RecursionError) or re.match("Expected `(array|object)` of length <=", str(error)):
         return WireCode.TOO_LARGE
     if str(error).startswith("Invalid value"):
@@ -126,7 +126,7 @@ def _code_of(error: Exception) -> WireCode:
 
 
 def encode_envelope(envelope: f.Envelope, *, small_parts: bool = False) -> list[f.Part]:
-    """The parts of one multipart message: header, then payloads. MessageTooLargeError if the header is too large.
+    """Encode an envelope as a header and payload parts. MessageTooLargeError if the header is too large.
 
     Control frames always get ``small_parts``, because they are not paced.
     """
@@ -142,7 +142,7 @@ def encode_envelope(envelope: f.Envelope, *, small_parts: bool = False) -> list[
 
 
 def _with_separate_payloads(envelope: f.Envelope, parts: list[f.Part], *, small_parts: bool) -> f.Envelope:
-    """A copy of the envelope whose large payloads have been moved to ``parts``."""
+    """Return a copy of the envelope whose large payloads have been moved to ``parts``."""
     frames: list[f.Frame] = []
     for original in envelope.frames:
         frame: Any = original
@@ -164,12 +164,12 @@ def _split(payload: f.Part, part_bytes: int) -> list[f.Part]:
 
 
 def encode_frame(frame: f.DataFrame) -> bytes:
-    """A frame with its payload inline, as SEGMENTs carry it."""
+    """Encode a frame with its payload inline, as SEGMENTs carry it."""
     return _write(frame)
 
 
 def decode_frame(encoded: f.Part, *, max_payload_bytes: int) -> f.DataFrame:
-    """The inverse of ``encode_frame``. Raises RemoteProtocolError."""
+    """Decode a frame that ``encode_frame`` has encoded. Raises RemoteProtocolError."""
     frame = read(_frames, encoded, MAX_FRAME_BYTES)
     if not isinstance(frame, f.DataFrame) or isinstance(frame, f.Segment):
         raise RemoteProtocolError(WireCode.BAD_FIELD, f"{type(frame).__name__} in SEGMENTs")
@@ -186,7 +186,7 @@ def decode_envelope(parts: Sequence[f.Part], *, max_payload_bytes: int = DEFAULT
 
 
 def is_greeting(parts: Sequence[f.Part], *, of_prerelease: bool = False) -> bool:
-    """Whether a message is a HELLO or WELCOME, even if the fields of that frame can't be decoded.
+    """Return whether a message is a HELLO or WELCOME, even if the fields of that frame can't be decoded.
 
     Before 0.1.0, a list of features preceded the cluster's name.
     """
@@ -290,7 +290,7 @@ def pack_records(records: Sequence[bytes]) -> bytes:
 
 
 def unpack_records(payload: f.Part) -> list[bytes]:
-    """The inverse of ``pack_records``. Raises RemoteProtocolError."""
+    """Unpack a payload part into encoded records. Raises RemoteProtocolError."""
     records: list[bytes] = read(_records, payload, MAX_RECORDS_BYTES)
     return records
 
@@ -365,4 +365,4 @@ _TO_ANYONE = frozenset({f.Ping, f.Attach, f.Listen, f.Bye})
 _RULES: dict[type[Any], tuple[bool, bool, Callable[[Any], bool] | None]] = {
     kind: (issubclass(kind, f.DataFrame), kind in _WITH_PAYLOAD, _CHECKS.get(kind)) for kind in f.KINDS
 }
-"""For each kind: whether it is a data frame, whether it has a payload, and its check."""
+"""The rules of each kind: whether it is a data frame, whether it has a payload, and its check."""

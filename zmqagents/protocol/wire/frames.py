@@ -147,7 +147,7 @@ class Operation(IntEnum):
 
 
 class WireStruct(Struct, frozen=True, array_like=True, gc=False):
-    """Encoded as an array of tag and fields; fields that a later version appends are ignored.
+    """A struct that is encoded as an array of tag and fields; fields that a later version appends are ignored.
 
     Instances can't be part of a reference cycle, hence ``gc=False``.
     """
@@ -168,7 +168,7 @@ class Stamp(Struct, frozen=True, array_like=True, gc=False):
     """Identifies an event, so that later messages can wait for it (SPEC.md section 8.9)."""
 
     node: Node
-    """Its publisher."""
+    """The event's publisher."""
     sender: Annotated[bytes, Meta(max_length=4)]
     """The fingerprint of the agent that published it; empty if none did."""
     number: Uint
@@ -294,7 +294,7 @@ class SegmentAck(ControlFrame, frozen=True, tag=38):
     """Acknowledges SEGMENTs (SPEC.md section 5.2)."""
 
     received_bytes: Uint
-    """Of the frame after the one that the header acknowledges."""
+    """The bytes received of the frame after the one that the header acknowledges."""
     delay_ms: Uint
     """How long the latest segments can have waited at the sender of this frame."""
 
@@ -313,7 +313,7 @@ class Request(DataFrame, frozen=True, tag=16):
     chain: Uint | None = None
     """The call chain of the handler that makes the call; None if it isn't made by one. Such calls are *nested*."""
     losses: Uint = 0
-    """For a retried call, the number of nodes that were lost while they may have been handling it."""
+    """The number of nodes that were lost while they may have been handling this retried call."""
     cause: CausalPast | None = None
 
 
@@ -352,7 +352,7 @@ class Event(DataFrame, frozen=True, tag=20):
     cause: CausalPast | None = None
     stamp: Stamp | None = None
     token: Annotated[str, Meta(max_length=64)] | None = None
-    """Shared by all copies of an event that may be published again, by a retried handler or from a store."""
+    """An id shared by all copies of an event that may be published again, by a retried handler or from a store."""
     crashes: Uint | None = None
     """Number of processes that may have been lost while its handler ran."""
 
@@ -368,9 +368,9 @@ class Agent(DataFrame, frozen=True, tag=22):
     timeout_ms: Uint | None
     payload: Payload
     chain: Uint | None = None
-    """As ``Request.chain``."""
+    """The call chain of the handler that makes the call; None if it isn't made by one."""
     requires: Requirement | None = None
-    """With RUN_MESSAGE, the class of the stored message. With ADOPT, why the agent migrates."""
+    """The class of the stored message with RUN_MESSAGE, or why the agent migrates with ADOPT."""
 
     @property
     def type_name(self) -> str:
@@ -388,7 +388,7 @@ class Census(DataFrame, frozen=True, tag=23):
 
 
 class Claim(DataFrame, frozen=True, tag=24):
-    """These agents are active at the sender. ``token`` is that of the CENSUS it responds to, or 0."""
+    """A notice that these agents are active at the sender. ``token`` is that of the CENSUS it responds to, or 0."""
 
     token: Uint
     last: bool
@@ -462,13 +462,13 @@ class IdleReport(DataFrame, frozen=True, tag=36):
 
     token: Uint
     period: Uint
-    """0 while there is such work; otherwise the number of the current idle period."""
+    """The number of the current idle period; 0 while there is work that the asker caused."""
     agents: Agents
-    """Some of the agents that have such work."""
+    """Some of the agents that have work that the asker caused."""
     trail: Nodes
-    """The members to which the sender has sent such work."""
+    """The members to which the sender has sent work that the asker caused."""
     complete: bool
-    """False if the trail lacks a node, such as one that is gone."""
+    """Whether the trail lacks no node, such as one that is gone."""
 
 
 class Large(DataFrame, frozen=True, tag=29):
@@ -490,7 +490,7 @@ class Segment(DataFrame, frozen=True, tag=37):
 
     offset: Uint
     size_bytes: Uint
-    """Of the whole frame."""
+    """The size of the whole frame."""
     data: bytes
 
 
@@ -502,7 +502,7 @@ VERSIONS = (1, 1)
 
 
 def mismatch(here: tuple[int, int], there: tuple[int, int]) -> str:
-    """Why two nodes with these ranges of protocol versions can't communicate; empty if they can."""
+    """Return why two nodes with these ranges of protocol versions can't communicate; empty if they can."""
     if max(here[0], there[0]) <= min(here[1], there[1]):
         return ""
     return (

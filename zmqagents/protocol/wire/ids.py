@@ -6,13 +6,13 @@ from functools import lru_cache
 from typing import TypeAlias
 
 NodeId: TypeAlias = bytes
-"""16 bytes; the first is not zero, because ZeroMQ reserves such routing ids."""
+"""A node's id of 16 bytes; the first is not zero, because ZeroMQ reserves such routing ids."""
 
 CallId: TypeAlias = int
-"""Unique among the calls of one node."""
+"""A call's id, unique among the calls of one node."""
 
 ChainId: TypeAlias = int
-"""Identifies a call chain. Collisions are very unlikely, and harmless."""
+"""The id of a call chain. Collisions are very unlikely, and harmless."""
 
 AgentKey: TypeAlias = str
 """An agent id as text, ``type/key``."""
@@ -36,16 +36,16 @@ def make_node_id(random_bytes: bytes) -> NodeId:
 
 
 def is_node_id(value: object) -> bool:
-    """Whether ``value`` is a valid node id."""
+    """Return whether ``value`` is a valid node id."""
     return isinstance(value, bytes) and len(value) == NODE_ID_BYTES and value[0] != 0
 
 
 def short(node_id: NodeId) -> str:
-    """The first 8 hexadecimal digits, for logs."""
+    """Return the first 8 hexadecimal digits, for logs."""
     return node_id[:4].hex()
 
 
 @lru_cache(1_024)  # a job asks many times
 def agent_type_of(agent: AgentKey) -> str:
-    """The type in ``type/key``."""
+    """Return the type in ``type/key``."""
     return agent.partition("/")[0]

@@ -57,7 +57,7 @@ def paged(entries: Mapping[str, V]) -> Mapping[str, V]:
 
 
 def changed(entries: Mapping[str, V], key: str, value: V | None) -> Mapping[str, V]:
-    """A copy of a result of ``paged`` in which the key has another value, or is removed for None."""
+    """Return a copy of a result of ``paged`` in which the key has another value, or is removed for None."""
     if not isinstance(entries, Pages):
         return paged(_with(entries, key, value))
     pages = list(entries.pages)
@@ -67,7 +67,7 @@ def changed(entries: Mapping[str, V], key: str, value: V | None) -> Mapping[str,
 
 
 def difference(old: Mapping[str, V], new: Mapping[str, V]) -> tuple[list[V], list[V]]:
-    """The removed and the added entries; a changed one is in both. Pages that both maps share are skipped."""
+    """Return the removed and the added entries; a changed one is in both. Pages that both maps share are skipped."""
     if isinstance(old, Pages) and isinstance(new, Pages) and len(old.pages) == len(new.pages):
         pairs = [(a.entries, b.entries) for a, b in zip(old.pages, new.pages, strict=True) if a is not b]
     else:
@@ -78,7 +78,7 @@ def difference(old: Mapping[str, V], new: Mapping[str, V]) -> tuple[list[V], lis
 
 
 def _page_index(key: str) -> int:
-    """The page for new entries. Another author may choose differently: readers accept an entry in any page."""
+    """Return the page for new entries. Another author may choose differently: readers accept an entry in any page."""
     return crc32(key.encode()) % MAX_PAGES
 
 

@@ -89,7 +89,7 @@ class Release(Struct, frozen=True, array_like=True):
     """Whether an active agent can migrate without losing its state."""
 
     def handles(self, type_name: str) -> bool:
-        """Whether it has a handler for the class."""
+        """Return whether the release has a handler for the class."""
         return type_name in self.messages or ANY_MESSAGE in self.messages
 
 
@@ -103,12 +103,12 @@ class HostedType(Struct, frozen=True, array_like=True):
     store: str = ""
     """The identity of its agents' state store; IN_MEMORY if there is none, empty if they have no state."""
     release: Release | None = None
-    """None if the host doesn't announce one; it then counts as handling every class."""
+    """The host's release; None if it announces none, and then counts as handling every class."""
     write_behind: bool = False
     """Whether changes reach the store only periodically, after their responses."""
 
     def handles(self, type_name: str) -> bool:
-        """Whether the host takes messages of the class. Every host takes those that name none."""
+        """Return whether the host takes messages of the class. Every host takes those that name none."""
         return self.release is None or not type_name or self.release.handles(type_name)
 
 
@@ -168,9 +168,9 @@ class Record(Struct, frozen=True, array_like=True):
     started_ms: Uint = 0
     """When the process started, by its own clock, in milliseconds since 1970; 0 if unspecified."""
     quiet: Uint = 0
-    """Not 0 for a quiet member (SPEC.md section 13)."""
+    """A flag that is not 0 for a quiet member (SPEC.md section 13)."""
     guest: Uint = 0
-    """Not 0 for a process that only inspects the cluster, such as the command line."""
+    """A flag that is not 0 for a process that only inspects the cluster, such as the command line."""
     features: frozenset[str] = frozenset()
     """What the node can do beyond the first version of the protocol, such as STREAMS_RESPONSES."""
     censuses: Mapping[AgentType, CensusReport] = {}
@@ -234,7 +234,7 @@ def _fields(record: Record) -> list[Any]:
 
 
 def _trimmed(value: Struct, min_fields: int) -> list[Any]:
-    """The fields, without the empty ones at the end that may be omitted."""
+    """Return the fields, without the empty ones at the end that may be omitted."""
     fields = [*astuple(value)]
     while len(fields) > min_fields and not fields[-1]:
         del fields[-1]
@@ -262,7 +262,7 @@ def _page(encoded: bytes, before: MapPage[SubscriptionEntry] | None) -> MapPage[
 
 
 def author_of(data: bytes) -> NodeId | None:
-    """The record's node id, without decoding the rest; None if the record is not in msgpack's shortest form."""
+    """Return the record's node id, without decoding the rest; None if the record is not in msgpack's shortest form."""
     start = 3 if data[:1] == b"\xdc" else 1  # an array of 16 elements or more has a longer header
     return data[start + 2 : start + 2 + NODE_ID_BYTES] if data[start : start + 2] == b"\xc4\x10" else None
 
@@ -290,7 +290,7 @@ def encode_changes(old: Record, new: Record) -> bytes | None:
 
 
 def is_changes(data: bytes) -> bool:
-    """Whether ``data`` encodes changes, an array of two, and not a whole record."""
+    """Return whether ``data`` encodes changes, an array of two, and not a whole record."""
     return data[:1] == b"\x92"
 
 

@@ -117,21 +117,21 @@ class TestOwnConnectionOfThePeer:
 
 
 class TestDeathsThatOthersTellOf:
-    def test_reported_death_is_doubted_while_our_gossip_connection_is_up(self, bench: Bench) -> None:
+    def test_reported_death_can_be_refuted_while_our_gossip_connection_is_up(self, bench: Bench) -> None:
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
-        assert not bench.detector.doubts_death(PEER, bench.now_s)
+        assert not bench.detector.can_refute_death(PEER, bench.now_s)
         bench.dialling.gossip_up(GOSSIP, bench.now_s)
-        assert bench.detector.doubts_death(PEER, bench.now_s)
+        assert bench.detector.can_refute_death(PEER, bench.now_s)
 
-    def test_reported_death_of_a_member_that_dialled_us_is_doubted(self, bench: Bench) -> None:
+    def test_reported_death_of_a_member_that_dialled_us_can_be_refuted(self, bench: Bench) -> None:
         bench.accept()
-        assert bench.detector.doubts_death(PEER, bench.now_s)
+        assert bench.detector.can_refute_death(PEER, bench.now_s)
         bench.pass_time(1.0)
         assert bench.buried == []
 
     def test_member_whose_connection_proves_to_be_gone_is_dead(self, bench: Bench) -> None:
         bench.accept()
-        assert bench.detector.doubts_death(PEER, bench.now_s)
+        assert bench.detector.can_refute_death(PEER, bench.now_s)
         bench.lost.send_failed(PEER, bench.now_s)
         bench.pass_time(0.05)
         assert bench.buried == [PEER]
