@@ -50,47 +50,50 @@ class Application(Protocol):
         """Serve a frame, or cancel a call that is being served."""
 
     def on_part(self, token: Any, frame: f.AnswerPart) -> None:
-        """A part of the response to one of our calls has arrived."""
+        """Handle a part of the response to one of our calls."""
 
     def on_parts_wanted(self, token: Any) -> None:
-        """The caller accepts more parts of the response to a call that is being served."""
+        """Resume a streamed response, because its caller accepts more parts."""
 
     def on_call_ended(self, token: Any, peer: NodeId, outcome: f.Reply | f.Error | e.CallFailure) -> None:
-        """One of our calls has ended."""
+        """Handle the outcome of one of our calls."""
 
     def on_serving_ended(self, tokens: list[Any]) -> None:
-        """Nobody waits any more for the responses to these calls that are being served."""
+        """Handle served calls whose callers no longer wait for a response."""
 
     def on_events_abandoned(self, peer: NodeId, events: int) -> None:
-        """A peer was lost with this many unfinished events of ours. They are sent to the agents' new homes."""
+        """Handle the loss of a peer with this many unfinished events of ours.
+
+        They are sent to the agents' new homes.
+        """
 
     def on_event_finished(self, event: f.Event) -> None:
-        """The recipients it names have finished an event of this process that has a token."""
+        """Record that the named recipients have finished one of our events that has a token."""
 
     def on_event_dead(self, event: f.Event, reason: str, may_wait: bool) -> None:  # noqa: FBT001 - an effect's fields
-        """An event can't reach the recipients it names: a dead letter."""
+        """Handle a dead letter: an event that can't reach the recipients it names."""
 
     def on_pack(self, key: AgentKey) -> None:
-        """An agent is about to migrate: pass its state to ``Node.packed``."""
+        """Pass the state of an agent that is about to migrate to ``Node.packed``."""
 
     def on_evicted(self, key: AgentKey, to: NodeId | None, lost: str) -> None:
-        """An agent is no longer active here. If its state could not be migrated, ``lost`` says why."""
+        """Drop an agent that is no longer active here. If its state could not be migrated, ``lost`` says why."""
 
     def on_member_changed(self, change: MemberChange) -> None:
-        """A member has joined, changed, left or died."""
+        """Handle a member that has joined, changed, left or died."""
 
     def on_cluster_changed(self) -> None:
-        """Our registrations or the hosts have changed. A flush follows, so a new record leaves first."""
+        """Handle a change of our registrations or of the hosts. A flush follows, so a new record leaves first."""
 
     def on_tick(self, late_s: float) -> None:
-        """Called at least four times a second, with the delay of the event loop's timer."""
+        """Do periodic work, at least four times a second. ``late_s`` is the delay of the event loop's timer."""
 
 
 class Driver:
     """Runs one ``Node`` over one transport."""
 
     def __init__(self, transport: Transport, open_node: Callable[[Driver], Node]) -> None:
-        """``open_node`` binds the transport, passes it this driver for its events, and returns the node."""
+        """Create the node with ``open_node``, which also binds the transport and directs its events to this driver."""
         self._transport = transport
         self._handlers: dict[type[Any], Callable[..., None]] = {}
         self.loop = asyncio.get_running_loop()
@@ -107,10 +110,10 @@ class Driver:
         """Whether ``close`` was called; nothing is sent any more."""
         self._application: Application | None = None
         self.record_stale = True
-        """Set it to have ``on_cluster_changed`` called before the next flush."""
+        """Whether to call ``on_cluster_changed`` before the next flush; the application sets it."""
         self._hosts_version = -1
         self.on_change: Callable[[], None] | None = None
-        """Called when something has arrived or left, so that messages that wait for capacity can be sent."""
+        """A callback for when something has arrived or left, to send messages that wait for capacity."""
         self.node = open_node(self)
 
     # -- lifecycle ---------------------------------------------------------------------------------------------
@@ -192,7 +195,7 @@ class Driver:
             self.loop.call_soon(self._flush)
 
     def message_queued(self, *, urgent: bool) -> None:
-        """As ``schedule_flush``, after a call, response or event was queued. An urgent one may leave at once.
+        """Schedule a flush for a queued call, response or event. An urgent one may leave at once.
 
         It does if no other call is under way: a caller who awaits one call after the other would notice the
         turn of the event loop. Otherwise messages wait for each other and leave as one batch. No more than
@@ -205,7 +208,7 @@ class Driver:
             self.schedule_flush()
 
     def backpressure_error(self, node_id: NodeId, timeout_s: float) -> BackpressureError:
-        """The error for a message that has waited for capacity for ``timeout_s``."""
+        """Return the error for a message that has waited for capacity for ``timeout_s``."""
         if node_id == NOWHERE:
             return BackpressureError(f"too many events have waited {timeout_s:g} s for a process that hosts their type")
         label = self.node.label(node_id)
@@ -272,7 +275,7 @@ class Driver:
         self._wake_waiters()
 
     def changed(self) -> None:
-        """Something outside of the protocol has changed that a task may wait for."""
+        """Wake waiting tasks after a change outside the protocol."""
         if self.on_change is not None or self._waiters:
             self._notify()
 
@@ -412,22 +415,22 @@ class Driver:
     # -- called by the transport and discovery -----------------------------------------------------------------
 
     def peer_discovered(self, endpoints: tuple[str, ...], node_id: NodeId | None) -> None:
-        """Discovery has found a peer; ``node_id`` is None for a seed."""
+        """Pass a discovered peer to the node; ``node_id`` is None for a seed."""
         if not self.closed:
             self.node.peer_discovered(endpoints, node_id, self.loop.time())
             self.perform()
 
     def is_late(self) -> bool:
-        """See TransportEvents. The timer is due at least every quarter of a second."""
+        """Return whether the timer, which is due at least every quarter of a second, is over LATE_S late."""
         return self._timer is not None and self.loop.time() - self._timer_at_s > LATE_S
 
     def on_message(self, path: PathId, parts: list[f.Part]) -> None:
-        """See TransportEvents."""
+        """Pass a data message to the node."""
         self.node.receive(path, parts, self.loop.time())
         self.perform()
 
     def on_gossip(self, parts: list[f.Part]) -> None:
-        """See TransportEvents."""
+        """Pass a gossip message to the node."""
         self.node.receive_gossip(parts, self.loop.time())
         if self.node.has_output:
             self.perform()
@@ -437,42 +440,42 @@ class Driver:
         self._arm()  # a heartbeat without changes, which is most of what an idle process reads
 
     def on_path_up(self, path: int) -> None:
-        """See TransportEvents."""
+        """Tell the node that a dialled path is up."""
         self.node.path_up(path, self.loop.time())
         self.perform()
 
     def on_path_down(self, path: int) -> None:
-        """See TransportEvents."""
+        """Tell the node that a dialled path is down."""
         self.node.path_down(path, self.loop.time())
         self.perform()
 
     def on_path_refused(self, path: int) -> None:
-        """See TransportEvents."""
+        """Tell the node that a dialled path was refused."""
         self.node.path_refused(path, self.loop.time())
         self.perform()
 
     def on_gossip_up(self, endpoint: str) -> None:
-        """See TransportEvents."""
+        """Tell the node that a gossip connection is up."""
         self.node.gossip_up(endpoint, self.loop.time())
         self.perform()
 
     def on_gossip_down(self, endpoint: str) -> None:
-        """See TransportEvents."""
+        """Tell the node that a gossip connection is down."""
         self.node.gossip_down(endpoint, self.loop.time())
         self.perform()
 
     def on_gossip_refused(self, endpoint: str) -> None:
-        """See TransportEvents."""
+        """Tell the node that a gossip connection was refused."""
         self.node.gossip_refused(endpoint, self.loop.time())
         self.perform()
 
     def on_invalid(self, reason: str) -> None:
-        """See TransportEvents."""
+        """Count and log dropped input."""
         self.node.counters.invalid_messages += 1
         self.drop_log.report("an unknown sender", reason, self.loop.time())
 
     def on_rejected(self, host: str, reason: str) -> None:
-        """See TransportEvents."""
+        """Count and log a rejected connection."""
         self.node.counters.invalid_messages += 1
         self.drop_log.report_rejected(host, reason, self.loop.time())
 

@@ -58,30 +58,30 @@ class HostNetwork(NamedTuple):
 
 
 def to_bind(listen: Sequence[str], host: HostNetwork) -> tuple[str, ...]:
-    """The addresses to bind for ``listen``: "all", "loopback", names of interfaces, addresses and wildcards.
+    """Return the addresses to bind for ``listen``: "all", "loopback", names of interfaces, addresses and wildcards.
 
     Raises ConfigError for a name that this host doesn't have, or that has no usable address.
     """
     chosen: list[str] = []
-    for one in listen:
-        if one == "all":
+    for entry in listen:
+        if entry == "all":
             chosen += [*_suitable(host), LOOPBACK]
-        elif one == "loopback":
+        elif entry == "loopback":
             chosen.append(LOOPBACK)
-        elif ip_or_none(one) is not None:
-            chosen.append(one)
+        elif ip_or_none(entry) is not None:
+            chosen.append(entry)
         else:
-            chosen += _of_interface(one, host)
+            chosen += _of_interface(entry, host)
     if "::" in chosen:  # includes IPv4
         chosen = [address for address in chosen if not _is_ipv4(address)]
     for wildcard in _ANY:
         if wildcard in chosen:  # includes all others of its family
-            chosen = [one for one in chosen if one == wildcard or _is_ipv4(one) != _is_ipv4(wildcard)]
+            chosen = [address for address in chosen if address == wildcard or _is_ipv4(address) != _is_ipv4(wildcard)]
     return tuple(dict.fromkeys(chosen))
 
 
 def to_advertise(bound: Sequence[str], host: HostNetwork) -> tuple[str, ...]:
-    """The endpoints to advertise, best first; wildcards are replaced by the addresses they stand for."""
+    """Return the endpoints to advertise, best first; wildcards are replaced by the addresses they stand for."""
     found: list[str] = []
     for endpoint in bound:
         name, port = parse_endpoint(endpoint)
@@ -89,13 +89,13 @@ def to_advertise(bound: Sequence[str], host: HostNetwork) -> tuple[str, ...]:
             found.append(endpoint)
             continue
         suitable = [*_suitable(host), *_tunnels(host)] or ([LOOPBACK] if name == _ANY[0] else [LOOPBACK, "::1"])
-        found += [str(Endpoint(one, port)) for one in suitable if name == "::" or _is_ipv4(one)]
+        found += [str(Endpoint(address, port)) for address in suitable if name == "::" or _is_ipv4(address)]
     beyond = [endpoint for endpoint in found if not ipaddress.ip_address(parse_endpoint(endpoint)[0]).is_loopback]
     return tuple(dict.fromkeys(beyond or found))[:MAX_ENDPOINTS]
 
 
 def advertised_as(advertise: Sequence[str], bound: Sequence[str], *, gossip: bool) -> tuple[str, ...]:
-    """The endpoints for the setting ``advertise``, whose names were resolved. The default port is the bound one.
+    """Return the endpoints for the setting ``advertise``, whose names were resolved. The default port is the bound one.
 
     An entry with a port is for data only: gossip then uses the same connection.
     """
@@ -106,13 +106,16 @@ def advertised_as(advertise: Sequence[str], bound: Sequence[str], *, gossip: boo
 
 
 async def resolved(advertise: Sequence[str]) -> tuple[str, ...]:
-    """The same with addresses instead of names. Raises ConfigError for malformed entries and unknown names."""
+    """Return ``advertise`` with its names resolved to addresses.
+
+    Raises ConfigError for malformed entries and unknown names.
+    """
     found: list[str] = []
     for text in advertise:
         name, port = _parse(text)
         address = ip_or_none(name)
         if address is None:
-            found += [_format(one, port) for one in await _look_up(name)]
+            found += [_format(ip, port) for ip in await _look_up(name)]
         elif address.is_unspecified or address.is_multicast:
             raise ConfigError(
                 f"advertise={quoted(text)}: peers cannot connect to that: write an address or name of this host"
@@ -132,7 +135,7 @@ async def _look_up(name: str) -> list[str]:
         ) from None
     addresses = list(dict.fromkeys(str(answer[4][0]) for answer in answers))
     # Debian and Ubuntu map a machine's own name to 127.0.1.1.
-    if name.lower() != "localhost" and all(ipaddress.ip_address(one).is_loopback for one in addresses):
+    if name.lower() != "localhost" and all(ipaddress.ip_address(address).is_loopback for address in addresses):
         logger.warning(
             "advertise=%s resolves only to loopback here (%s), so other machines can't connect to it: write this"
             " machine's network address, correct /etc/hosts, or leave advertise out",
@@ -143,7 +146,7 @@ async def _look_up(name: str) -> list[str]:
 
 
 def _parse(text: str) -> tuple[str, int | None]:
-    """The name or address, and the port if there is one."""
+    """Return the name or address, and the port if there is one."""
     plain = text.strip().removeprefix("tcp://")
     address = ip_or_none(plain)
     if address is not None or ":" not in plain or plain.endswith("]"):
@@ -167,7 +170,7 @@ def _format(address: str, port: int | None) -> str:
 
 
 def this_host(adapters: Sequence[NetworkInterface]) -> HostNetwork:
-    """The current state of this host."""
+    """Return the current state of this host."""
     return HostNetwork(adapters, _can_bind, cache(_uplinks))
 
 
@@ -185,7 +188,7 @@ def _uplinks() -> list[str]:
 
 
 def _uplink(family: socket.AddressFamily) -> str | None:
-    """The local address of packets to the internet. Sends none."""
+    """Return the local address of packets to the internet. Sends none."""
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((_EXTERNAL[family], 9))
@@ -195,19 +198,20 @@ def _uplink(family: socket.AddressFamily) -> str | None:
 
 
 def _suitable(host: HostNetwork) -> list[str]:
-    """The addresses at which other hosts reach this one, best first."""
+    """Return the addresses at which other hosts reach this one, best first."""
     real: list[list[str]] = []
     virtual: list[list[str]] = []
     last: list[list[str]] = []
     uplinks = set(host.uplinks())
-    for adapter in sorted(host.adapters, key=lambda one: uplinks.isdisjoint(one.addresses)):  # default route first
+    # The interface with the default route comes first.
+    for adapter in sorted(host.adapters, key=lambda interface: uplinks.isdisjoint(interface.addresses)):
         addresses = [ipaddress.ip_address(address) for address in adapter.addresses]
-        beyond = [one for one in addresses if not one.is_loopback and host.usable(str(one))]
-        routed = [str(one) for one in beyond if not one.is_link_local]
+        beyond = [ip for ip in addresses if not ip.is_loopback and host.usable(str(ip))]
+        routed = [str(ip) for ip in beyond if not ip.is_link_local]
         if routed:
             (virtual if adapter.name.startswith(VIRTUAL_PREFIXES) else real).append(routed)
         elif beyond:
-            last.append([str(one) for one in beyond if one.version == 4])
+            last.append([str(ip) for ip in beyond if ip.version == 4])
     chosen = [address for group in (real or virtual or last)[:MAX_INTERFACES] for address in group]
     return sorted(chosen, key=lambda address: not _is_ipv4(address))
 
@@ -220,13 +224,11 @@ def _tunnels(host: HostNetwork) -> list[str]:
 
 
 def _of_interface(name: str, host: HostNetwork) -> list[str]:
-    """The addresses of one interface, without link-local IPv6 ones."""
+    """Return the addresses of one interface, without link-local IPv6 ones."""
     for adapter in host.adapters:
         if adapter.name == name:
             addresses = [ipaddress.ip_address(address) for address in adapter.addresses]
-            found = [
-                str(one) for one in addresses if (one.version == 4 or not one.is_link_local) and host.usable(str(one))
-            ]
+            found = [str(ip) for ip in addresses if (ip.version == 4 or not ip.is_link_local) and host.usable(str(ip))]
             if not found:
                 raise ConfigError(f"listen={quoted(name)}: the interface has no address to listen on: bring it up")
             return sorted(found, key=lambda address: not _is_ipv4(address))

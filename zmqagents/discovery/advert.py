@@ -54,7 +54,7 @@ class TxtRecord(Struct, frozen=True):
 
 
 def write_txt(own: Advertisement) -> dict[str, bytes]:
-    """The keys and values of the TXT record. Raises ConfigError for what can't be advertised."""
+    """Return the keys and values of the TXT record. Raises ConfigError for what can't be advertised."""
     cluster = own.cluster.encode()
     if not 1 <= len(cluster) <= MAX_CLUSTER_BYTES:
         raise ConfigError(f"the cluster name has {len(cluster)} bytes: write 1 to {MAX_CLUSTER_BYTES}")
@@ -73,7 +73,7 @@ def write_txt(own: Advertisement) -> dict[str, bytes]:
 
 
 def dialable(endpoints: Sequence[str]) -> list[tuple[IPAddress, int]]:
-    """The first MAX_ENDPOINTS endpoints with addresses; those with names are left out.
+    """Return the first MAX_ENDPOINTS endpoints with addresses; those with names are left out.
 
     Raises ConfigError for an address that nobody can connect to, such as 0.0.0.0.
     """
@@ -107,7 +107,7 @@ def read_txt(text: bytes) -> TxtRecord | None:
     if not is_node_id(node_id) or len(node) != 2 * NODE_ID_BYTES:
         raise MalformedRecordError("no node id")
     texts = [keys[key] for number in range(MAX_ENDPOINTS) if (key := f"e{number}".encode()) in keys]
-    return TxtRecord(name, node_id, tuple(_read_endpoint(one) for one in texts))
+    return TxtRecord(name, node_id, tuple(_read_endpoint(endpoint) for endpoint in texts))
 
 
 class PeerFilter:
@@ -140,7 +140,7 @@ class PeerFilter:
     def peer_of(
         self, name: str, text: bytes, *, addresses: Sequence[str] = (), port: int | None = None
     ) -> DiscoveredPeer | None:
-        """The peer in the record of the instance ``name``; None if it says nothing new. Never raises.
+        """Return the peer in the record of the instance ``name``; None if it says nothing new. Never raises.
 
         ``addresses`` and ``port`` come from its A, AAAA and SRV records.
         """
@@ -173,7 +173,7 @@ class PeerFilter:
         return peer
 
     def forget(self, name: str) -> None:
-        """The instance is gone. If it appears again, it counts as new."""
+        """Forget an instance that is gone. If it appears again, it counts as new."""
         self._known.pop(name.lower(), None)
         self.others.pop(name.lower(), None)
 
@@ -219,7 +219,7 @@ class PeerFilter:
 
 
 def clusters_seen(own: str, others: Iterable[str]) -> list[str]:
-    """The other clusters with their numbers of processes, for people; at most MAX_NAMED.
+    """Return the other clusters with their numbers of processes, for people; at most MAX_NAMED.
 
     Those with the most similar names come first, then the largest.
     """
@@ -236,7 +236,7 @@ def clusters_seen(own: str, others: Iterable[str]) -> list[str]:
 
 
 def _split(text: bytes) -> dict[bytes, bytes]:
-    """The keys and values of all strings; the first value counts (RFC 6763 section 6.4)."""
+    """Return the keys and values of all strings; the first value counts (RFC 6763 section 6.4)."""
     keys: dict[bytes, bytes] = {}
     at = 0
     while at < len(text):

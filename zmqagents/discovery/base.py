@@ -21,7 +21,7 @@ class Advertisement:
 
     cluster: str
     node_id: bytes
-    """16 bytes; a process gets new ones with each start."""
+    """The node's id, 16 bytes that are new with each start."""
     instance_id: str
     """A label for people; it need not be unique."""
     endpoints: tuple[str, ...]
@@ -35,7 +35,7 @@ class DiscoveredPeer:
     endpoints: tuple[str, ...]
     """``tcp://host:port`` of one peer, in any order."""
     node_id: bytes | None
-    """None if only the address is known, as for a seed."""
+    """The peer's id; None if only its address is known, as for a seed."""
     source: str
     """The discovery that found it, such as "mdns" or "seed"."""
 
@@ -57,7 +57,7 @@ class Finder(Protocol):
         """Wait for the end of the first round, by when the peers that were there have been reported."""
 
     def clues(self) -> list[str]:
-        """What may explain a missing peer, one phrase each."""
+        """Return phrases that may explain a missing peer."""
 
     async def stop(self) -> None:
         """Withdraw the advertisement and release everything. Idempotent; allowed before ``start``."""
@@ -67,7 +67,7 @@ class Discovery(Finder, Protocol):
     """A finder that can also be closed without an event loop."""
 
     def close_now(self) -> None:
-        """As ``stop``, when the event loop and its tasks have ended or are about to."""
+        """Stop without awaiting, because the event loop and its tasks have ended or are about to."""
 
 
 class CombinedDiscovery:
@@ -77,7 +77,7 @@ class CombinedDiscovery:
         self._parts = tuple(parts)
 
     async def start(self, own: Advertisement, found: Found) -> None:
-        """Start all of them. If one raises, all are stopped, and the first error is raised."""
+        """Start all discoveries. If one raises, all are stopped, and the first error is raised."""
         try:
             await _all([part.start(own, found) for part in self._parts])
         except BaseException:
@@ -85,25 +85,25 @@ class CombinedDiscovery:
             raise
 
     async def settled(self) -> None:
-        """Wait until all have settled."""
+        """Wait until all discoveries have settled."""
         await _all([part.settled() for part in self._parts])
 
     def clues(self) -> list[str]:
-        """The clues of all."""
+        """Return the clues of all discoveries."""
         return [clue for part in self._parts for clue in part.clues()]
 
     async def stop(self) -> None:
-        """Stop all, even if one raises."""
+        """Stop all discoveries, even if one raises."""
         await _all([part.stop() for part in self._parts])
 
     def close_now(self) -> None:
-        """Close all."""
+        """Close all discoveries without awaiting."""
         for part in self._parts:
             part.close_now()
 
 
 async def _all(calls: Sequence[Awaitable[None]]) -> None:
-    """Await all of them concurrently, then raise the first error, if any."""
+    """Await the calls concurrently, then raise the first error, if any."""
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
     for outcome in outcomes:
         if isinstance(outcome, BaseException):

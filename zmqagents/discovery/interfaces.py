@@ -80,7 +80,7 @@ Probe = Callable[[LocalAddress], OSError | None]
 
 
 def choose(wanted: Sequence[str], adapters: Sequence[NetworkInterface], probe: Probe) -> Choice:
-    """The addresses for ``wanted``: ("all",), or any of "loopback", names ("eth0") and addresses ("10.0.0.5").
+    """Return the addresses for ``wanted``: ("all",), or any of "loopback", names ("eth0") and addresses ("10.0.0.5").
 
     Raises ConfigError for a name or address that this host doesn't have, and lists those it has.
     """
@@ -89,11 +89,11 @@ def choose(wanted: Sequence[str], adapters: Sequence[NetworkInterface], probe: P
             raise ConfigError(f"interfaces is {quoted(list(wanted))}, and 'all' stands alone: write interfaces='all'")
         return _choose_all(adapters, probe)
     groups: list[list[LocalAddress]] = []
-    for one in dict.fromkeys(wanted):
-        if one == "loopback":
+    for entry in dict.fromkeys(wanted):
+        if entry == "loopback":
             groups += [group for adapter in adapters if (group := _one_per_family(adapter, loopback=True))]
         else:
-            groups.append(_named(one, adapters))
+            groups.append(_named(entry, adapters))
     working: dict[LocalAddress, None] = {}
     broken: list[tuple[str, OSError]] = []
     for group in groups:
@@ -105,7 +105,7 @@ def choose(wanted: Sequence[str], adapters: Sequence[NetworkInterface], probe: P
 
 
 def list_adapters() -> list[NetworkInterface]:
-    """The interfaces of this host that have an address."""
+    """Return the interfaces of this host that have an address."""
     adapters = []
     for adapter in ifaddr.get_adapters():
         texts = [ip.ip if isinstance(ip.ip, str) else ip.ip[0] for ip in adapter.ips]
@@ -118,7 +118,7 @@ def list_adapters() -> list[NetworkInterface]:
 
 
 def multicast_error(local: LocalAddress) -> OSError | None:
-    """Why the mDNS group can't be reached from this address; None if it can. Sends nothing."""
+    """Return why the mDNS group can't be reached from this address; None if it can. Sends nothing."""
     family = socket.AF_INET6 if local.is_ipv6 else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -143,14 +143,14 @@ def bind_for_multicast(sock: socket.socket, local: LocalAddress) -> None:
 
 
 def group_address(local: LocalAddress) -> tuple[str, int] | tuple[str, int, int, int]:
-    """The multicast group and port for packets from this address."""
+    """Return the multicast group and port for packets from this address."""
     if local.is_ipv6:
         return (MDNS_GROUP_IPV6, MDNS_PORT, 0, local.index)
     return (MDNS_GROUP_IPV4, MDNS_PORT)
 
 
 def _choose_all(adapters: Sequence[NetworkInterface], probe: Probe) -> Choice:
-    """Loopback and up to MAX_INTERFACES others; virtual ones only if there are no real ones."""
+    """Choose loopback and up to MAX_INTERFACES others; virtual ones only if there are no real ones."""
     loopback: list[LocalAddress] = []
     real: list[list[LocalAddress]] = []
     virtual: list[list[LocalAddress]] = []
@@ -165,7 +165,7 @@ def _choose_all(adapters: Sequence[NetworkInterface], probe: Probe) -> Choice:
 
 
 def _named(wanted: str, adapters: Sequence[NetworkInterface]) -> list[LocalAddress]:
-    """The address itself, or one IPv4 and one IPv6 address of the named interface."""
+    """Return the address itself, or one IPv4 and one IPv6 address of the named interface."""
     wanted_ip = ip_or_none(wanted.partition("%")[0])
     for adapter in adapters:
         if wanted_ip is None and adapter.name == wanted:
@@ -182,7 +182,7 @@ def _named(wanted: str, adapters: Sequence[NetworkInterface]) -> list[LocalAddre
 
 
 def _one_per_family(adapter: NetworkInterface, *, loopback: bool) -> list[LocalAddress]:
-    """The first IPv4 and the first IPv6 address, either among the loopback addresses or among the others."""
+    """Return the first IPv4 and the first IPv6 address, either among the loopback addresses or among the others."""
     chosen: dict[int, LocalAddress] = {}
     for address in adapter.addresses:
         ip = ipaddress.ip_address(address)
@@ -192,7 +192,10 @@ def _one_per_family(adapter: NetworkInterface, *, loopback: bool) -> list[LocalA
 
 
 def _probed(group: Sequence[LocalAddress], probe: Probe) -> tuple[list[LocalAddress], OSError | None]:
-    """Those that support multicast. Errors only if none does: IPv6 multicast fails on every Linux loopback."""
+    """Return the addresses that support multicast, and an error if none does.
+
+    One failure is normal: IPv6 multicast fails on every Linux loopback.
+    """
     errors = {address: probe(address) for address in group}
     usable = [address for address, error in errors.items() if error is None]
     first = next((error for error in errors.values() if error is not None), None)

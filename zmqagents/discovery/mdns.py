@@ -8,7 +8,7 @@ A node announces one instance, named by its node id, and queries the others. ``a
 * No ``ServiceBrowser``: it reports an instance only once and soon queries only every hour, so the end of an outage
   would go unnoticed. Its first four queries each list every known instance, which is costly when many nodes start.
   Instead, one node of a link queries every 10 to 15 s, and all nodes report the answers again.
-* They ask for multicast answers only (QM), because several processes of a host share port 5353. Peers that exist
+* Queries ask for multicast answers only (QM), because several processes of a host share port 5353. Peers that exist
   at the start are found by a one-shot query (``oneshot``), which takes milliseconds.
 * On Linux, the sockets of a node that uses loopback alone are tied to that interface, because zeroconf listens on the
   wildcard address: otherwise the whole network could ask what runs here. Elsewhere, only answers are filtered.
@@ -155,7 +155,7 @@ class MdnsFinder:
                 return
 
     def clues(self) -> list[str]:
-        """Processes of other clusters. May be called from another thread."""
+        """Describe the processes found in other clusters. May be called from another thread."""
         if self._filter is None:
             return []
         return clusters_seen(self._filter.own.cluster, list(self._filter.others.values()))
@@ -177,7 +177,9 @@ class MdnsFinder:
         networks = [network for adapter in adapters for network in adapter.networks]
         self._filter = PeerFilter(own, host_addresses=host, networks=networks, loopback_only=not beyond, zone=zone)
         try:
-            self._zeroconf = AsyncZeroconf(interfaces=[one.index if one.is_ipv6 else one.address for one in locals_])
+            self._zeroconf = AsyncZeroconf(
+                interfaces=[local.index if local.is_ipv6 else local.address for local in locals_]
+            )
             await self._zeroconf.zeroconf.async_wait_for_start()
         except (OSError, Error) as error:
             _log.warning("mDNS can't be started (%s); peers are not discovered: %s", error, INSTEAD)
@@ -250,7 +252,7 @@ class MdnsFinder:
         self._queries_timer = loop.call_later(ANSWERS_S, self._close_queries)
 
     def _on_answer(self, data: bytes) -> None:
-        """An answer to the one-shot query."""
+        """Report the peers in an answer to the one-shot query."""
         answer = DNSIncoming(data)
         if not answer.valid or not answer.is_response() or answer.id != self._query_id:
             return
@@ -259,7 +261,7 @@ class MdnsFinder:
                 self._report(self._filter.peer_of(record.name, record.text))
 
     def _on_change(self, updates: list[RecordUpdate], now_ms: float) -> None:
-        """Records were multicast, withdrawn, or have expired."""
+        """Handle records that were multicast, were withdrawn or have expired."""
         if self._filter is None or self._zeroconf is None or self._closing is not None:
             return
         expired: dict[str, bool] = {}
@@ -337,7 +339,7 @@ class MdnsFinder:
 
 
 def _service_info(own: Advertisement) -> AsyncServiceInfo | None:
-    """What zeroconf announces; None if there is no endpoint."""
+    """Return the service for zeroconf to announce; None if there is no endpoint."""
     endpoints = dialable(own.endpoints)
     if not endpoints:
         return None

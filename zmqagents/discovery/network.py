@@ -26,7 +26,7 @@ class NetworkState(NamedTuple):
 
 
 def read_network(interfaces: Sequence[str]) -> NetworkState:
-    """The current state. Sends nothing. Raises OSError."""
+    """Read the current state of this host's network. Sends nothing. Raises OSError."""
     adapters = list_adapters()
     multicast = {}
     for interface in interfaces:
@@ -37,15 +37,15 @@ def read_network(interfaces: Sequence[str]) -> NetworkState:
 
 
 def can_change(places: Sequence[str]) -> bool:
-    """Whether any of these entries of ``listen`` and ``interfaces`` goes beyond loopback."""
+    """Return whether any of these entries of ``listen`` and ``interfaces`` goes beyond loopback."""
     addresses = [ip_or_none(place) for place in places if place != "loopback"]
     return any(address is None or not address.is_loopback for address in addresses)
 
 
 def to_rebind(listen: Sequence[str], host: HostNetwork, initial: Sequence[str]) -> tuple[str, ...]:
-    """As ``to_bind``, for a running node: a missing interface is skipped.
+    """Return the addresses that a running node should bind, skipping missing interfaces.
 
-    The ``initial`` addresses stay while the host has them, so a cluster on a VPN survives that a cable is plugged in.
+    The ``initial`` addresses stay while the host has them, so plugging in a cable doesn't break a cluster on a VPN.
     """
     available: list[str] = []
     for place in listen:

@@ -27,7 +27,7 @@ _log = get_logger(__name__)
 MAX_ANSWER_BYTES = 9000  # RFC 6762 section 17: the largest mDNS packet, including headers
 
 OnAnswer = Callable[[bytes], None]
-"""Called with each answer; must not raise."""
+"""A callback for each answer; it must not raise."""
 
 
 async def ask(query: bytes, local: LocalAddress, on_answer: OnAnswer) -> asyncio.DatagramTransport:

@@ -34,11 +34,11 @@ MAX_ADDRESSES_PER_NAME = 1024  # more processes than any cluster has behind one 
 _NO_ADDRESSES = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 
 Resolver = Callable[[str, int], Awaitable[Sequence[str]]]
-"""Looks up a host name for a TCP port. Returns all addresses, or raises OSError."""
+"""A function that returns all addresses of a host name for a TCP port, or raises OSError."""
 
 
 async def resolve(host: str, port: int) -> Sequence[str]:
-    """All addresses of ``host``, IPv4 and IPv6; link-local ones have a zone. Raises OSError."""
+    """Return all addresses of ``host``, IPv4 and IPv6; link-local ones have a zone. Raises OSError."""
     answers = await resolve_tcp(host, port)
     addresses: dict[str, None] = {}
     for _family, _type, _proto, _name, address in answers:
@@ -62,7 +62,11 @@ class StaticDiscovery:
         what: str = "seed",
         withdrawn: Callable[[str], None] | None = None,
     ) -> None:
-        """``what`` is what the endpoints lead to, for log lines. ``withdrawn`` gets those that no name has any more."""
+        """Validate the seeds.
+
+        ``what`` is what the endpoints lead to, for log lines. ``withdrawn`` is called with each endpoint that no name
+        resolves to any more.
+        """
         if isinstance(seeds, str):
             raise ConfigError(f"seeds is the string {seeds!r}: write a list, seeds=[{seeds!r}]")
         if resolve_every_s <= 0:
@@ -107,7 +111,7 @@ class StaticDiscovery:
         await asyncio.sleep(0)  # callbacks that are queued run first
 
     def clues(self) -> list[str]:
-        """The names that can't be resolved."""
+        """Describe the names that can't be resolved."""
         return [f"the {self._what} name {host} does not resolve ({why})" for host, why in self._unresolved.items()]
 
     async def stop(self) -> None:
@@ -117,7 +121,7 @@ class StaticDiscovery:
         await cancel_and_wait(*self._tasks)
 
     def close_now(self) -> None:
-        """Does nothing: there are only tasks."""
+        """Stop reporting peers. The lookup tasks end with the event loop."""
         self._stopped = True
 
     async def _poll(self, seed: tuple[str, int]) -> None:

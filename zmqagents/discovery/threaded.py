@@ -73,7 +73,7 @@ class ThreadedDiscovery:
             done.result()
 
     def clues(self) -> list[str]:
-        """The clues of the discovery."""
+        """Return the finder's clues."""
         return self._finder.clues()
 
     async def stop(self) -> None:
@@ -85,7 +85,7 @@ class ThreadedDiscovery:
             self._thread.join()
 
     def close_now(self) -> None:
-        """As ``stop``, blocking until the thread has ended."""
+        """Stop the discovery, and block until its thread has ended, for at most CLOSING_S."""
         self._stopped = True
         if self._thread is not None:
             self._thread.end()
@@ -104,19 +104,19 @@ class ThreadedDiscovery:
     # -- in the thread -----------------------------------------------------------------------------------------
 
     def peer_discovered(self, peer: DiscoveredPeer) -> None:
-        """Report it to the program. All that arrive before its event loop is free share one call."""
+        """Queue a peer for the program. All peers that arrive while its event loop is busy share one callback."""
         self._pending.append(peer)
         if not self._report_scheduled:
             self._report_scheduled = True
             self._call_soon(self._report)
 
     def has_started(self, error: Exception | None) -> None:
-        """The discovery has started, or ``error`` says why not."""
+        """Signal that the discovery has started, or has failed with ``error``."""
         self._error = error
         self._call_soon(self._started.set)
 
     def has_ended(self) -> None:
-        """The thread is about to end."""
+        """Signal that the thread is about to end."""
         self._call_soon(self._started.set)
         self._call_soon(self._ended.set)
 
@@ -142,11 +142,11 @@ class _Thread(threading.Thread):
         self._main = contextvars.Context().run(self._loop.create_task, self._run_finder(own))
 
     def submit(self, work: Callable[[], Coroutine[Any, Any, None]]) -> concurrent.futures.Future[None]:
-        """Run it in this thread."""
+        """Run ``work`` in this thread."""
         return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work(), self._loop)
 
     def end(self) -> None:
-        """Start to stop. May be called repeatedly, and from any thread."""
+        """Ask the thread to stop. May be called repeatedly, and from any thread."""
         if not self._ending:
             self._ending = True  # only once: a second cancellation would interrupt the stop
             with contextlib.suppress(RuntimeError):  # it has ended by itself
@@ -157,7 +157,7 @@ class _Thread(threading.Thread):
         self._main.cancel()
 
     def run(self) -> None:
-        """The thread."""
+        """Run the finder in this thread's event loop until it is stopped."""
         try:
             self._loop.run_until_complete(self._main)
         except asyncio.CancelledError:

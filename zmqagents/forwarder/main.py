@@ -89,7 +89,7 @@ def main(arguments: Sequence[str] | None = None, environment: Mapping[str, str] 
 
 
 def _parse(arguments: Sequence[str]) -> argparse.Namespace:
-    """As ``parse_args``, whose errors would repeat a secret."""
+    """Parse the arguments without repeating them in errors, since one may be a secret."""
     parser = _parser()
     try:
         given, unknown = parser.parse_known_args(arguments)
@@ -131,7 +131,10 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _options(given: argparse.Namespace, environment: Mapping[str, str]) -> dict[str, Any]:
-    """The given options, and the others from the environment, parsed alike. Raises ConfigError, naming the variable."""
+    """Return the given options, with the others parsed from the environment.
+
+    Raises ConfigError, naming the variable.
+    """
     parser = _parser()
     found = argparse.Namespace(insecure_lan=insecure_lan_from(environment), log_format="text", log_level="info")
     for option, variable in _VARIABLES.items():
@@ -192,7 +195,7 @@ class _JsonLines(logging.Formatter):
     """Formats each record as one line of JSON."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The record as JSON."""
+        """Return the record as JSON."""
         moment = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         entry = {
             "time": f"{moment}.{int(record.msecs):03}Z",

@@ -15,16 +15,16 @@ class ForwarderStatus(NamedTuple):
     """A forwarder at one moment."""
 
     relay: Relay
-    """Who is attached, and what was counted."""
+    """The relay, which has the attached nodes and the counters."""
     uptime_s: float
     queued_messages: int
-    """Those that wait for slow readers."""
+    """The number of messages queued for slow readers."""
     queued_bytes: int
-    """What they hold, and large messages that are being sent."""
+    """The size of the queued messages, and of large messages that are being sent."""
 
 
 def exposition(status: ForwarderStatus) -> str:
-    """The page. Labels never contain texts from peers, so their number is limited."""
+    """Render the metrics page. Labels never contain texts from peers, so their number is limited."""
     relay = status.relay
     counters = relay.counters
     lines = [

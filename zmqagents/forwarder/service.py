@@ -87,7 +87,7 @@ class Forwarder:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Where it listens."""
+        """The endpoints at which the forwarder listens."""
         return self._socket.endpoints
 
     @property
@@ -96,7 +96,7 @@ class Forwarder:
         return self._health.address if self._health is not None else ""
 
     def status(self) -> ForwarderStatus:
-        """The current status."""
+        """Return the current status."""
         backlog = self._socket.backlog
         backlog.reap()
         return ForwarderStatus(self.relay, self._loop.time() - self.started_s, backlog.waiting, backlog.size_bytes)
@@ -124,19 +124,19 @@ class Forwarder:
         self._set_timer(relay.wake_s)
 
     def on_unreachable(self, node_id: NodeId, messages: int) -> None:
-        """The node is gone."""
+        """Tell the relay that a node is gone, and count its dropped messages."""
         if messages:
             self.relay.counters.dropped["unreachable"] += messages
         self.relay.unreachable(node_id, self._loop.time())
 
     def on_overflow(self, node_id: NodeId) -> None:
-        """The node reads too slowly."""
+        """Count and log a message that a slow reader's queue has dropped, and tell the relay."""
         self.relay.counters.dropped["queue full"] += 1
         self.relay.overflowed(node_id, self._loop.time())
         self._drop_log.report(f"{short(node_id)}'s queue", "it reads too slowly", self._loop.time())
 
     def on_disconnected(self) -> None:
-        """A connection has ended."""
+        """Tell the relay that a connection has ended."""
         self.relay.disconnected(self._loop.time())
         self.on_handled()
 

@@ -30,13 +30,13 @@ class ForwarderSettings:
     bind: tuple[str, ...] = (DEFAULT_BIND,)
     """Where nodes connect: ``[tcp://]ADDRESS:PORT``, numeric or localhost; 0.0.0.0 and [::] are wildcards."""
     cluster: str = "default"
-    """Nodes of other clusters are refused."""
+    """The cluster's name. Nodes of other clusters are refused."""
     cluster_key: str | None = field(default=None, repr=False)
     """The cluster's key. Without one, only loopback addresses are allowed, unless ``insecure_lan`` is set."""
     other_cluster_key: str | None = field(default=None, repr=False)
     """A second key that is accepted during key rotation."""
     insecure_lan: bool = False
-    """Listen beyond loopback without a key. Anyone who can connect can then attach."""
+    """Whether to allow listening beyond loopback without a key. Anyone who can connect can then attach."""
     max_peers: int = DEFAULT_MAX_PEERS
     """How many nodes may be attached at the same time."""
     health: str | None = None
@@ -44,10 +44,13 @@ class ForwarderSettings:
     drain_s: float = DEFAULT_DRAIN_S
     """How long it keeps relaying after SIGTERM, so that nodes can fail over to other paths."""
     zmtp_heartbeat_s: float = DEFAULT_ZMTP_HEARTBEAT_S
-    """The nodes' setting. A connection ends if nothing that is sent on it is acknowledged for twice this time."""
+    """The nodes' heartbeat interval.
+
+    A connection ends if nothing that is sent on it is acknowledged for twice this time.
+    """
 
     def __post_init__(self) -> None:
-        endpoints = (one for text in self.bind for one in split_endpoints(text) or (text,))
+        endpoints = (endpoint for text in self.bind for endpoint in split_endpoints(text) or (text,))
         object.__setattr__(self, "bind", tuple(map(listen_address, endpoints)))
         for name in ("cluster_key", "other_cluster_key"):
             if isinstance(key := getattr(self, name), str):
@@ -85,13 +88,13 @@ class ForwarderSettings:
             parse_health(self.health)
 
     def curve_secrets(self) -> tuple[bytes, ...]:
-        """The secret CURVE keys, the one to listen with first."""
+        """Return the secret CURVE keys, the one to listen with first."""
         keys = [key for key in (self.cluster_key, self.other_cluster_key) if key is not None]
         return tuple(curve_secret(key, self.cluster) for key in dict.fromkeys(keys))
 
 
 def parse_bind(endpoint: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int]:
-    """Address and port of ``tcp://ADDRESS:PORT``. Raises ConfigError."""
+    """Return the address and port of ``tcp://ADDRESS:PORT``. Raises ConfigError."""
     if endpoint.startswith(_SCHEME):
         parsed = _address_and_port(endpoint[len(_SCHEME) :])
         if parsed is not None:
@@ -103,7 +106,7 @@ def parse_bind(endpoint: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Add
 
 
 def parse_health(text: str) -> tuple[str, int]:
-    """Address and port of ``ADDRESS:PORT``. Raises ConfigError."""
+    """Return the address and port of ``ADDRESS:PORT``. Raises ConfigError."""
     parsed = _address_and_port(listen_address(text))
     if parsed is None:
         raise ConfigError(f"--health {quoted(text)}: write ADDRESS:PORT, such as 0.0.0.0:8080 or 127.0.0.1:8080")

@@ -64,40 +64,40 @@ class TransportEvents(Protocol):
     """The callbacks of a transport."""
 
     def is_late(self) -> bool:
-        """Whether the event loop was blocked. Then all input is read before anything else happens.
+        """Return whether the event loop was blocked. Then all input is read before anything else happens.
 
         Otherwise a call might start whose cancellation has already arrived.
         """
 
     def on_message(self, path: PathId, parts: list[Part]) -> None:
-        """A message has arrived. ``path`` is its number if this node has dialled it, else the peer's node id."""
+        """Handle a message. ``path`` is its number if this node has dialled it, else the peer's node id."""
 
     def on_gossip(self, parts: list[Part]) -> None:
-        """A gossip message has arrived from a subscribed endpoint."""
+        """Handle a gossip message from a subscribed endpoint."""
 
     def on_path_up(self, path: int) -> None:
-        """The ZMTP handshake of a dialled path is complete: for the first time, or after a reconnect."""
+        """Handle the completed ZMTP handshake of a dialled path: its first, or one after a reconnect."""
 
     def on_path_down(self, path: int) -> None:
-        """A dialled path has lost its connection; the transport reconnects."""
+        """Handle a dialled path's lost connection; the transport reconnects."""
 
     def on_path_refused(self, path: int) -> None:
-        """Nobody listens at the endpoint of a dialled path; the transport tries again."""
+        """Handle a dialled path at whose endpoint nobody listens; the transport tries again."""
 
     def on_gossip_up(self, endpoint: str) -> None:
-        """The ZMTP handshake with a gossip endpoint is complete."""
+        """Handle a completed ZMTP handshake with a gossip endpoint."""
 
     def on_gossip_down(self, endpoint: str) -> None:
-        """The connection with a gossip endpoint was lost."""
+        """Handle a lost connection with a gossip endpoint."""
 
     def on_gossip_refused(self, endpoint: str) -> None:
-        """Nobody listens at a gossip endpoint; the transport tries again."""
+        """Handle a gossip endpoint at which nobody listens; the transport tries again."""
 
     def on_invalid(self, reason: str) -> None:
-        """Input that is not a message at all was dropped."""
+        """Report input that was dropped because it is not a message at all."""
 
     def on_rejected(self, host: str, reason: str) -> None:
-        """A connection with a host failed because the keys differ, or because it doesn't speak ZMTP."""
+        """Report a connection that failed because the keys differ, or because the host doesn't speak ZMTP."""
 
 
 class Transport(Protocol):
@@ -122,16 +122,16 @@ class Transport(Protocol):
         """Connect to a peer's gossip endpoint; does nothing if it is connected already."""
 
     def unsubscribe(self, endpoint: str) -> None:
-        """Disconnect from it; unknown ones are ignored. No callback for it follows."""
+        """Disconnect from a gossip endpoint; unknown ones are ignored. No callback for it follows."""
 
     def publish(self, parts: Sequence[bytes]) -> None:
         """Send gossip to all subscribers."""
 
     async def refuses(self, endpoint: str) -> bool:
-        """Whether a connection to this numeric endpoint is refused now. Any other outcome says nothing."""
+        """Return whether a connection to this numeric endpoint is refused now. Any other outcome says nothing."""
 
     async def close(self) -> None:
         """Send queued messages for at most ``linger_ms``, then close all sockets. No callback follows."""
 
     def close_now(self) -> None:
-        """As ``close``, without awaiting: the event loop may be closed already."""
+        """Close all sockets without awaiting: the event loop may be closed already."""

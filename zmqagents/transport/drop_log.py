@@ -18,21 +18,19 @@ class DropLog:
 
     def __init__(self, logger: logging.Logger) -> None:
         self._logger = logger
-        self._senders: dict[
-            str, tuple[float, int]
-        ] = {}  # label -> (time of the next report, number dropped since the last)
+        self._senders: dict[str, tuple[float, int]] = {}  # label -> (time of the next report, drops since the last)
         self._hosts: dict[str, tuple[float, int]] = {}
         self._refusals: dict[str, tuple[float, str]] = {}
 
     def report(self, label: str, text: str, now_s: float) -> None:
-        """Something from ``label`` was dropped; ``text`` says why."""
+        """Log or count that something from ``label`` was dropped; ``text`` says why."""
         label = _bounded(self._senders, label, "other senders")
         more = _due(self._senders, label, now_s, EVERY_S)
         if more is not None:
             self._logger.warning("dropped a message of %s: %s%s", label, text, more)
 
     def report_rejected(self, host: str, text: str, now_s: float) -> None:
-        """A connection with ``host`` has failed; ``text`` says why. Both directions share a line."""
+        """Log or count a failed connection with ``host``; ``text`` says why. Both directions share a line."""
         host = _bounded(self._hosts, host, "other hosts")
         self.note(host, f"no connection with {host}: {text}", now_s)
         more = _due(self._hosts, host, now_s, REJECTED_EVERY_S)
@@ -45,12 +43,12 @@ class DropLog:
             self._refusals[subject] = now_s, text
 
     def forget(self, subject: str) -> None:
-        """The problem with ``subject`` is over."""
+        """Forget the problem with ``subject``."""
         self._refusals.pop(subject, None)
 
     def refusals(self, now_s: float) -> list[str]:
-        """The recent problems, newest first."""
-        self._refusals = {name: one for name, one in self._refusals.items() if now_s - one[0] < FRESH_S}
+        """Return the recent problems, newest first."""
+        self._refusals = {name: refusal for name, refusal in self._refusals.items() if now_s - refusal[0] < FRESH_S}
         return [text for _, text in sorted(self._refusals.values(), reverse=True)]
 
 
@@ -59,7 +57,7 @@ def _bounded(seen: dict[str, tuple[float, int]], label: str, others: str) -> str
 
 
 def _due(seen: dict[str, tuple[float, int]], label: str, now_s: float, every_s: float) -> str | None:
-    """The suffix for the next line, with the number of lines left out; None if it is too early for a line."""
+    """Return the suffix for the next line, with the number of lines left out; None if it is too early for a line."""
     next_s, silent = seen.get(label, (now_s, 0))
     if now_s < next_s:
         seen[label] = (next_s, silent + 1)

@@ -54,9 +54,7 @@ _CRYPTOGRAPHIC = int(zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC)
 
 _ADVICE = "give both the same cluster_key (ZMQAGENTS_CLUSTER_KEY)"
 
-_REPORT_DELAY_S = (
-    3.0  # from the attempt with one key to that with the next: a round trip or two, unless the peer is very busy
-)
+_REPORT_DELAY_S = 3.0  # time for the peer to try its next key: a round trip or two, unless it is very busy
 _UNKNOWN_HOST = "an address that was gone before it could be seen"
 _UNKNOWN_HOST_S = 1.0  # so soon after a known failure, it is most likely the same peer's
 _POLL_MS = 200  # while a report is held back
@@ -77,7 +75,10 @@ class Admission:
         *,
         max_connections: int,
     ) -> None:
-        """``on_rejected`` gets host and reason; ``on_lost`` follows ends of connections. Both in the event loop."""
+        """Bind the ZAP socket if there are keys.
+
+        ``on_rejected`` gets host and reason; ``on_lost`` follows ends of connections. Both run in the event loop.
+        """
         # Weak: the thread must not keep an event loop alive that was never closed.
         self._loop = weakref.ref(asyncio.get_running_loop())
         self._on_rejected = weakref.WeakMethod(on_rejected)
@@ -195,7 +196,7 @@ class Admission:
         self._failed = event in HANDSHAKE_FAILURES
 
     def _lost(self) -> None:
-        """One call for all connections that end before the event loop gets to it."""
+        """Schedule one ``on_lost`` for all connections that end before the event loop gets to it."""
         if self._on_lost is not None and self._loss_reported:
             self._loss_reported = False
             self._call_in_loop(self._report_loss)
@@ -238,21 +239,21 @@ class Admission:
             self._call_in_loop(self._report)
 
     def _call_in_loop(self, callback: Callable[[], None]) -> None:
-        """Have the event loop call it, if there still is one."""
+        """Schedule the callback in the event loop, if there still is one."""
         loop = self._loop()
         if loop is not None:
             with contextlib.suppress(RuntimeError):  # closed without the transport: nobody listens
                 loop.call_soon_threadsafe(callback)
 
     def _report_loss(self) -> None:
-        """Runs in the event loop."""
+        """Call ``on_lost``, in the event loop."""
         self._loss_reported = True  # before the call: later losses schedule a new one
         on_lost = None if self._on_lost is None else self._on_lost()
         if on_lost is not None:
             on_lost()
 
     def _report(self) -> None:
-        """Runs in the event loop."""
+        """Pass the waiting reports to ``on_rejected``, in the event loop."""
         with self._lock:
             reports, self._reports = self._reports, {}
         on_rejected = self._on_rejected()
@@ -262,7 +263,7 @@ class Admission:
 
 
 def _host_of(descriptor: int) -> str:
-    """The peer's address, or a placeholder if the connection is already closed."""
+    """Return the peer's address, or a placeholder if the connection is already closed."""
     try:
         with _borrowed(descriptor) as connection:
             name = connection.getpeername()
@@ -287,7 +288,10 @@ def _hang_up(descriptor: int, endpoint: bytes) -> bool:
 
 @contextlib.contextmanager
 def _borrowed(descriptor: int) -> Iterator[sockets.socket]:
-    """The socket of a descriptor that stays libzmq's. Not a duplicate: there may be no descriptor left for one."""
+    """Yield the socket of a descriptor that stays libzmq's.
+
+    Not a duplicate: there may be no descriptor left for one.
+    """
     connection = sockets.socket(fileno=descriptor)
     try:
         yield connection

@@ -30,7 +30,7 @@ class _Destination:
     in_flight: deque[tuple[zmq.MessageTracker, int]] = field(default_factory=deque)
     in_flight_bytes: int = 0
     size_bytes: int = 0
-    """Of the messages that wait, and of large ones in libzmq."""
+    """The size of the messages that wait, and of large ones in libzmq."""
 
 
 class RelayQueues:
@@ -41,21 +41,21 @@ class RelayQueues:
         self._all_bytes = all_bytes
         self._destinations: dict[NodeId, _Destination] = {}
         self.size_bytes = 0
-        """Of all messages that wait, and of large ones in libzmq."""
+        """The size of all messages that wait, and of large ones in libzmq."""
         self.waiting = 0
         """How many messages wait."""
 
     def __contains__(self, node_id: NodeId) -> bool:
-        """Whether messages wait for it; then new ones have to wait, too."""
+        """Return whether messages wait for the node; then new ones have to wait, too."""
         destination = self._destinations.get(node_id)
         return destination is not None and bool(destination.waiting)
 
     def destinations(self) -> list[NodeId]:
-        """The destinations for which messages wait."""
+        """Return the destinations for which messages wait."""
         return [node_id for node_id, destination in self._destinations.items() if destination.waiting]
 
     def has_capacity(self, node_id: NodeId, size_bytes: int) -> bool:
-        """Whether that many more bytes fit for the destination."""
+        """Return whether that many more bytes fit for the destination."""
         destination = self._destinations.get(node_id)
         if destination is None or not destination.size_bytes:
             return self.size_bytes < self._all_bytes or self._reap_all()
@@ -66,7 +66,7 @@ class RelayQueues:
         return destination.size_bytes + size_bytes <= free or not destination.size_bytes
 
     def can_send(self, node_id: NodeId, size_bytes: int) -> bool:
-        """Whether libzmq may get such a large message: it may hold half of the destination's capacity."""
+        """Return whether libzmq may get such a large message: it may hold half of the destination's capacity."""
         destination = self._destinations.get(node_id)
         if destination is None:
             return True
@@ -88,11 +88,11 @@ class RelayQueues:
         return True
 
     def first(self, node_id: NodeId) -> list[Any]:
-        """The message that has waited longest."""
+        """Return the message that has waited longest."""
         return self._destinations[node_id].waiting[0][0]
 
     def dequeue(self, node_id: NodeId) -> None:
-        """The first message was sent."""
+        """Remove the first message, which has been sent."""
         destination = self._destinations[node_id]
         _, size_bytes = destination.waiting.popleft()
         self.waiting -= 1
@@ -100,14 +100,14 @@ class RelayQueues:
         self._discard_if_empty(node_id, destination)
 
     def add_in_flight(self, node_id: NodeId, tracker: zmq.MessageTracker, size_bytes: int) -> None:
-        """A large message was given to libzmq, which has it until the tracker is done."""
+        """Count a large message that libzmq holds until the tracker is done."""
         destination = self._destinations.setdefault(node_id, _Destination())
         destination.in_flight.append((tracker, size_bytes))
         destination.in_flight_bytes += size_bytes
         self._add(destination, size_bytes)
 
     def forget(self, node_id: NodeId) -> int:
-        """The destination is gone. Returns how many messages waited for it; libzmq drops those that it has."""
+        """Drop a destination's queue. Returns how many messages waited for it; libzmq drops those that it has."""
         destination = self._destinations.pop(node_id, None)
         if destination is None:
             return 0
@@ -142,5 +142,5 @@ class RelayQueues:
 
 
 def size_of(parts: Iterable[Any]) -> int:
-    """The size of a message."""
+    """Return the size of a message."""
     return sum(map(len, parts))

@@ -26,7 +26,7 @@ class Listener:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """In the order of the addresses."""
+        """The bound endpoints, in the order of the addresses."""
         return tuple(self._bound.values())
 
     def rebind(self, addresses: tuple[str, ...]) -> None:

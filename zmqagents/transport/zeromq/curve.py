@@ -26,7 +26,7 @@ class KeyPair:
     __slots__ = ("public", "secret")
 
     def __init__(self, secret: bytes) -> None:
-        """``secret`` has 32 bytes."""
+        """Derive the pair from a ``secret`` of 32 bytes."""
         self.secret = z85.encode(secret)
         self.public = zmq.curve_public(self.secret)
 
@@ -37,12 +37,12 @@ class KeyPair:
 
 
 def key_pairs(options: TransportOptions) -> tuple[KeyPair, ...]:
-    """The pair to bind with, then the others that are accepted; empty without a cluster key."""
+    """Return the pair to bind with, then the others that are accepted; empty without a cluster key."""
     return tuple(KeyPair(secret) for secret in options.curve_secrets)
 
 
 def secure_bound(socket: zmq.Socket[bytes], pair: KeyPair) -> None:
-    """The socket accepts only connections that ``admission.py`` allows; if that doesn't run, none."""
+    """Make the socket accept only connections that ``admission.py`` allows; if that doesn't run, none."""
     socket.set(zmq.CURVE_SERVER, 1)
     socket.set(zmq.CURVE_PUBLICKEY, pair.public)
     socket.set(zmq.CURVE_SECRETKEY, pair.secret)
@@ -51,7 +51,7 @@ def secure_bound(socket: zmq.Socket[bytes], pair: KeyPair) -> None:
 
 
 def secure_dialled(socket: zmq.Socket[bytes], pair: KeyPair) -> None:
-    """The next connect uses this pair. Existing connections keep theirs."""
+    """Use this pair for the next connect. Existing connections keep theirs."""
     socket.set(zmq.CURVE_SERVER, 0)
     socket.set(zmq.CURVE_SERVERKEY, pair.public)
     socket.set(zmq.CURVE_PUBLICKEY, pair.public)

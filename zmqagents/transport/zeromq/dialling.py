@@ -115,7 +115,7 @@ class Connection:
         self._connect()
 
     def close(self) -> None:
-        """No report follows. The caller disconnects or closes the socket."""
+        """Stop reporting and redialling. The caller disconnects or closes the socket."""
         self._closed = True
         self.up = False
         self._probe.cancel()
@@ -157,9 +157,8 @@ class Connection:
         why, self._rejection = self._rejection, None
         if why is None:
             self._timer = self._loop.call_later(self._redial_s, self._redial)
-        elif (
-            self._rejection_handle is None
-        ):  # not at once: several failures may be queued, and this handles all of them
+        elif self._rejection_handle is None:
+            # Deferred, because several failures may be queued, and one call handles them all.
             self._rejection_handle = self._loop.call_soon(self._on_rejected, why)
         if was_up:
             self._callbacks.down()
@@ -181,7 +180,7 @@ class Connection:
         # else a known peer is stopped for a while
 
     def _on_rejected(self, why: str) -> None:
-        """The peer has ended the handshake: try the next key, or pause."""
+        """Try the next key, or pause, after the peer has ended the handshake."""
         self._rejection_handle = None
         self._cancel_redial()
         self._disconnect(self.endpoint)

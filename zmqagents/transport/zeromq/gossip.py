@@ -104,7 +104,7 @@ class Subscriber:
 
 
 def _canonical(endpoint: str) -> str:
-    """As ``Endpoint`` writes it. libzmq and Python abbreviate some IPv6 addresses differently."""
+    """Return the endpoint as ``Endpoint`` writes it. libzmq and Python abbreviate some IPv6 addresses differently."""
     try:
         return str(parse_numeric(endpoint))
     except ValueError:

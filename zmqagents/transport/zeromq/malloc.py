@@ -21,7 +21,7 @@ _TUNABLES = ("glibc.malloc.trim_threshold", "glibc.malloc.mmap_threshold")
 
 
 def set_thresholds() -> None:
-    """Does nothing without glibc, or if the environment sets one of the thresholds."""
+    """Set glibc's mmap and trim thresholds, unless there is no glibc or the environment sets either."""
     if _VARIABLES & os.environ.keys() or any(name in os.environ.get("GLIBC_TUNABLES", "") for name in _TUNABLES):
         return
     if sys.platform == "linux":

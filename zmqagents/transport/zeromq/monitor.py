@@ -49,7 +49,7 @@ _Peer = tuple[object, int]
 
 
 def open_monitor(socket: zmq.Socket[bytes], events: int = zmq.EVENT_ALL) -> zmq.Socket[bytes]:
-    """A PAIR socket on which ``events`` of ``socket`` arrive. Close it with ``close_monitor``."""
+    """Open a PAIR socket on which ``events`` of ``socket`` arrive. Close it with ``close_monitor``."""
     address = f"inproc://monitor-{get_int(socket, zmq.FD)}"
     socket.monitor(address, events)
     pair: zmq.Socket[bytes] = socket.context.socket(zmq.PAIR)
@@ -135,7 +135,7 @@ class Monitor:
             wait_ms = _QUIET_MS
 
     def connection_to(self, endpoint: Endpoint) -> sockets.socket | None:
-        """A duplicate of libzmq's connection to ``endpoint``, for the caller to close; None if there is none."""
+        """Return a duplicate of libzmq's connection to ``endpoint``, for the caller to close; None if there is none."""
         peer = _peer_of(str(endpoint))
         self._fetch()
         while (descriptor := self._descriptors.get(peer)) is not None:
@@ -194,7 +194,10 @@ def _peer_of(endpoint: str) -> _Peer:
 
 
 def _duplicate(descriptor: int, peer: _Peer) -> sockets.socket | None:
-    """None if the descriptor is no connection to ``peer``: libzmq reports no end for a disconnected endpoint."""
+    """Duplicate the descriptor; None if it is no connection to ``peer``.
+
+    That can happen because libzmq reports no end for a disconnected endpoint.
+    """
     try:
         if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):  # closing a file's duplicate would release its locks
             return None

@@ -55,7 +55,7 @@ class _Context(zmq.Context["zmq.Socket[bytes]"]):
 
 
 def create_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """A context of our own, with one I/O thread, which moves several GB/s: more than Python can produce or read."""
+    """Create a context with one I/O thread, which moves several GB/s: more than Python can produce or read."""
     context = _Context(io_threads=1)
     context._open_sockets = set()  # noqa: SLF001
     context.set(zmq.MAX_SOCKETS, min(_MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT)))
@@ -110,7 +110,9 @@ def prepare(
 
 
 def _heartbeats(kind: int, options: TransportOptions) -> list[tuple[int, int]]:
-    """PINGs from the sockets that connect; the TTL in them ends dead connections on the side that is bound.
+    """Return the heartbeat and keepalive options for a kind of socket.
+
+    Sockets that connect send PINGs, whose TTL ends dead connections on the side that is bound.
 
     A ROUTER must send no PINGs. libzmq stops reading a connection whose routing id another one has taken over, so any
     reconnecting peer could cause the abort described in ``monitor.py``. Since libzmq forgets a TTL when anything
@@ -130,7 +132,7 @@ def _heartbeats(kind: int, options: TransportOptions) -> list[tuple[int, int]]:
 
 
 def get_int(socket: zmq.Socket[bytes], option: int) -> int:
-    """The value of an integer option."""
+    """Return the value of an integer option."""
     value = socket.get(option)
     if not isinstance(value, int):
         raise TypeError(f"socket option {option} is not a number")

@@ -23,7 +23,7 @@ _OUT_OF_SOCKETS = frozenset({errno.EMFILE, errno.ENFILE})
 
 
 def sender(socket: zmq.Socket[bytes]) -> Callable[[Part, int], object]:
-    """``socket.send`` without pyzmq's Python layer, which takes as long as the sending itself."""
+    """Return ``socket.send`` without pyzmq's Python layer, which takes as long as the sending itself."""
     return partial(zmq.backend.Socket.send, socket)
 
 

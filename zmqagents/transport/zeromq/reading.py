@@ -41,7 +41,10 @@ class Reader:
         *,
         low_latency: bool = False,
     ) -> None:
-        """With ``low_latency``, messages that come one at a time are handled before the socket is polled again."""
+        """Start to read.
+
+        With ``low_latency``, messages that come one at a time are handled before the socket is polled again.
+        """
         self._idle = True
         """Whether ``touch`` has to schedule anything."""
         self._has_sent = False
@@ -51,13 +54,13 @@ class Reader:
         self._socket = socket
         self._recv = socket.recv
         self._events = cast("Callable[[], int]", partial(zmq.backend.Socket.get, socket, int(zmq.EVENTS)))
-        """Asks the socket for its events, which costs half as much as an unsuccessful read."""
+        """A function that asks the socket for its events, which costs half as much as an unsuccessful read."""
         self._deliver = deliver
         self._on_invalid = on_invalid
         self._is_late = is_late
         self._low_latency = low_latency
         self._expects_single = low_latency
-        """Set while the next message is likely to be the only one, as the last one was."""
+        """Whether the next message is likely to be the only one, as the last one was."""
         self._watch = SocketWatch(loop, get_int(socket, zmq.FD), self._on_readable)
         self.touch()
 
@@ -71,7 +74,7 @@ class Reader:
             self._loop.call_soon(self._poll)
 
     def sent(self) -> None:
-        """As ``touch``, after something was sent; does nothing without input. While reading, it is only noted.
+        """Schedule a poll after a send, if the socket has input. While reading, the send is only noted.
 
         Asking is cheaper than a turn of the event loop. Later input signals the descriptor again.
         """
@@ -153,7 +156,7 @@ class Reader:
         return True
 
     def _read_remaining(self, parts: list[Part]) -> list[Part] | None:
-        """``parts`` and the further parts of the message. None, after a report, if there are too many."""
+        """Append the message's further parts to ``parts``. None, after a report, if there are too many."""
         recv = self._recv
         excess = 0
         more = True

@@ -48,7 +48,7 @@ class RefusalProbe:
         self._watch: SocketWatch | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.idle = asyncio.Event()
-        """Set while no attempt is under way."""
+        """An event that is set while no attempt is under way."""
         self.idle.set()
 
     def start(self) -> None:

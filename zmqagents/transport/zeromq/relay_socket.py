@@ -43,8 +43,7 @@ _COPIED_BYTES = 4_096  # below, copied bytes are cheaper than a libzmq frame
 _LARGE_BYTES = 65_536
 
 QUEUE_MESSAGES = 512
-"""Per destination. With ``_LARGE_BYTES`` that is 32 MiB for a stopped reader, as much as a link's
-window."""
+"""The high-water mark per destination. With ``_LARGE_BYTES``, a stopped reader takes 32 MiB: a link's window."""
 
 _OWN_DESCRIPTORS = 32  # besides those of connections: it dials nobody
 
@@ -58,25 +57,25 @@ class RelayEvents(Protocol):
     """The callbacks of a ``RelaySocket``."""
 
     def on_message(self, node_id: NodeId, parts: list[Any]) -> None:
-        """A message has arrived, as bytes or libzmq frames, which ``send`` accepts. Headers are bytes."""
+        """Handle a message of bytes or libzmq frames, which ``send`` accepts. Headers are bytes."""
 
     def on_handled(self) -> None:
-        """All input has been read, or it is time for something else: messages created meanwhile can be sent."""
+        """Send the messages created while reading: all input has been read, or the time slice is over."""
 
     def on_unreachable(self, node_id: NodeId, messages: int) -> None:
-        """The node has no connection; so many waiting messages were dropped. All it had sent was delivered."""
+        """Handle a node without a connection, whose queued ``messages`` were dropped. All it had sent was delivered."""
 
     def on_overflow(self, node_id: NodeId) -> None:
-        """A message for the node was dropped, because its queue is full."""
+        """Handle a message that was dropped because the node's queue is full."""
 
     def on_disconnected(self) -> None:
-        """One or more connections have ended."""
+        """Handle the end of one or more connections."""
 
     def on_invalid(self, reason: str) -> None:
-        """Input that is not a message was dropped."""
+        """Report input that was dropped because it is not a message."""
 
     def on_rejected(self, host: str, reason: str) -> None:
-        """A connection with a host failed because of keys, or because it doesn't speak ZMTP."""
+        """Report a connection that failed because of keys, or because the host doesn't speak ZMTP."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +83,7 @@ class QueueLimits:
     """How many bytes may wait for slow readers."""
 
     each_bytes: int = 32 << 20
-    """For one destination: as much as a link's window."""
+    """The limit for one destination: as much as a link's window."""
     all_bytes: int = 256 << 20
 
 
@@ -108,7 +107,7 @@ class RelayReader(Reader):
         return messages
 
     def has_input(self) -> bool:
-        """Whether there is something to read."""
+        """Return whether there is something to read."""
         return bool(self._events() & zmq.POLLIN)
 
     def _read(self, deliver: Callable[..., None]) -> bool:
@@ -198,7 +197,10 @@ class RelaySocket:
         return True
 
     def _try_send(self, node_id: NodeId, parts: list[Any], *, is_new: bool) -> bool:
-        """Whether libzmq has accepted it. Raises ZMQError: EHOSTUNREACH if there is no connection."""
+        """Offer a message to libzmq, and return whether it was accepted.
+
+        Raises ZMQError: EHOSTUNREACH if there is no connection.
+        """
         put = self._put
         size_bytes = len(parts[0]) if len(parts) == 1 else size_of(parts)
         tracked: zmq.Frame | None = None
@@ -283,7 +285,7 @@ class RelaySocket:
 
 
 def _tracked(part: Any) -> zmq.Frame:
-    """The same bytes in a frame that reports when libzmq has finished with it."""
+    """Return the same bytes in a frame that reports when libzmq has finished with it."""
     data = part.buffer if isinstance(part, zmq.Frame) else part
     return zmq.Frame(data, track=True, copy=False)
 

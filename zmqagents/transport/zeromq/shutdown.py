@@ -90,7 +90,10 @@ def flush(context: zmq.Context[zmq.Socket[bytes]], connections: Sequence[GetConn
 
 
 def _progress(get: GetConnection) -> tuple[int, bool]:
-    """The bytes written to the connection so far, and whether the kernel accepts more. Constant once it is lost."""
+    """Return the bytes written to the connection so far, and whether the kernel accepts more.
+
+    Constant once it is lost.
+    """
     if sys.platform == "linux":
         import fcntl  # noqa: PLC0415 - Unix only
         import termios  # noqa: PLC0415
@@ -110,7 +113,10 @@ def _progress(get: GetConnection) -> tuple[int, bool]:
 
 @contextlib.contextmanager
 def _io_thread_ticks(context: zmq.Context[zmq.Socket[bytes]]) -> Iterator[zmq.Socket[bytes]]:
-    """A monitor that gets an event every millisecond in which the I/O thread runs: it retries a hopeless connect."""
+    """Yield a monitor with an event for each millisecond in which the I/O thread runs.
+
+    The events come from retries of a connect that can't succeed.
+    """
     with context.socket(zmq.PAIR) as socket:
         socket.set(zmq.LINGER, 0)
         socket.set(zmq.RECONNECT_IVL, 1)

@@ -40,9 +40,8 @@ class _Sockets:
         self._pairs = key_pairs(options)
         self.loop = asyncio.get_running_loop()
         self.context = create_context()
-        max_connections = (
-            allow_descriptors(ENOUGH_DESCRIPTORS) // 2
-        )  # the rest: outgoing connections, the program itself
+        # The other half is for outgoing connections and the program itself.
+        max_connections = allow_descriptors(ENOUGH_DESCRIPTORS) // 2
         self.admission = Admission(self.context, self._pairs, events.on_rejected, max_connections=max_connections)
         try:
             self.router = self._new(zmq.ROUTER)
@@ -181,7 +180,7 @@ class ZeroMqTransport:
             sockets.subscriber.subscribe(endpoint)
 
     def unsubscribe(self, endpoint: str) -> None:
-        """Disconnect from it; unknown ones are ignored. No callback for it follows."""
+        """Disconnect from a gossip endpoint; unknown ones are ignored. No callback for it follows."""
         sockets = self._usable()
         if sockets is not None:
             sockets.subscriber.unsubscribe(endpoint)
@@ -195,7 +194,7 @@ class ZeroMqTransport:
             sockets.publisher.send_multipart(parts, _NOBLOCK)
 
     async def refuses(self, endpoint: str) -> bool:
-        """See ``Transport``."""
+        """Return whether a connection to this numeric endpoint is refused now."""
         return await is_refused(endpoint)
 
     async def close(self) -> None:
@@ -205,7 +204,7 @@ class ZeroMqTransport:
             await self._shutdown.wait(self._linger_s)
 
     def close_now(self) -> None:
-        """As ``close``; a thread finishes the work."""
+        """Start to close all sockets; a thread finishes the work."""
         sockets = self._usable()
         if sockets is not None:
             self._paths = {}
@@ -213,7 +212,7 @@ class ZeroMqTransport:
             self._shutdown = sockets.close()
 
     def _usable(self) -> _Sockets | None:
-        """The sockets, or None once closed. Raises RuntimeError before ``bind``, except for closing."""
+        """Return the sockets; None before ``bind`` and once closed. Raises ForkedProcessError in a forked child."""
         self._check_process()
         return None if self._shutdown is not None else self._sockets
 
@@ -245,7 +244,7 @@ _inherited: list[ZeroMqTransport] = []
 
 
 def _disown_all() -> None:
-    """Runs in a forked child. Comparing process ids in ``send`` instead would slow down every message."""
+    """Disown all transports in a forked child. Comparing process ids in ``send`` would slow every message."""
     for transport in list(_instances):
         transport.disown()
         _inherited.append(transport)
