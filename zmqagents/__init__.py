@@ -44,28 +44,42 @@ if TYPE_CHECKING:
         UnsupportedError,
         ZmqAgentsError,
     )
-    from zmqagents.runtime.activations.persistence import persistent
-    from zmqagents.runtime.activations.placement import idempotent, placement
-    from zmqagents.runtime.calls.agent_operations import MessageSchemas, streams
-    from zmqagents.runtime.calls.streaming import Stream, send_part
-    from zmqagents.runtime.cluster.membership import PeerInfo
-    from zmqagents.runtime.context import User, call_timeout, current_user
-    from zmqagents.runtime.durable.jobs.client import Retry
-    from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, JobStep, JobWait, wait_for_job
-    from zmqagents.runtime.durable.jobs.steps import (
+    from zmqagents.runtime.api.agents import (
+        concurrency,
+        idempotent,
+        interleave,
+        persistent,
+        placement,
+        send_part,
+        streams,
+    )
+    from zmqagents.runtime.api.client import (
+        DeadLetter,
+        MessageSchemas,
+        Reminder,
+        Stream,
+        ZmqAgentRuntime,
+        call_timeout,
+        create_distributed_runtime,
+    )
+    from zmqagents.runtime.api.jobs import (
+        Job,
+        JobPart,
+        JobStatus,
+        JobStep,
+        JobWait,
+        Retry,
         durable_sleep,
         is_replaying,
         patched,
         sleep_until,
         step,
+        wait_for_job,
         wait_for_signal,
     )
-    from zmqagents.runtime.durable.reminders import Reminder
-    from zmqagents.runtime.events.dead_letters import DeadLetter
-    from zmqagents.runtime.limits.concurrency import concurrency, interleave
-    from zmqagents.runtime.runtime import ZmqAgentRuntime, create_distributed_runtime
-    from zmqagents.runtime.serialization import CborSerializer, JsonSerializer, MsgpackSerializer
-    from zmqagents.runtime.telemetry.stats import Figures, Stats
+    from zmqagents.runtime.api.monitoring import Figures, PeerInfo, Stats
+    from zmqagents.runtime.api.serialization import CborSerializer, JsonSerializer, MsgpackSerializer
+    from zmqagents.runtime.api.users import User, current_user
 
 # Where they are defined; what needs no AutoGen comes first.
 _MODULES = (

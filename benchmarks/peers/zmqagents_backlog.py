@@ -12,8 +12,8 @@ from benchmarks.serving import Command
 from zmqagents import ZmqAgentRuntime
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, encode
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, SchedulerLimits
-from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore, versioned
+from zmqagents.runtime.schema import MESSAGE
 from zmqagents.state import open_store
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord

@@ -13,7 +13,7 @@ from benchmarks.serving import Command
 from benchmarks.wire import BenchError, Json
 from zmqagents import conversations
 from zmqagents.conversations import Conversation, TurnContext, TurnResponse, TurnResult
-from zmqagents.runtime.durable.store.schema import JOURNAL, MESSAGE
+from zmqagents.runtime.schema import JOURNAL, MESSAGE
 from zmqagents.state import open_store
 from zmqagents.state.records import RecordStore
 

@@ -9,7 +9,7 @@ from autogen_core import AgentId
 
 from benchmarks.serving import Command
 from benchmarks.wire import Json
-from zmqagents.admin.durable import import_records
+from zmqagents.runtime.administration.backup import import_records
 from zmqagents.runtime.durable.store.storage import record_of, versioned
 from zmqagents.runtime.legacy.reminders import ReminderRow
 from zmqagents.state import open_store

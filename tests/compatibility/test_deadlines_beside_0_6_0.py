@@ -9,8 +9,8 @@ from tests.compatibility.refunds import host_support
 from tests.integration.clusters import within
 from zmqagents.conversations import Conversation
 from zmqagents.runtime.durable.core.message import Kind
-from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.runtime import internals_of
+from zmqagents.runtime.schema import key_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

@@ -28,7 +28,7 @@ OWN_CAUSES = (Cause.RAISED, Cause.CANCELLED)
 OUTAGES = (Cause.OUTAGE, Cause.LOST_PEER)
 CAUSES_BEFORE_THE_START = (Cause.REFUSED, Cause.DROPPED, Cause.UNREADABLE)
 OTHER_CAUSES = (Cause.NOT_ACTIVATED, Cause.LOST_COMMIT, Cause.UNSTORABLE)
-EXCUSED = (t.Interrupted, t.Suspended, t.StoodBack, t.SignalMissed)
+EXCUSED = (t.Interrupted, t.Suspended, t.Postponed, t.SignalMissed)
 FOLLOWERS = {(phase, event): targets or {phase} for event, phases, targets in TABLE for phase in phases}
 
 
@@ -51,7 +51,7 @@ def events_for(job, now_ms):
         t.GivenUp("reason"),
         t.Suspended([signal]),
         t.Suspended([Wait("job", "child", now_ms)]),
-        t.StoodBack(60_000),
+        t.Postponed(60_000),
         t.Rechecked(is_parent=True),
         t.NoCapableHost(None, now_ms + 86_400_000),
         t.NoCapableHost(None, now_ms),

@@ -32,14 +32,22 @@ STATE = "Stores know nothing of clusters"
 RELAY = "Of the protocol, a forwarder needs only wire and relay"
 PURE = "The protocol is pure"
 ENVIRONMENT = "Clocks and randomness come from the environment"
-SCHEMA = "The schema of stored records imports nothing of the runtime"
+API = "Higher layers import the runtime only through runtime.api"
+TURNS = "Only conversations and their adapters steer a turn's job"
+RECORDS = "Adapters, the gateway and the blocking client read no stored records"
+TOOLS = "Only the tools of operators and developers look into the runtime"
 
 # An import that must not be, as "importer -> imported", and the contract that has to say so.
 OFFENCES = [
     ("zmqagents.errors -> zmqagents.protocol", DOWN),
     ("zmqagents.config -> zmqagents.transport", DOWN),
     ("zmqagents.keys -> zmqagents.config", DOWN),
-    ("zmqagents.runtime.durable.store.schema -> zmqagents.runtime.validation", SCHEMA),
+    ("zmqagents.runtime.schema -> zmqagents.runtime.validation", RUNTIME),
+    ("zmqagents.runtime.inspection.offender37 -> zmqagents.conversations.inspection", DOWN),
+    ("zmqagents.http.offender38 -> zmqagents.runtime.durable.jobs.client", API),
+    ("zmqagents.http.offender39 -> zmqagents.runtime.api.current_job", TURNS),
+    ("zmqagents.langgraph.offender40 -> zmqagents.runtime.api.records", RECORDS),
+    ("zmqagents.http.offender41 -> zmqagents.runtime.api.administration", TOOLS),
     ("zmqagents.protocol.offender1 -> zmqagents.transport", DOWN),
     ("zmqagents.transport.offender2 -> zmqagents.runtime", DOWN),
     ("zmqagents.transport.offender3 -> zmqagents.discovery", DOWN),

@@ -8,8 +8,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from zmqagents._text import abridged
-from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
-from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.api.monitoring import HostedAgents, PeerInfo, without_uuids
 
 MAX_NAMES_CHARS = 120
 

@@ -13,10 +13,10 @@ from msgspec import Struct
 from zmqagents._text import closest_first
 from zmqagents.admin.monitor import POLL_ERRORS
 from zmqagents.errors import ConfigError, StoreError
-from zmqagents.runtime.cluster.membership import PeerInfo
-from zmqagents.runtime.inspection import listing
-from zmqagents.runtime.inspection.inspector import INSPECT
-from zmqagents.runtime.inspection.reports import (
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.inspection import INSPECT, listing
+from zmqagents.runtime.api.monitoring import PeerInfo
+from zmqagents.runtime.api.reports import (
     HandlerReport,
     Inspection,
     InspectRequest,
@@ -26,7 +26,6 @@ from zmqagents.runtime.inspection.reports import (
     StoredReport,
     TimelineEntry,
 )
-from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.state.group_commit import GroupCommit
 
 LIVE_TIMEOUT_S = 2.0  # ample for a process whose event loop is not blocked

@@ -17,9 +17,8 @@ from msgspec import Struct, ValidationError, field
 
 from zmqagents.admin.hosts import ReleaseLag, release_lags, served_types, status_of
 from zmqagents.errors import CallTimeoutError, DeliveryError
-from zmqagents.runtime.cluster.membership import PeerInfo
-from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.telemetry.stats import CANCELLED, Run, Stats, StatsRow, merged, percentile_s
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.monitoring import CANCELLED, PeerInfo, Run, Stats, StatsRow, merged, percentile_s
 
 POLL_TIMEOUT_S = 1.0  # ample for a process whose event loop is not blocked
 RETAINED_S = 60.0

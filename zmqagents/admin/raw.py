@@ -16,9 +16,8 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from zmqagents._text import check_text
-from zmqagents.runtime.identities import agent_id
-from zmqagents.runtime.serialization import content_types
-from zmqagents.runtime.serialization.values import NULL_NAME, VALUE_NAMES
+from zmqagents.runtime.api.client import agent_id
+from zmqagents.runtime.api.serialization import NULL_NAME, VALUE_NAMES, content_types
 
 JSON = content_types.JSON
 DEFAULT = "default"  # AutoGen's default for an agent's key and a topic's source

@@ -53,11 +53,9 @@ from zmqagents.conversations.messages import (
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.turn import Turn, TurnToken, agent_type, conversation_type, digest_of
 from zmqagents.errors import NotApproverError
-from zmqagents.runtime.activations.persistence import Migrate
-from zmqagents.runtime.calls.streaming import send_part
-from zmqagents.runtime.limits.concurrency import interleave, share_slots
-from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.serialization.state import decode_state, encode_state
+from zmqagents.runtime.api.agents import Migrate, interleave, send_part, share_slots
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.serialization import decode_state, encode_state
 
 MAX_SESSIONS = 100
 """Copies of sessions that a slot caches. The least recently used are dropped, and sent again with their next turn."""

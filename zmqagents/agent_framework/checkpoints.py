@@ -21,8 +21,7 @@ from pydantic import BaseModel
 
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.objects import copied
-from zmqagents.runtime.serialization.names import class_key, is_class, loaded_by_key
-from zmqagents.runtime.serialization.state import encode_state
+from zmqagents.runtime.api.serialization import class_key, encode_state, is_class, loaded_by_key
 
 logger = logging.getLogger("zmqagents")
 

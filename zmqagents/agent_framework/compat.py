@@ -33,7 +33,7 @@ from agent_framework._workflows._typing_utils import is_instance_of, try_coerce_
 
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.private_names import require_names
-from zmqagents.runtime.autogen_compat import patch
+from zmqagents.runtime.api.agents import patch
 
 __all__ = [
     "REJECTION",

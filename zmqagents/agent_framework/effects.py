@@ -31,8 +31,8 @@ from zmqagents.conversations.replay.survivors import current_survivors
 from zmqagents.conversations.replay.values import MUTABLE_CONTAINERS, Packed, pack, refill, unpack
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
-from zmqagents.runtime.serialization.state import decode_state, encode_state, is_json
+from zmqagents.runtime.api.current_job import warn_of_tool_change
+from zmqagents.runtime.api.serialization import decode_state, encode_state, is_json
 
 UNSTORABLE = (TypeError, ValueError, RecursionError)
 

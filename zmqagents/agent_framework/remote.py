@@ -41,8 +41,8 @@ from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.conversations.client.handles import TurnJob, check_runtime
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.turn import agent_type, check_turn_id, conversation_type
-from zmqagents.runtime.durable.jobs.client import Retry
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.jobs import Retry
 
 SLOTS = 64
 """The sessions of callers are spread over this many Core agents, so that several processes share them."""

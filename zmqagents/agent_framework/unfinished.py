@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 from zmqagents.agent_framework.effects import Holder, StepEffects
 from zmqagents.conversations.context import TurnContext
-from zmqagents.runtime.activations.interleaving import Stepwise
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
+from zmqagents.runtime.api.agents import Stepwise
+from zmqagents.runtime.api.current_job import warn_of_tool_change
 
 T = TypeVar("T")
 

@@ -15,8 +15,7 @@ from pydantic import BaseModel
 
 from zmqagents.conversations import turn
 from zmqagents.conversations.objects import copied
-from zmqagents.runtime.serialization.json_codecs import JsonSerializer
-from zmqagents.runtime.serialization.names import class_key, is_class, loaded_subclass
+from zmqagents.runtime.api.serialization import JsonSerializer, class_key, is_class, loaded_subclass
 
 EXCEPTIONS = [cls for _, cls in inspect.getmembers(exceptions, inspect.isclass) if issubclass(cls, Exception)]
 

@@ -26,10 +26,8 @@ from zmqagents.conversations.hosting.options import HostOptions
 from zmqagents.conversations.hosting.registration import check_per_agent, lenient, register
 from zmqagents.conversations.hosting.source import AgentSource
 from zmqagents.conversations.messages import TurnInput, dump
-from zmqagents.runtime.activations.persistence import Migrate
-from zmqagents.runtime.calls.streaming import send_part
-from zmqagents.runtime.limits.concurrency import interleave
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.agents import Migrate, interleave, send_part
+from zmqagents.runtime.api.client import ZmqAgentRuntime
 
 logger = logging.getLogger("zmqagents")
 

@@ -38,8 +38,8 @@ from zmqagents.conversations.adapter import Resource
 from zmqagents.conversations.context import current_context
 from zmqagents.conversations.objects import is_in_factory, referenced_by
 from zmqagents.conversations.turn import TurnToken
-from zmqagents.runtime.autogen_compat import argument_of, patch
-from zmqagents.runtime.events.storage import current_step
+from zmqagents.runtime.api.agents import argument_of, patch
+from zmqagents.runtime.api.replay import current_step
 
 Participant: TypeAlias = ChatAgent | Team
 

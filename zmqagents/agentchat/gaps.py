@@ -28,7 +28,7 @@ from zmqagents.agentchat.compat import Participant, is_shipped
 from zmqagents.agentchat.images import undecoded
 from zmqagents.agentchat.internals import GraphFlowManager, SelectorGroupChatManager
 from zmqagents.conversations.objects import copied
-from zmqagents.runtime.autogen_compat import patch
+from zmqagents.runtime.api.agents import patch
 
 OCCUPANCY = "_zmqagents_occupancy"
 

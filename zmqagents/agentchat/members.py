@@ -18,8 +18,8 @@ from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.wire import read, write
 from zmqagents.conversations.objects import copied
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.context import RunningHandler
-from zmqagents.runtime.serialization.state import JsonList, encode_state
+from zmqagents.runtime.api.agents import RunningHandler
+from zmqagents.runtime.api.serialization import JsonList, encode_state
 
 logger = logging.getLogger("zmqagents")
 

@@ -23,7 +23,7 @@ from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.model_streams import warn_of_missing_usage
 from zmqagents.conversations.turn import digest_of
-from zmqagents.runtime.autogen_compat import patch
+from zmqagents.runtime.api.agents import patch
 
 _ASK_FOR_USAGE = "give an OpenAI client stream_options={'include_usage': True}, or the agent model_client_stream=False"
 """The agent has chosen to stream, not the host, which leaves the request as it is: some servers reject that option."""

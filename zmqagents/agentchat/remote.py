@@ -27,8 +27,8 @@ from zmqagents.conversations.client.handles import TurnJob, check_runtime
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.turn import check_turn_id
 from zmqagents.errors import StateError
-from zmqagents.runtime.durable.jobs.client import Retry
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.jobs import Retry
 
 
 class RemoteAgent(BaseChatAgent):

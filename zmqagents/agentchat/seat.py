@@ -19,8 +19,7 @@ from zmqagents.agentchat import compat, gaps, models, steps
 from zmqagents.agentchat.compat import ChatToken, Participant, control
 from zmqagents.agentchat.members import Member, Members, PartMember, VolatileState
 from zmqagents.conversations.objects import call_factory
-from zmqagents.runtime.context import RunningHandler, running_handler
-from zmqagents.runtime.limits.pool import UNKNOWN
+from zmqagents.runtime.api.agents import UNKNOWN, RunningHandler, running_handler
 
 _borrowed: ContextVar[frozenset[int]] = ContextVar("zmqagents_borrowed", default=frozenset())
 

@@ -26,7 +26,7 @@ from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.tool_events import dump_events, load_events
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.objects import copied, referenced_by
-from zmqagents.runtime.autogen_compat import patch
+from zmqagents.runtime.api.agents import patch
 
 
 def unrecorded(agent: Participant) -> Iterator[str]:

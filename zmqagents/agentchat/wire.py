@@ -18,10 +18,15 @@ from pydantic import BaseModel
 from zmqagents.agentchat.images import undecoded
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.serialization import json_text
-from zmqagents.runtime.serialization.json_codecs import JsonSerializer, TaggedJsonSerializer
-from zmqagents.runtime.serialization.names import class_key, loaded_subclass
-from zmqagents.runtime.serialization.state import join_state, split_state
+from zmqagents.runtime.api.serialization import (
+    JsonSerializer,
+    TaggedJsonSerializer,
+    class_key,
+    join_state,
+    json_text,
+    loaded_subclass,
+    split_state,
+)
 
 Written: TypeAlias = tuple[str, str]
 

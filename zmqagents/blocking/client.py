@@ -20,11 +20,9 @@ from zmqagents.blocking.runtime_thread import CLOSED, RuntimeThread
 from zmqagents.config import DEFAULT_RETENTION_S, Settings, make_config, new_instance_id
 from zmqagents.conversations.client.conversation import Conversation
 from zmqagents.errors import RuntimeNotStartedError
-from zmqagents.runtime.context import User
-from zmqagents.runtime.durable.jobs.client import Retry
-from zmqagents.runtime.durable.reminders import Reminder
-from zmqagents.runtime.events.dead_letters import DeadLetter
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import DeadLetter, Reminder, ZmqAgentRuntime
+from zmqagents.runtime.api.jobs import Retry
+from zmqagents.runtime.api.users import User
 
 T = TypeVar("T")
 

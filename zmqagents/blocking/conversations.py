@@ -10,9 +10,8 @@ from zmqagents.blocking.runtime_thread import RuntimeThread
 from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.conversations.client.conversation import Conversation, SubmittedTurn
 from zmqagents.conversations.messages import File, HistoryEntry, InputRequest, TurnResponse
-from zmqagents.runtime.context import User
-from zmqagents.runtime.durable.jobs.client import Retry
-from zmqagents.runtime.durable.jobs.handle import JobPart, JobStatus
+from zmqagents.runtime.api.jobs import JobPart, JobStatus, Retry
+from zmqagents.runtime.api.users import User
 
 T = TypeVar("T")
 

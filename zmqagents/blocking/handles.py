@@ -10,10 +10,9 @@ from autogen_core import AgentId
 from typing_extensions import Self
 
 from zmqagents.blocking.runtime_thread import RuntimeThread
-from zmqagents.runtime.calls.streaming import Stream
-from zmqagents.runtime.context import User
-from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, JobStep
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import Stream, ZmqAgentRuntime
+from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus, JobStep
+from zmqagents.runtime.api.users import User
 
 T = TypeVar("T")
 

@@ -13,8 +13,7 @@ from typing import Any, TypeVar
 
 from zmqagents._tasks import Exit, cancel_and_wait, catch_exit, result_or_exit
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
-from zmqagents.runtime.cluster.process import require_native_threads, this_process
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime, require_native_threads, this_process
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from zmqagents.cli.state import Cluster, Prefix, StoreUrl
 
 if TYPE_CHECKING:
     from zmqagents.cli.store import StoreTarget
-    from zmqagents.runtime.durable.core.message import Payload
+    from zmqagents.runtime.api.records import Payload
 
 MAX_REQUEST_CHARS = 100
 
@@ -79,10 +79,9 @@ async def _list(target: StoreTarget, prefix: str, group: str | None, *, as_json:
     from msgspec import to_builtins
 
     from zmqagents.cli.output import format_time, print_json, print_note, print_table
-    from zmqagents.runtime.durable.store.approvals import read_all
-    from zmqagents.runtime.durable.store.schema import APPROVALS
-    from zmqagents.runtime.durable.store.storage import MessageStore
-    from zmqagents.runtime.inspection.stored import request_summary_of
+    from zmqagents.runtime.api.approvals import read_all
+    from zmqagents.runtime.api.inspection import request_summary_of
+    from zmqagents.runtime.api.records import APPROVALS, MessageStore
 
     async with target.opened() as (store, name):
         await store.open()  # reads its clock
@@ -111,9 +110,9 @@ async def _list(target: StoreTarget, prefix: str, group: str | None, *, as_json:
 
 
 async def _answer(target: StoreTarget, identifier: str, payload: Payload, user: str, *, as_json: bool) -> None:
-    from zmqagents.admin.actions import Operator
     from zmqagents.cli.output import print_json
     from zmqagents.errors import JobNotFoundError, NotApproverError
+    from zmqagents.runtime.api.administration import Operator
 
     async with target.opened() as (store, name):
         await store.open()  # reads its clock

@@ -21,7 +21,6 @@ import msgspec
 import typer
 
 from zmqagents._text import abridged, printable
-from zmqagents.admin import durable
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.backup_file import Marks, marked, read_lines
 from zmqagents.cli.output import print_json, print_note, progress
@@ -29,10 +28,10 @@ from zmqagents.cli.session import CommandError
 from zmqagents.cli.state_actions import agents_of, reminders_of
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in
-from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, reminder_row_of
-from zmqagents.runtime.legacy import reminders
-from zmqagents.runtime.serialization.state import join_state, split_state
+from zmqagents.runtime.api import administration
+from zmqagents.runtime.api.administration import CLAIM_KEY, owner_in, reminders
+from zmqagents.runtime.api.records import REMINDER_ROWS, reminder_row_of
+from zmqagents.runtime.api.serialization import join_state, split_state
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord
 from zmqagents.state.store import Change
@@ -58,7 +57,7 @@ async def export_states(target: StoreTarget, prefix: str) -> None:
 async def _documents(store: GroupCommit, prefix: str, damaged: list[str]) -> AsyncIterator[dict[str, Any]]:
     """The object of each line. The keys of rows that can't be read are added to ``damaged``."""
     # Records come first: a job that finishes during the export is then repeated after an import, and not lost.
-    async for record in durable.export_records(store, prefix):
+    async for record in administration.export_records(store, prefix):
         yield {"record": record}
     async for key, value in agents_of(store, prefix):
         try:
@@ -176,7 +175,7 @@ def _batches(lines: Iterable[bytes]) -> Iterator[tuple[dict[str, bytes], dict[st
 def _row(document: Any) -> tuple[str, bytes | StoredRecord]:
     """Key and value of a row, or a record. Raises ValueError, TypeError or KeyError."""
     if "record" in document:
-        record = durable.parse_record(document["record"])
+        record = administration.parse_record(document["record"])
         return record.key, record
     if "reminder" in document:
         given = document["reminder"]
@@ -192,7 +191,7 @@ async def _write_records(store: GroupCommit, records: dict[str, StoredRecord], *
     """Write the records, and report a changed claim at once: it takes effect even if the import is interrupted."""
     owner = owner_in(records.values())
     earlier = None if owner is None else owner_in(await store.get_records([CLAIM_KEY]))
-    await durable.import_records(store, records.values())
+    await administration.import_records(store, records.values())
     if reports_claim and owner != earlier:
         print_note(
             f"the store is now claimed by cluster {owner!r}{'' if earlier is None else f' instead of {earlier!r}'}, as"
@@ -204,7 +203,9 @@ async def _write_rows(store: GroupCommit, rows: dict[str, bytes]) -> None:
     """Write the rows. A host on which one of the agents is active can no longer commit it, and reloads it."""
     for _ in range(MAX_ATTEMPTS):
         claimed = await store.claim(list(rows))
-        committed = await durable.import_states(store, [Change(row.key, row.version, rows[row.key]) for row in claimed])
+        committed = await administration.import_states(
+            store, [Change(row.key, row.version, rows[row.key]) for row in claimed]
+        )
         # A commit fails if a host has loaded the agent since it was claimed here.
         rows = {row.key: rows[row.key] for row, succeeded in zip(claimed, committed, strict=True) if not succeeded}
         if not rows:

@@ -15,9 +15,9 @@ from zmqagents.cli.output import print_json, print_note
 from zmqagents.cli.session import HintedError
 from zmqagents.cli.target import Target
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.cluster.membership import PeerInfo
-from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.serialization.values import VALUE_NAMES
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.monitoring import PeerInfo
+from zmqagents.runtime.api.serialization import VALUE_NAMES
 
 
 def call_agent(

@@ -17,7 +17,7 @@ from zmqagents.cli.peers import settled_peers
 from zmqagents.cli.session import FAILED
 from zmqagents.cli.store import StoreTarget
 from zmqagents.cli.target import Target
-from zmqagents.runtime.inspection.reports import HandlerReport, LiveReport, MessageSummary, StoredReport
+from zmqagents.runtime.api.reports import HandlerReport, LiveReport, MessageSummary, StoredReport
 
 MAX_ERROR_CHARS = 60
 

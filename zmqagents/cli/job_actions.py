@@ -17,21 +17,17 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from zmqagents._text import abridged, counted, printable
-from zmqagents.admin import durable
-from zmqagents.admin.actions import CANCEL, RETRY, Operator, OperatorAction, Subject
-from zmqagents.admin.durable import MessageFilter
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.messages import read_id
 from zmqagents.cli.output import format_duration, format_time, print_json, print_note, print_table, progress
 from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import JobError, JobNotFoundError
-from zmqagents.runtime.durable.core.message import DurableMessage, Kind
-from zmqagents.runtime.durable.store.journal_records import Signal
-from zmqagents.runtime.durable.store.storage import MessageStore
-from zmqagents.runtime.inspection.reports import NOT_RETRIED, JobDetails, Repeats, TimelineEntry
-from zmqagents.runtime.inspection.stored import details_of, readable, summary_of
-from zmqagents.runtime.inspection.timeline import iso_time
+from zmqagents.runtime.api import administration
+from zmqagents.runtime.api.administration import CANCEL, RETRY, MessageFilter, Operator, OperatorAction, Subject
+from zmqagents.runtime.api.inspection import details_of, iso_time, readable, summary_of
+from zmqagents.runtime.api.records import DurableMessage, Kind, MessageStore, Signal
+from zmqagents.runtime.api.reports import NOT_RETRIED, JobDetails, Repeats, TimelineEntry
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore
 
@@ -47,7 +43,7 @@ class _RepeatedSteps:
         self._original = change
         self.change = change._replace(rewrite=self._rewrite) if change.done == RETRY.done else change
 
-    async def _rewrite(self, store: RecordStore, job: DurableMessage, now_ms: int) -> durable.Rewritten:
+    async def _rewrite(self, store: RecordStore, job: DurableMessage, now_ms: int) -> administration.Rewritten:
         rewritten = await self._original.rewrite(store, job, now_ms)
         self._by_key[job.key] = rewritten.repeats
         return rewritten
@@ -91,7 +87,9 @@ class Actions:
                 if 0 < limit < total:
                     heapq.heappop(newest)
             found = [one for _, _, one in sorted(newest)]
-            users = await durable.users_of(store, found) if self._subject is Subject.JOBS else [UNSET] * len(found)
+            users = (
+                await administration.users_of(store, found) if self._subject is Subject.JOBS else [UNSET] * len(found)
+            )
         if self._as_json:
             summaries = [
                 msgspec.to_builtins(replace(summary_of(one), user=user)) for one, user in zip(found, users, strict=True)
@@ -114,13 +112,15 @@ class Actions:
         await store.open()  # reads its clock
         now_ms = store.now_ms()
         if self._subject is Subject.DEAD_LETTERS:
-            candidates = durable.dead_letters(store)
+            candidates = administration.dead_letters(store)
         elif is_pending or self._subject is not Subject.JOBS or selection.state in ("queued", "running", "waiting"):
-            candidates = durable.pending_messages(store, selection.prefix)
+            candidates = administration.pending_messages(store, selection.prefix)
         else:
-            candidates = durable.messages_of(store, selection.prefix)
+            candidates = administration.messages_of(store, selection.prefix)
         matches = (one async for one in candidates if self._subject.covers(one) and selection.matches(one, now_ms))
-        async for message in matches if selection.user is None else durable.of_user(store, selection.user, matches):
+        async for message in (
+            matches if selection.user is None else administration.of_user(store, selection.user, matches)
+        ):
             yield message
 
     def _row(self, one: DurableMessage) -> tuple[str, ...]:
@@ -149,9 +149,9 @@ class Actions:
             found = sorted(filter(is_eligible, matches), key=lambda one: one.created_us)
             changed, refused = await self._change_each(records, repeated.change, found, is_eligible)
             ancestors = [*changed, *(one for one in matches if one.has_outcome)] if children else []
-            descendants = await durable.cancel_descendants(records, ancestors)
+            descendants = await administration.cancel_descendants(records, ancestors)
             if change is CANCEL:  # only now, or a parent that is about to be cancelled could act on its child's end
-                await durable.wake_parents(records, changed)
+                await administration.wake_parents(records, changed)
         skipped = len(found) - len(changed) - len(refused)
         if self._as_json:
             document = {"store": name, change.done: len(changed), "skipped": skipped, "refused": refused}
@@ -181,17 +181,17 @@ class Actions:
 
         async def change_or_refuse(one: DurableMessage, now_ms: int) -> None:
             try:
-                if await durable.change(records, one, is_eligible, change.rewrite, now_ms):
+                if await administration.change(records, one, is_eligible, change.rewrite, now_ms):
                     changed.append(one)
             except JobError as refusal:
                 refused.append({"agent": one.agent, "id": one.id, "reason": str(refusal)})
 
         page_ms = 0
         with progress(change.done, shown=not self._as_json) as advance:
-            for start in range(0, len(messages), durable.PAGE):
+            for start in range(0, len(messages), administration.PAGE):
                 # Hosts restore the order of submission only among a page of messages with one due time.
                 page_ms = max(records.clock.now_ms(), page_ms + 1)
-                batch = messages[start : start + durable.PAGE]
+                batch = messages[start : start + administration.PAGE]
                 await asyncio.gather(*(change_or_refuse(one, page_ms) for one in batch))
                 advance(len(batch))
         return changed, refused

@@ -1,4 +1,4 @@
-"""``zmqagents jobs check``: sets the application up in isolation, and prints what ``admin/job_check`` finds."""
+"""``zmqagents jobs check``: sets the application up in isolation, and prints what ``runtime/job_check`` finds."""
 
 from __future__ import annotations
 
@@ -17,17 +17,15 @@ import typer
 
 from zmqagents._secrets import redacted
 from zmqagents._text import printable
-from zmqagents.admin.job_check.checker import Group, JobChecker
-from zmqagents.admin.job_check.isolation import IsolatedRuntime
-from zmqagents.admin.job_check.replay import DryRun
 from zmqagents.cli.backup import load_export
 from zmqagents.cli.output import INDENT, print_json, progress
 from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.config import VARIABLES
+from zmqagents.conversations.hosting.agent import ConversationAgent
 from zmqagents.errors import ConfigError
 from zmqagents.runner.loading import describe_error, enter_setup, load
-from zmqagents.runtime.durable.attempt.handler import current_job_handler
+from zmqagents.runtime.api.job_check import DryRun, Group, IsolatedRuntime, JobChecker, current_job_handler
 from zmqagents.state import open_store
 from zmqagents.state.urls import url_of
 
@@ -62,7 +60,12 @@ async def check_jobs(
         runtime = IsolatedRuntime(open_store(f"{url_of(folder / 'copy.db')}?synchronous=normal"))
         stack.push_async_callback(runtime.close)
         checker = JobChecker(
-            source, runtime, await runtime.isolate(), timeout_s, allows_changed_arguments=allows_changed_arguments
+            source,
+            runtime,
+            await runtime.isolate(),
+            timeout_s,
+            conversation_class=ConversationAgent,
+            allows_changed_arguments=allows_changed_arguments,
         )
         sys.path.insert(0, str(app_dir))
         try:

@@ -19,9 +19,8 @@ from zmqagents.cli.session import run
 from zmqagents.cli.state import Cluster, Prefix, StoreUrl
 
 if TYPE_CHECKING:
-    from zmqagents.admin.actions import Subject
-    from zmqagents.admin.durable import MessageFilter, Moment
     from zmqagents.cli.job_actions import Actions
+    from zmqagents.runtime.api.administration import MessageFilter, Moment, Subject
 
 
 def _group(text: str) -> typer.Typer:
@@ -73,8 +72,8 @@ class Filters:
 
     def select(self, prefix: str, *, agent: str | None = None) -> MessageFilter:
         """The filter of these options and arguments. Raises typer.BadParameter."""
-        from zmqagents.admin.durable import MessageFilter
-        from zmqagents.runtime.durable.core.message import Kind
+        from zmqagents.runtime.api.administration import MessageFilter
+        from zmqagents.runtime.api.records import Kind
 
         kind, state = getattr(self, "kind", None), getattr(self, "status", None)
         return MessageFilter(
@@ -147,7 +146,7 @@ class DeadLetterFilters(Filters):
 
 
 def _parse_moment(text: str, option: str) -> Moment:
-    from zmqagents.admin.durable import Moment
+    from zmqagents.runtime.api.administration import Moment
 
     if age := re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([smhd])", text):
         return Moment(round(float(age[1]) * _UNITS_S[age[2]] * 1_000), is_age=True)
@@ -162,7 +161,7 @@ def _examples(*lines: str) -> str:
 
 
 def _subject_of(app: typer.Typer) -> Subject:
-    from zmqagents.admin.actions import Subject
+    from zmqagents.runtime.api.administration import Subject
 
     return Subject[_SUBJECTS[app].upper().replace("-", "_")]
 
@@ -356,7 +355,7 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
         as_json: AsJson = False,
         verbose: Verbose = False,
     ) -> None:
-        from zmqagents.admin.actions import change_for, redo_from
+        from zmqagents.runtime.api.administration import change_for, redo_from
 
         is_bulk = everything or filters != narrowed()
         if is_bulk == (message_id is not None):

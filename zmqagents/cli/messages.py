@@ -15,11 +15,10 @@ from zmqagents._text import check_text
 from zmqagents.admin.raw import JSON, json_message, json_payload
 from zmqagents.config import DEFAULT_MESSAGE_BYTES
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.cluster.membership import PeerInfo
-from zmqagents.runtime.durable.jobs.steps import check_name
-from zmqagents.runtime.durable.store.journal_records import Signal
-from zmqagents.runtime.serialization.content_types import TAGGED_JSON, read_as
-from zmqagents.runtime.serialization.values import NULL_NAME
+from zmqagents.runtime.api.jobs import check_name
+from zmqagents.runtime.api.monitoring import PeerInfo
+from zmqagents.runtime.api.records import Signal
+from zmqagents.runtime.api.serialization import NULL_NAME, TAGGED_JSON, read_as
 
 T = TypeVar("T")
 

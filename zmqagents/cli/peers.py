@@ -10,8 +10,8 @@ from msgspec import to_builtins
 from zmqagents.admin.hosts import ReleaseLag, describe_lags, release_lags, status_of
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.target import Target
-from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.monitoring import HostedAgents, PeerInfo
 
 QUIET_S = 0.3  # by then, discovered processes are connected on any usual network
 POLL_S = 0.02

@@ -14,8 +14,7 @@ from zmqagents.cli.messages import incompatible_hosts_hint, read_id, read_messag
 from zmqagents.cli.output import print_json, print_note
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.target import Target
-from zmqagents.runtime.events.dead_letters import DeadLetter
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import DeadLetter, ZmqAgentRuntime
 
 POLL_S = 0.05
 

@@ -95,7 +95,7 @@ def report(error: BaseException, *, as_json: bool, verbose: bool) -> int:
 
 
 def _remote_traceback(error: BaseException) -> str | None:
-    from zmqagents.runtime.serialization.exceptions import RemoteTraceback
+    from zmqagents.runtime.api.serialization import RemoteTraceback
 
     if isinstance(error, RemoteCallError):
         return error.remote_traceback

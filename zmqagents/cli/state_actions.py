@@ -13,20 +13,15 @@ from datetime import datetime, timezone
 import msgspec
 import typer
 
-from zmqagents.admin import durable
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.messages import read_id
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.config import make_config
-from zmqagents.runtime.durable.core.message import DurableMessage, Kind
-from zmqagents.runtime.durable.hosts.heartbeats import live_clusters
-from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in, set_owner
-from zmqagents.runtime.durable.retention import owns_anything
-from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, reminder_row_of
-from zmqagents.runtime.durable.store.storage import MessageStore, by_prefix
-from zmqagents.runtime.legacy import reminders
+from zmqagents.runtime.api import administration
+from zmqagents.runtime.api.administration import CLAIM_KEY, live_clusters, owner_in, owns_anything, reminders, set_owner
+from zmqagents.runtime.api.records import REMINDER_ROWS, DurableMessage, Kind, MessageStore, by_prefix, reminder_row_of
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.store import Store
 
@@ -63,7 +58,7 @@ async def reminders_of(
             yield reminders.decode(value)
         except (ValueError, msgspec.DecodeError):
             damaged(key)
-    async for row in durable.reminders_of(store, prefix):
+    async for row in administration.reminders_of(store, prefix):
         if reminder_row_of(row.agent, row.name) not in rows:  # an imported row replaces the record when it is migrated
             yield row
 
@@ -83,7 +78,7 @@ async def list_agents(target: StoreTarget, prefix: str, *, as_json: bool) -> Non
 async def list_reminders(target: StoreTarget, prefix: str, *, as_json: bool) -> None:
     """Print the pending reminders. Raises typer.Exit if that fails."""
     async with target.opened() as (store, name):
-        messages = durable.messages_of(store, prefix)
+        messages = administration.messages_of(store, prefix)
         by_key = {one.key: one async for one in messages if one.kind is Kind.REMINDER and one.is_pending}
         rows = [row.reminder() async for row in reminders_of(store, prefix)]
     by_key |= {row.key: row for row in rows}
@@ -148,7 +143,7 @@ async def forget_agents(target: StoreTarget, agents: Sequence[str], *, as_json: 
         if unknown:
             raise CommandError(f"{name} has no state of {', '.join(unknown)}; nothing was forgotten")
         for key in keys:
-            await durable.forget(store, MessageStore(store), key)
+            await administration.forget(store, MessageStore(store), key)
     if as_json:
         print_json({"forgotten": keys})
     else:
@@ -179,7 +174,7 @@ async def claim_store(target: StoreTarget, cluster: str | None, *, release: bool
 async def forget_user(target: StoreTarget, user_id: str, *, as_json: bool) -> None:
     """Delete all that a user owns. Raises typer.Exit if there is nothing, since the id may be misspelt."""
     async with target.opened() as (store, name):
-        count = await durable.forget_user(store, user_id)
+        count = await administration.forget_user(store, user_id)
     if not count:
         raise CommandError(f"{name} has nothing of the user {user_id!r}")
     if as_json:

@@ -28,8 +28,8 @@ from zmqagents.admin.monitor import (
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.peers import settled_peers
 from zmqagents.cli.target import Target
-from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.telemetry.stats import BOUNDS_S, CANCELLED
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.monitoring import BOUNDS_S, CANCELLED
 
 PERIOD_S = 1.0
 OTHER_COLUMNS_CHARS = 56  # what the columns beside a process name need

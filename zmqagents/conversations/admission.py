@@ -3,7 +3,7 @@
 ``ConversationAgent`` gathers what is recorded outside the transcript, calls ``admit``, and performs the result.
 
 Three refusals are not made here, because each depends on a write. An approver's decision is checked as it is bound to
-the turn, and a ``Precedent`` as it is set (``hosting/approvers.py``): of two hosts that race, only one may act on a
+the turn, and a ``UsedDecision`` as it is set (``hosting/approvers.py``): of two hosts that race, only one may act on a
 decision. A job finds that a later one has got further as it copies that one's journal (``hosting/answering.py``).
 """
 
@@ -43,9 +43,9 @@ from zmqagents.errors import (
     JobError,
     UnsupportedError,
 )
-from zmqagents.runtime.context import User, current_user
-from zmqagents.runtime.durable.replay.outcomes import StoredJournal
-from zmqagents.runtime.durable.store.approvals import Approval, check_approval
+from zmqagents.runtime.api.approvals import Approval, check_approval
+from zmqagents.runtime.api.replay import StoredJournal
+from zmqagents.runtime.api.users import User, current_user
 
 
 @dataclass(frozen=True)

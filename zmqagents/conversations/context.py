@@ -49,8 +49,8 @@ from zmqagents.conversations.replay.recorded import text_of
 from zmqagents.conversations.replay.recording import Recording, StepArguments
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
-from zmqagents.runtime.durable.jobs.steps import allow_waits
-from zmqagents.runtime.durable.store.approvals import check_group
+from zmqagents.runtime.api.approvals import check_group
+from zmqagents.runtime.api.current_job import allow_waits
 
 logger = logging.getLogger("zmqagents")
 

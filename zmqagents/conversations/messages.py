@@ -19,9 +19,9 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from zmqagents.runtime.context import User
-from zmqagents.runtime.durable.store.approvals import to_json as to_json  # noqa: PLC0414 - adapters import it from here
-from zmqagents.runtime.serialization.json_codecs import JsonSerializer
+from zmqagents.runtime.api.serialization import JsonSerializer
+from zmqagents.runtime.api.serialization import to_json as to_json  # noqa: PLC0414 - adapters import it from here
+from zmqagents.runtime.api.users import User
 
 T = TypeVar("T")
 

@@ -12,8 +12,8 @@ from types import NoneType
 from typing import Any
 
 from zmqagents._tasks import setting
-from zmqagents.runtime.context import acting_as
-from zmqagents.runtime.serialization.state import JsonList
+from zmqagents.runtime.api.serialization import JsonList
+from zmqagents.runtime.api.users import acting_as
 
 _IMMUTABLE = frozenset({str, int, float, bool, NoneType})
 

@@ -19,11 +19,10 @@ from autogen_core import AgentId
 
 from zmqagents._platform import environment
 from zmqagents.errors import JobError
-from zmqagents.runtime.durable.jobs.handle import Job, JobStatus
-from zmqagents.runtime.durable.jobs.steps import stand_back
-from zmqagents.runtime.durable.replay.operations import new_id
-from zmqagents.runtime.durable.store.journal_records import GO_AHEAD
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.current_job import postpone
+from zmqagents.runtime.api.jobs import Job, JobStatus
+from zmqagents.runtime.api.replay import GO_AHEAD, new_id
 
 UNFINISHED: Final = ("queued", "running", "waiting")
 
@@ -91,4 +90,4 @@ class TurnOrder:
             await wake(jobs[1:])
             return
         age_s = environment.current.wall_us() / 1e6 - own.submitted.timestamp()
-        await stand_back(min(max(age_s / 2, _MIN_WAIT_S), _MAX_WAIT_S))
+        await postpone(min(max(age_s / 2, _MIN_WAIT_S), _MAX_WAIT_S))

@@ -20,7 +20,7 @@ from pydantic import BaseModel, PydanticUserError, TypeAdapter
 
 from zmqagents.conversations.objects import copied
 from zmqagents.errors import ConfigError, SerializationError
-from zmqagents.runtime.serialization.state import decode_state, encode_state
+from zmqagents.runtime.api.serialization import decode_state, encode_state
 
 
 class PersistedFields:

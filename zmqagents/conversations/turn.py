@@ -17,7 +17,7 @@ from autogen_core import CancellationToken
 
 from zmqagents._tasks import Exit, catch_exit, create_task, result_or_exit
 from zmqagents._text import check_text
-from zmqagents.runtime.context import User, current_actor, current_user
+from zmqagents.runtime.api.users import User, current_actor, current_user
 
 logger = logging.getLogger("zmqagents")
 

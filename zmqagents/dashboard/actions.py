@@ -9,14 +9,13 @@ from typing import Annotated, Literal, TypeAlias, TypeVar
 from msgspec import Meta, Struct
 
 from zmqagents._text import MAX_TEXT_CHARS, counted, printable
-from zmqagents.admin.actions import Operator, RedoPreview, Subject, change_for, redo_from
 from zmqagents.admin.inspection import StoreOpener
 from zmqagents.admin.raw import json_payload
 from zmqagents.errors import JobError, JobNotFoundError, ZmqAgentsError
-from zmqagents.runtime.durable.core.message import DurableMessage, Kind, Payload
-from zmqagents.runtime.durable.jobs.steps import check_name
-from zmqagents.runtime.durable.store.journal_records import Signal
-from zmqagents.runtime.inspection.stored import summary_of
+from zmqagents.runtime.api.administration import Operator, RedoPreview, Subject, change_for, redo_from
+from zmqagents.runtime.api.inspection import summary_of
+from zmqagents.runtime.api.jobs import check_name
+from zmqagents.runtime.api.records import DurableMessage, Kind, Payload, Signal
 
 Name = Annotated[str, Meta(min_length=1, max_length=MAX_TEXT_CHARS)]
 

@@ -19,9 +19,8 @@ from msgspec import Struct
 from zmqagents._tasks import create_task
 from zmqagents.admin.hosts import ReleaseLag, release_lags, served_types, status_of
 from zmqagents.admin.monitor import POLL_ERRORS
-from zmqagents.runtime.cluster.membership import PeerInfo
-from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.telemetry.stats import Stats
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.monitoring import PeerInfo, Stats
 
 INTERVAL_S = 1.0
 IDLE_INTERVAL_S = 2.0

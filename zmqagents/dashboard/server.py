@@ -34,7 +34,7 @@ from zmqagents.admin.raw import DEFAULT
 from zmqagents.dashboard.actions import Action, RedoAction, StoreActions
 from zmqagents.dashboard.feed import SampleFeed
 from zmqagents.errors import ConfigError, StoreError, ZmqAgentsError
-from zmqagents.runtime.inspection.reports import Inspection, ListRequest, RequestSummary
+from zmqagents.runtime.api.reports import Inspection, ListRequest, RequestSummary
 
 if TYPE_CHECKING:
     from starlette.requests import Request

@@ -33,13 +33,12 @@ from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings
 from zmqagents.runner.reloading import ReloadingSupervisor
-from zmqagents.runtime.context import User
-from zmqagents.runtime.durable.core.message import Kind
-from zmqagents.runtime.durable.jobs.handle import Job
-from zmqagents.runtime.durable.store.approvals import OpenRequest, read_all
-from zmqagents.runtime.durable.store.schema import APPROVALS, key_of
-from zmqagents.runtime.inspection.stored import details_of, expanded, readable, request_summary_of
-from zmqagents.runtime.runtime import internals_of
+from zmqagents.runtime.api.approvals import OpenRequest, read_all
+from zmqagents.runtime.api.client import internals_of
+from zmqagents.runtime.api.inspection import details_of, expanded, readable, request_summary_of
+from zmqagents.runtime.api.jobs import Job
+from zmqagents.runtime.api.records import APPROVALS, Kind, key_of
+from zmqagents.runtime.api.users import User
 from zmqagents.state.group_commit import GroupCommit
 
 MAX_BODY_BYTES = 32 << 20  # photos, in Base64

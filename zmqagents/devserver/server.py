@@ -27,7 +27,7 @@ from zmqagents.runner.release import ReleasePaths
 from zmqagents.runner.reloading import ReloadingSupervisor
 from zmqagents.runner.slots import Slots
 from zmqagents.runner.tracebacks import fold_logged_tracebacks
-from zmqagents.runtime.durable.hosts.heartbeats import announce_stop_of
+from zmqagents.runtime.api.administration import announce_stop_of
 
 START_TIMEOUT_S = 120.0
 SHUTDOWN_S = 1  # for requests in flight, whose worker has stopped by then

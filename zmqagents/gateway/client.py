@@ -9,7 +9,7 @@ from autogen_core import AgentId, Subscription
 
 from zmqagents._text import check_text
 from zmqagents.gateway.worker import GrpcWorker, WorkerAgent
-from zmqagents.runtime.activations.placement import placement
+from zmqagents.runtime.api.agents import placement
 
 MAX_REGISTERED = 10_000  # types, and subscriptions; a record of the cluster holds 40,000
 

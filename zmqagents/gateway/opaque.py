@@ -9,8 +9,7 @@ from autogen_core import UnknownPayload
 
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload
-from zmqagents.runtime.serialization.json_text import LongText
-from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
+from zmqagents.runtime.api.serialization import Accepts, LongText, PayloadRegistry
 
 
 class OpaquePayload(UnknownPayload):

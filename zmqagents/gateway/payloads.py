@@ -9,7 +9,7 @@ from autogen_ext.runtimes.grpc.protos.cloudevent_pb2 import CloudEvent
 
 from zmqagents.gateway.runtime import JSON, PROTOBUF, OpaquePayload
 from zmqagents.gateway.tracing import current_headers
-from zmqagents.runtime.serialization.exceptions import wire_text
+from zmqagents.runtime.api.serialization import wire_text
 
 PYTHON_READS = JSON, PROTOBUF
 DOTNET_READS = (PROTOBUF,)

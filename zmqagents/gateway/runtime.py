@@ -14,10 +14,8 @@ from zmqagents.errors import ConfigError
 from zmqagents.gateway.opaque import OpaquePayload, OpaquePayloads
 from zmqagents.gateway.tracing import tracer_provider
 from zmqagents.protocol.members.placement import Policy
-from zmqagents.runtime.identities import agent_key
-from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.serialization.content_types import JSON, PROTOBUF
-from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.api.client import ZmqAgentRuntime, agent_key
+from zmqagents.runtime.api.serialization import JSON, PROTOBUF, PayloadRegistry
 
 __all__ = ["JSON", "PROTOBUF", "OpaquePayload", "OpaqueRuntime"]
 

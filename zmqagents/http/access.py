@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 
 from zmqagents.http.problems import ProblemError
-from zmqagents.runtime.context import User, user_prefix
+from zmqagents.runtime.api.users import User, user_prefix
 
 USER = "zmqagents.user"
 """The member of the ASGI scope that holds the user's id; None without authentication."""

@@ -26,11 +26,9 @@ from zmqagents.http.problems import ProblemError, call_problem, job_problem
 from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.settings import AppSettings
-from zmqagents.runtime.durable.jobs.handle import Job
-from zmqagents.runtime.durable.jobs.steps import MAX_NAME_CHARS, check_name
-from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.serialization import content_types
-from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.jobs import MAX_NAME_CHARS, Job, check_name
+from zmqagents.runtime.api.serialization import PayloadRegistry, content_types
 
 TYPE_HEADER = "Message-Type"
 DEFAULT_PAGE = 50

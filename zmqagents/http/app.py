@@ -30,8 +30,8 @@ from zmqagents.http.settings import AppSettings, Authenticate
 from zmqagents.http.shares import UserShares
 from zmqagents.http.turns import ConversationService
 from zmqagents.http.users import UserRoutes
-from zmqagents.runtime.durable.jobs.client import Retry
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.jobs import Retry
 
 
 def create_app(

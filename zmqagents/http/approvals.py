@@ -22,13 +22,18 @@ from zmqagents.http.bodies import invalid_field, json_response, read_struct
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings
-from zmqagents.runtime.context import current_user
-from zmqagents.runtime.durable.core.message import NEVER_MS
-from zmqagents.runtime.durable.jobs.client import JobOptions
-from zmqagents.runtime.durable.jobs.handle import time_of
-from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
-from zmqagents.runtime.durable.store.approvals import ID_PATTERN, Answer, OpenRequest, opened_ms
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.approvals import (
+    DECIDE,
+    ID_PATTERN,
+    LIST_APPROVALS,
+    Answer,
+    InboxRequest,
+    OpenRequest,
+    opened_ms,
+)
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.jobs import NEVER_MS, JobOptions, time_of
+from zmqagents.runtime.api.users import current_user
 
 DEFAULT_APPROVALS = 50
 MAX_APPROVALS = 200  # on one page
@@ -47,7 +52,7 @@ class FailedDecision(Struct):
     @classmethod
     def of(cls, request: OpenRequest) -> FailedDecision | None:
         """That of an open request, if it has one."""
-        if (precedent := request.content.precedent) is not None:
+        if (precedent := request.content.used_decision) is not None:
             return cls(precedent.verdict.user, time_of(precedent.verdict.decided_ms), precedent.answer, binding=True)
         if (verdict := request.approval.verdict) is not None:
             return cls(verdict.user, time_of(verdict.decided_ms), request.content.answer, binding=False)

@@ -19,8 +19,7 @@ from starlette.responses import Response
 
 from zmqagents._text import abridged
 from zmqagents.http.problems import ProblemError
-from zmqagents.runtime.serialization import content_types
-from zmqagents.runtime.serialization.tagged.compiler import simplified
+from zmqagents.runtime.api.serialization import content_types, simplified
 
 T = TypeVar("T")
 

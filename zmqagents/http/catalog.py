@@ -12,8 +12,7 @@ from jsonschema_rs import Draft202012Validator, ValidationError
 from zmqagents._tasks import create_task
 from zmqagents.http.bodies import invalid_field
 from zmqagents.http.problems import ProblemError
-from zmqagents.runtime.calls.agent_operations import MessageSchemas, Schema, TypeSchemas
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.client import MessageSchemas, Schema, TypeSchemas, ZmqAgentRuntime, internals_of
 
 STALE_AFTER_S = 1.0  # how long a busy new host delays requests; then the earlier schemas serve
 DESCRIBE_TIMEOUT_S = 15.0

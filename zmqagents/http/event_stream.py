@@ -22,7 +22,7 @@ from zmqagents._logging import get_logger
 from zmqagents._tasks import create_task, try_set_exception, try_set_result
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.http.problems import ProblemError
-from zmqagents.runtime.durable.jobs.client import until
+from zmqagents.runtime.api.jobs import until
 
 logger = get_logger("zmqagents.http")
 

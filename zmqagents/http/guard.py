@@ -22,8 +22,8 @@ from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.routing import BODY, own_path
 from zmqagents.http.settings import AppSettings
 from zmqagents.http.shares import UserShares
-from zmqagents.runtime.context import User, acting_as
-from zmqagents.runtime.durable.jobs.client import until
+from zmqagents.runtime.api.jobs import until
+from zmqagents.runtime.api.users import User, acting_as
 
 Refuse = Callable[[Request, ProblemError], Response]
 _Headers = dict[bytes, bytes]

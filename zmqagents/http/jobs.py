@@ -15,7 +15,7 @@ from starlette.responses import Response
 from zmqagents.http.bodies import encode_json, invalid_field
 from zmqagents.http.event_stream import EventStream
 from zmqagents.http.problems import job_problem
-from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
+from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus
 
 LAST_EVENT_ID = "done"
 EVENT_ID_PATTERN = f"^([0-9]{{1,18}}|{LAST_EVENT_ID})?$"

@@ -26,8 +26,8 @@ from zmqagents.http.problems import MEDIA_TYPE, STATUSES
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.settings import AppSettings
 from zmqagents.http.users import LIST_CURSOR_PATTERN, ConversationPage
-from zmqagents.runtime.calls.agent_operations import Schema
-from zmqagents.runtime.durable.store import approvals
+from zmqagents.runtime.api import approvals
+from zmqagents.runtime.api.client import Schema
 
 _COMPONENTS = "#/components/schemas/"
 _TEXT = {"type": "string"}

@@ -13,7 +13,7 @@ from zmqagents.http.guard import HEALTH_PATH, READY_PATH
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 
 _NO_HOST = (  # anyone can read it, so it names no cluster, address or type
     "the server has not yet seen a worker that hosts any of its agents: check that one is running, that both have the"

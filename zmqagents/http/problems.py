@@ -17,7 +17,7 @@ from starlette.responses import JSONResponse, Response
 from zmqagents import errors
 from zmqagents._logging import get_logger
 from zmqagents._text import printable
-from zmqagents.runtime.durable.jobs.handle import Job, JobStatus
+from zmqagents.runtime.api.jobs import Job, JobStatus
 
 logger = get_logger("zmqagents.http")
 

@@ -29,11 +29,9 @@ from zmqagents.http.access import user_key
 from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError, lacks_jobs
 from zmqagents.http.settings import AppSettings
-from zmqagents.runtime.context import current_user
-from zmqagents.runtime.durable.jobs.handle import Job
-from zmqagents.runtime.inspection.summaries import BytesRequest
-from zmqagents.runtime.operations.requests import UNREACHABLE
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.client import UNREACHABLE, BytesRequest, ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.jobs import Job
+from zmqagents.runtime.api.users import current_user
 
 COUNT_VALID_S = 1.0
 JOB_BYTES_VALID_S = 3_600.0

@@ -13,8 +13,8 @@ from starlette.requests import Request
 from zmqagents._secrets import quoted
 from zmqagents.config import DEFAULT_RETENTION_S, check_number
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.context import User
-from zmqagents.runtime.durable.jobs.client import Retry
+from zmqagents.runtime.api.jobs import Retry
+from zmqagents.runtime.api.users import User
 
 Authenticate: TypeAlias = Callable[[Request], User | str | Awaitable[User | str | None] | None]
 

@@ -26,7 +26,7 @@ from zmqagents._secrets import masked
 from zmqagents.errors import ConfigError
 from zmqagents.http.access import IS_REVOKED
 from zmqagents.http.token_lines import credential_lines, users_by_token
-from zmqagents.runtime.context import User
+from zmqagents.runtime.api.users import User
 
 logger = get_logger()
 

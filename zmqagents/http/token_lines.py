@@ -11,7 +11,7 @@ from zmqagents._input import BOM, strip_quotes
 from zmqagents._logging import get_logger
 from zmqagents._secret_files import readings
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.context import User
+from zmqagents.runtime.api.users import User
 
 logger = get_logger()
 

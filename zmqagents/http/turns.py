@@ -40,9 +40,9 @@ from zmqagents.http.problems import ProblemError
 from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.settings import AppSettings
 from zmqagents.http.shares import UserShares
-from zmqagents.runtime.context import current_user
-from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.jobs import Job, list_jobs
+from zmqagents.runtime.api.users import current_user
 
 T = TypeVar("T")
 

@@ -18,9 +18,7 @@ from zmqagents.http.bodies import invalid_field, json_response
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.turns import ConversationService
-from zmqagents.runtime.activations.summaries import place_of
-from zmqagents.runtime.inspection.summaries import LatestRequest
-from zmqagents.runtime.runtime import internals_of
+from zmqagents.runtime.api.client import LatestRequest, internals_of, place_of
 
 LIST_CURSOR_PATTERN = "^([0-9A-F]{2})+$"
 _TIME = re.compile(rb"[0-9-]{10}T[0-9:.]{12}\+00:00")  # as a turn stores it

@@ -15,22 +15,16 @@ import hashlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from zmqagents.langgraph import lists
+from zmqagents.langgraph_log.entries import Stored, pieces_of
 
 HEADER_BYTES = 5  # the longest header of a MessagePack array, map or string
 MIN_SHARED_BYTES = 256  # a reference takes about 100
 MAX_SEARCHES = 16  # per value; a superstep can have thousands of writes
-
-Stored: TypeAlias = str | list[Any]
-"""The JSON form of a serialized value: either ``"<format>:<base64>"`` or ``[format, piece, piece, ...]``.
-
-The pieces are concatenated to get the bytes. Each piece is either Base64 text or a reference ``[key, offset]``, which
-stands for ``content[offset:]`` of the blob with that key.
-"""
 
 
 @dataclass(eq=False)
@@ -104,10 +98,7 @@ class Blob:
 
         The JSON form may refer to other blobs by key. ``known`` maps those keys to the blobs.
         """
-        if isinstance(stored, str):
-            kind, _, encoded = stored.rpartition(":")
-            return cls(kind, base64.b64decode(encoded))
-        kind, *pieces = stored
+        kind, *pieces = pieces_of(stored)
         contents = [
             base64.b64decode(piece) if isinstance(piece, str) else known[piece[0]].whole_content()[piece[1] :]
             for piece in pieces

@@ -20,10 +20,10 @@ from typing_extensions import is_typeddict
 from zmqagents.conversations import TurnContext
 from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.values import add_services
-from zmqagents.langgraph.entries import Entry
 from zmqagents.langgraph.tasks import Graph, Task
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
-from zmqagents.runtime.durable.replay.digests import add_run_contexts
+from zmqagents.langgraph_log.entries import Entry
+from zmqagents.runtime.api.current_job import warn_of_tool_change
+from zmqagents.runtime.api.replay import add_run_contexts
 
 add_services(Runnable)
 add_run_contexts(Runtime, ToolRuntime)

@@ -27,10 +27,10 @@ from langgraph.constants import END, START
 from langgraph.types import Command
 
 from zmqagents.langgraph import internals
-from zmqagents.langgraph.blobs import Blob, Stored
-from zmqagents.langgraph.entries import Entry
+from zmqagents.langgraph.blobs import Blob
 from zmqagents.langgraph.recorder import Recorder
 from zmqagents.langgraph.saver import CheckpointRecord, Place, TurnSaver
+from zmqagents.langgraph_log.entries import Entry, Stored
 
 logger = logging.getLogger("zmqagents")
 

@@ -35,9 +35,8 @@ from zmqagents.errors import MessageTooLargeError
 from zmqagents.langgraph.context import ContextLog, paths_in
 from zmqagents.langgraph.memos import Kind, Memo, Memos, without
 from zmqagents.langgraph.tasks import Task, TaskParts, current_prefix, current_task, digest_of_tool, running_tasks
-from zmqagents.runtime.durable.core.message import MAX_ERROR_CHARS
-from zmqagents.runtime.durable.jobs.steps import show_discarded_step, warn_of_tool_change
-from zmqagents.runtime.events.storage import step_prefix
+from zmqagents.runtime.api.current_job import show_discarded_step, warn_of_tool_change
+from zmqagents.runtime.api.replay import MAX_ERROR_CHARS, step_prefix
 
 MAX_THREAD_WAIT_S = 1.0  # for the event loop, which may itself be waiting for this thread
 

@@ -25,9 +25,10 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.types import Interrupt
 
 from zmqagents.langgraph import internals
-from zmqagents.langgraph.blobs import Blob, Stored, keys_in
+from zmqagents.langgraph.blobs import Blob, keys_in
 from zmqagents.langgraph.lists import Blocks
 from zmqagents.langgraph.memos import Memos
+from zmqagents.langgraph_log.entries import Stored
 
 LongLists: TypeAlias = Mapping[tuple[str, str], Blocks]
 """A cache of the long lists in a graph's state, such as the message history.

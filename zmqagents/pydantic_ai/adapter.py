@@ -51,7 +51,7 @@ from zmqagents.pydantic_ai.frontend import FrontendTools
 from zmqagents.pydantic_ai.hooks import ToolHooks
 from zmqagents.pydantic_ai.shared_state import StateSharing, deps_with_state, state_model_of
 from zmqagents.pydantic_ai.steps import StepRecorder, progress, recording_delegates
-from zmqagents.runtime.serialization.state import JsonList, is_json
+from zmqagents.runtime.api.serialization import JsonList, is_json
 
 _URLS: dict[str, Any] = {"audio": AudioUrl, "image": ImageUrl, "video": VideoUrl}
 _OWN_ARGUMENTS = {"message_history", "infer_name"}

@@ -17,7 +17,7 @@ from pydantic_ai import RunContext
 from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext, current_context
 from zmqagents.pydantic_ai.outputs import is_loaded, state_owners
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
+from zmqagents.runtime.api.current_job import warn_of_tool_change
 
 _STATE_WARNING = (
     "a replayed call {} a CapabilityState of {}, which is not restored: keep that data in deps, or use it only in tool"

@@ -50,8 +50,8 @@ from zmqagents.pydantic_ai.outputs import (
 from zmqagents.pydantic_ai.records import SIGNALS, ToolOutcome, dump_outcome, load_outcome, outcome_without_effects
 from zmqagents.pydantic_ai.threads import ThreadedCalls
 from zmqagents.pydantic_ai.waiting import WaitableCall
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
-from zmqagents.runtime.durable.replay.digests import add_run_contexts
+from zmqagents.runtime.api.current_job import warn_of_tool_change
+from zmqagents.runtime.api.replay import add_run_contexts
 
 T = TypeVar("T")
 

@@ -15,7 +15,7 @@ from pydantic_ai import RunContext
 
 from zmqagents.conversations.context import MAX_SETTLE_S
 from zmqagents.pydantic_ai.compat import is_synchronous
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
+from zmqagents.runtime.api.current_job import warn_of_tool_change
 
 _enclosing: ContextVar[tuple[ThreadedCalls, ...]] = ContextVar("zmqagents_pydantic_ai_enclosing_runs", default=())
 

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext
-from zmqagents.runtime.events.storage import step_prefix
+from zmqagents.runtime.api.replay import step_prefix
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ import logging
 import re
 from itertools import groupby
 
-from zmqagents.runtime.telemetry.watchdog import is_library_file
+from zmqagents.runtime.api.monitoring import is_library_file
 
 # In an exception group or a remote traceback, each line has a margin of bars.
 _FRAME = r'(?P<margin>[ |]*)  File "(?P<file>[^"\n]+)", line .*\n(?:(?P=margin)  (?:  |\[Previous line).*\n)*'

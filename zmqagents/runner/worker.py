@@ -23,7 +23,7 @@ from zmqagents.runner.control import HEARTBEAT_S, Inventory, Launch, Report
 from zmqagents.runner.footprint import FootprintRecorder
 from zmqagents.runner.loading import enter_setup
 from zmqagents.runner.tracebacks import fold_logged_tracebacks
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime
 
 logger = get_logger()
 
@@ -64,7 +64,7 @@ async def serve(
 def _inventory_of(runtime: ZmqAgentRuntime) -> Inventory:
     from zmqagents.conversations.hosting.agent import ConversationAgent  # noqa: PLC0415 - other workers may never need them
     from zmqagents.conversations.turn import agent_type, conversation_type  # noqa: PLC0415
-    from zmqagents.runtime.durable.store.reports import reporter_type  # noqa: PLC0415
+    from zmqagents.runtime.api.records import reporter_type  # noqa: PLC0415
 
     classes = runtime._registry.catalog.factories.classes.values()  # noqa: SLF001 - not part of the public interface
     names = {cls.hosting.name for cls in classes if cls is not None and issubclass(cls, ConversationAgent)} - {""}

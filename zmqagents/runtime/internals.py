@@ -19,11 +19,11 @@ from zmqagents.runtime.durable.replay.outcomes import StoredJournal
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.store.reports import OutcomeReport, reminder_of
-from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, record_of, versioned
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.inspection.summaries import StateSummaries
 from zmqagents.runtime.lifecycle import Lifecycle
+from zmqagents.runtime.schema import key_of
 from zmqagents.runtime.wiring import Registry
 from zmqagents.state.records import Write
 

@@ -28,7 +28,7 @@ from zmqagents.testing.outcomes import CrashOutcome
 if TYPE_CHECKING:
     import pytest
 
-    from zmqagents.runtime.runtime import ZmqAgentRuntime
+    from zmqagents.runtime.api.client import ZmqAgentRuntime
 
 try:
     from pytest_asyncio import fixture

@@ -21,8 +21,8 @@ from zmqagents.state.urls import url_of
 if TYPE_CHECKING:
     from types import TracebackType
 
-    from zmqagents.runtime.durable.service import DurableService
-    from zmqagents.runtime.runtime import ZmqAgentRuntime
+    from zmqagents.runtime.api.client import ZmqAgentRuntime
+    from zmqagents.runtime.api.testing import DurableService
 
 
 class ReplayWarning(UserWarning):
@@ -54,7 +54,7 @@ class AgentCluster:
             **settings: Settings for this runtime alone. Environment variables are ignored. It has a store only with
                 ``state``.
         """
-        from zmqagents.runtime.runtime import ZmqAgentRuntime  # noqa: PLC0415 - AutoGen only where it is used
+        from zmqagents.runtime.api.client import ZmqAgentRuntime  # noqa: PLC0415 - AutoGen only where it is used
 
         number = len(self._runtimes)
         if number == len(self._ports):
@@ -97,8 +97,8 @@ class AgentCluster:
             TimeoutError: A job or reminder has run for ``timeout_s``.
             RuntimeError: No runtime of this cluster has a built-in store.
         """
-        from zmqagents.runtime import validation  # noqa: PLC0415 - AutoGen only where it is used
-        from zmqagents.runtime.durable.time_skipping import TimeSkipper  # noqa: PLC0415
+        from zmqagents.runtime.api.client import validation  # noqa: PLC0415 - AutoGen only where it is used
+        from zmqagents.runtime.api.testing import TimeSkipper  # noqa: PLC0415
 
         duration_s = duration.total_seconds() if isinstance(duration, timedelta) else duration
         duration_ms = validation.as_milliseconds("duration", duration_s)

@@ -14,7 +14,7 @@ from zmqagents.testing.cluster import AgentCluster, ReplayWarning
 from zmqagents.testing.outcomes import CrashOutcome
 
 if TYPE_CHECKING:
-    from zmqagents.runtime.runtime import ZmqAgentRuntime
+    from zmqagents.runtime.api.client import ZmqAgentRuntime
 
 SUMMARY_PREFIX = "crash_test passed"
 

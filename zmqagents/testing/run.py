@@ -20,10 +20,8 @@ from typing import Any, NamedTuple, cast
 from zmqagents._logging import get_logger
 from zmqagents._tasks import cancel_and_wait, create_task, setting
 from zmqagents.errors import PeerLost
-from zmqagents.runtime.durable.introspection import suspended_frames
-from zmqagents.runtime.durable.service import DurableService
-from zmqagents.runtime.durable.time_skipping import POLL_S
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.testing import POLL_S, DurableService, suspended_frames
 from zmqagents.state import file_of
 from zmqagents.state.sqlite import SqliteStore
 from zmqagents.testing import effects

@@ -11,11 +11,19 @@ import msgspec
 
 from zmqagents.conversations.history.stored_turns import entries_of
 from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcript
-from zmqagents.runtime.durable.core.entries import Entry, label_of
-from zmqagents.runtime.durable.core.message import DurableMessage
-from zmqagents.runtime.durable.store.schema import ENTRIES, MAILBOX, MESSAGE, REMINDER_ROWS, split_key
-from zmqagents.runtime.durable.store.storage import message_of, messages_in
-from zmqagents.runtime.serialization.state import decode_state
+from zmqagents.runtime.api.records import (
+    ENTRIES,
+    MAILBOX,
+    MESSAGE,
+    REMINDER_ROWS,
+    DurableMessage,
+    Entry,
+    label_of,
+    message_of,
+    messages_in,
+    split_key,
+)
+from zmqagents.runtime.api.serialization import decode_state
 from zmqagents.state import Transaction
 from zmqagents.state.reads import ALL
 from zmqagents.state.sqlite import SqliteStore

@@ -11,7 +11,7 @@ from datetime import timedelta
 from pathlib import Path
 from types import FrameType
 
-from zmqagents.runtime.telemetry.watchdog import is_library_file
+from zmqagents.runtime.api.monitoring import is_library_file
 from zmqagents.state.clock import SkippedTime
 from zmqagents.testing.outcomes import Difference
 

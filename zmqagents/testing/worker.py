@@ -28,8 +28,8 @@ from unittest import mock
 from zmqagents._platform.memory import reading_other_stacks
 from zmqagents._tasks import cancel_and_wait, create_task, setting
 from zmqagents.runner.loading import enter_setup
-from zmqagents.runtime.durable.introspection import suspended_frames
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.testing import suspended_frames
 
 _LOOPS = ("asyncio.base_events", "asyncio.runners", "uvloop")  # the frames beyond these belong to the test runner
 

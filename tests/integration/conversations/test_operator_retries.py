@@ -5,7 +5,7 @@ import pytest
 from tests.integration.clusters import within
 from tests.integration.conversations.plain import KeepingAdapter
 from zmqagents import JobError
-from zmqagents.admin.actions import CHANGES, Operator, Subject
+from zmqagents.runtime.administration.actions import CHANGES, Operator, Subject
 from zmqagents.runtime.runtime import internals_of
 
 pytestmark = pytest.mark.integration

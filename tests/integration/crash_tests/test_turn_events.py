@@ -13,8 +13,8 @@ from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from zmqagents import Retry, User
 from zmqagents.conversations import Conversation, TurnEnded, ask, host
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.durable.store.schema import DEAD
 from zmqagents.runtime.runtime import internals_of
+from zmqagents.runtime.schema import DEAD
 from zmqagents.testing import AgentCluster, crash_test, effect
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

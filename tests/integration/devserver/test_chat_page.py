@@ -249,7 +249,7 @@ async def test_warning_of_a_turn_is_on_the_page(project, developer):
         "app.py", '    return f"Shipped {order}"', '    warn("the parcel is lost")\n    return f"Shipped {order}"'
     )
     project.edit(
-        "app.py", "MODEL =", "from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change as warn\nMODEL ="
+        "app.py", "MODEL =", "from zmqagents.runtime.api.current_job import warn_of_tool_change as warn\nMODEL ="
     )
     await developer.say("ship")
     await developer.button("Approve").click()

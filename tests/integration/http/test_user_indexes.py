@@ -30,10 +30,10 @@ from zmqagents.runtime.durable.hosts.heartbeats import StoreHeartbeat, _record_o
 from zmqagents.runtime.durable.jobs.tally import MIN_FINISHED
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.scheduler import watchers
-from zmqagents.runtime.durable.store.schema import POSITIONS, TALLY, job_key_of_tally, summary_keys_of
 from zmqagents.runtime.inspection.summaries import LATEST_STATES, SUMMARIZE_STATES
 from zmqagents.runtime.inspection.summary_index import MIN_COUNTED
 from zmqagents.runtime.operations.requests import Operations
+from zmqagents.runtime.schema import POSITIONS, TALLY, job_key_of_tally, summary_keys_of
 from zmqagents.state.reads import ListQueue
 from zmqagents.state.records import Transaction, Write
 from zmqagents.state.sqlite import SqliteStore

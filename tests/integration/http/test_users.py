@@ -17,12 +17,12 @@ from tests.integration.http.indexes import backfilled
 from tests.integration.http.servers import ASYNC, BOB, problem, take_turn
 from tests.internals import limit_scheduler, registry_of
 from zmqagents import step, wait_for_signal
-from zmqagents.admin import durable
 from zmqagents.cli.main import app
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.errors import ConfigError
 from zmqagents.http import create_app, user_key
-from zmqagents.runtime.durable.store.schema import backlog_of, markers_of
+from zmqagents.runtime.administration import messages as administration
+from zmqagents.runtime.schema import backlog_of, markers_of
 from zmqagents.state.records import StoredRecord, Transaction, Write
 
 LIST = "/conversations/support"
@@ -136,7 +136,7 @@ class TestDeletion:
     @pytest.fixture
     def store(self, engine_url, monkeypatch):
         limit_scheduler(monkeypatch, sweep_s=0.2)
-        monkeypatch.setattr(durable, "NOTICE_WAIT_S", 1.0)
+        monkeypatch.setattr(administration, "NOTICE_WAIT_S", 1.0)
         return engine_url
 
     @pytest.fixture

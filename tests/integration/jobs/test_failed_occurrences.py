@@ -6,7 +6,7 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.integration.clusters import eventually
-from zmqagents.admin.actions import CHANGES, Operator, Subject
+from zmqagents.runtime.administration.actions import CHANGES, Operator, Subject
 from zmqagents.runtime.durable.store.occurrences import MAX_DEAD_OCCURRENCES
 from zmqagents.runtime.inspection import listing
 from zmqagents.runtime.inspection.reports import ListRequest

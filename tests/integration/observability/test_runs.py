@@ -19,8 +19,8 @@ from tests.integration.observability.test_inspection import inspector_of
 from zmqagents import Retry
 from zmqagents.admin.inspection import InspectingRuntime
 from zmqagents.conversations import Adapter, Conversation, File, TurnResponse, TurnResult, Usage, ask, host
+from zmqagents.langgraph_log.writes import EARLIER_ITEMS, UNREADABLE
 from zmqagents.runtime.inspection import listing
-from zmqagents.runtime.inspection.graph_writes import EARLIER_ITEMS, UNREADABLE
 from zmqagents.runtime.inspection.reports import ListRequest, TokenUsage
 
 pytestmark = pytest.mark.integration

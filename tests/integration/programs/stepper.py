@@ -13,7 +13,7 @@ from tests.integration.programs.reporting import SETTINGS, Commands, report
 from zmqagents import ZmqAgentRuntime, concurrency, durable_sleep, step, wait_for_signal
 from zmqagents.runtime.durable.core.message import decode_header
 from zmqagents.runtime.durable.store.journal_records import _decode_entry
-from zmqagents.runtime.durable.store.schema import ENTRIES
+from zmqagents.runtime.schema import ENTRIES
 
 DIES, RELEASE = SETTINGS.pop("dies", None), SETTINGS.pop("release", 1)
 

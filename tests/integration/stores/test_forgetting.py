@@ -12,7 +12,7 @@ from tests.integration.stores.dumps import dump
 from tests.integration.stores.stored import opened
 from tests.internals import limit_scheduler
 from zmqagents import concurrency, persistent, step
-from zmqagents.admin import durable as admin
+from zmqagents.runtime.administration import messages as admin
 from zmqagents.runtime.durable import retention
 from zmqagents.runtime.durable.store.storage import MessageStore
 

@@ -7,9 +7,9 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from zmqagents import Retry, concurrency, patched, step, wait_for_signal
-from zmqagents.admin.job_check.checker import JobChecker
-from zmqagents.admin.job_check.isolation import IsolatedRuntime
 from zmqagents.conversations.hosting.agent import ConversationAgent
+from zmqagents.runtime.job_check.checker import JobChecker
+from zmqagents.runtime.job_check.isolation import IsolatedRuntime
 from zmqagents.state import open_store
 from zmqagents.testing import AgentCluster
 
@@ -47,7 +47,9 @@ async def groups_of(tmp_path):
             await worker.submit(Order("tea"), AgentId("shop", "ann"), retry=Retry(backoff_s=3_600))
         await cluster.advance(0)
         source, runtime = open_store(cluster.store), IsolatedRuntime(open_store(f"sqlite://{tmp_path}/copy.db"))
-        checker = JobChecker(source, runtime, await runtime.isolate(), timeout_s=30, **options)
+        checker = JobChecker(
+            source, runtime, await runtime.isolate(), timeout_s=30, conversation_class=ConversationAgent, **options
+        )
         try:
             await runtime.register_factory(agent_type, lambda: new("new"), expected_class=new)
             await checker.run("shop/", bool)

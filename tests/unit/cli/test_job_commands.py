@@ -21,7 +21,7 @@ from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, SchedulerLimits
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.schema import key_of
+from zmqagents.runtime.schema import key_of
 from zmqagents.runtime.telemetry.stats import StatsRequest
 from zmqagents.state import open_store
 

@@ -20,11 +20,11 @@ from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.jobs.server import JobServer
 from zmqagents.runtime.durable.store.journal_records import JobHistory
-from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection import stored
 from zmqagents.runtime.inspection.reports import InspectRequest
 from zmqagents.runtime.inspection.timeline import timeline_of
+from zmqagents.runtime.schema import key_of
 from zmqagents.state import open_store
 
 OTHER = AgentId("actor", "2")

@@ -13,10 +13,10 @@ from zmqagents.http import user_key
 from zmqagents.runtime.context import add_user
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.message import DAY_MS, Body, DurableMessage, JobReference, Kind, Wait, encode
-from zmqagents.runtime.durable.store.schema import backlog_of, markers_of
 from zmqagents.runtime.durable.store.storage import record_of, versioned
 from zmqagents.runtime.inspection import listing, queue_order
 from zmqagents.runtime.inspection.reports import ListRequest
+from zmqagents.runtime.schema import backlog_of, markers_of
 from zmqagents.state import open_store
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction, Write
 

@@ -19,7 +19,7 @@ from tests.internals import lifecycle_of
 from tests.twins.transport import MemoryHub
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.wire.codec import decode_envelope
-from zmqagents.runtime.durable.store.schema import kind_of
+from zmqagents.runtime.schema import kind_of
 from zmqagents.state.group_commit import GroupCommit
 
 QUICK = {"zmtp_heartbeat_s": 0.02, "heartbeat_s": 0.05, "drain_timeout_s": 0.5}
@@ -100,7 +100,7 @@ async def wired_cluster() -> AsyncIterator[WiredCluster]:
         finally:
             await cluster.close()
     unlisted = [(key, queue) for key, queue in cluster.written if not is_in_schema(key, queue)]
-    assert not unlisted, "add this kind of record to durable/store/schema.py"
+    assert not unlisted, "add this kind of record to runtime/schema.py"
 
 
 @pytest.fixture

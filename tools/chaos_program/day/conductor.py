@@ -31,8 +31,8 @@ from tools.chaos_program.pipeline.network import Host
 from tools.chaos_program.pipeline.worker import Setup, Worker
 from tools.chaos_program.site import ChaosError
 from tools.chaos_program.soak.growth import Growth
-from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.schema import MESSAGE
 from zmqagents.state import open_store
 
 logger = logging.getLogger("chaos")

@@ -21,8 +21,8 @@ from tools.chaos_program.site import ChaosError
 from tools.netlab_program.lab import Lab
 from zmqagents import ZmqAgentRuntime
 from zmqagents.runtime.durable.core.message import DurableMessage
-from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.schema import MESSAGE
 from zmqagents.state import open_store
 
 logger = logging.getLogger("chaos")

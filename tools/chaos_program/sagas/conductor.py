@@ -21,8 +21,8 @@ from tools.chaos_program.sagas.shop import SHOP, Order
 from zmqagents import JobFinishedError, ZmqAgentsError
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
 from zmqagents.runtime.durable.core.transitions import CLEANUP_FAILED
-from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.schema import key_of
 
 logger = logging.getLogger("chaos")
 

@@ -14,9 +14,8 @@ from zmqagents.cli.checks.findings import Finding, fail, ok, warn
 from zmqagents.cli.target import Target
 from zmqagents.config import SLOW_LINK_ADVICE, RuntimeConfig
 from zmqagents.protocol.connections.greeting import VERSIONS
-from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
-from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.telemetry.stats import Stats
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.monitoring import HostedAgents, PeerInfo, Stats
 
 CLUSTER, REJECTED, VERSION, SIZES, CLOCKS, POLICIES, STORES = (
     "cluster", "kept out", "versions", "message sizes", "others' clocks", "policies", "stores",

@@ -14,7 +14,7 @@ from zmqagents.discovery.addresses import this_host, to_bind
 from zmqagents.discovery.interfaces import VIRTUAL_PREFIXES, Choice, LocalAddress, NetworkInterface
 from zmqagents.endpoints import Endpoint, ip_or_none
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.cluster.membership import PeerInfo
+from zmqagents.runtime.api.monitoring import PeerInfo
 
 INTERFACES, MULTICAST, PORTS = "interfaces", "multicast", "ports"
 

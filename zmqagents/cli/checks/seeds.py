@@ -11,7 +11,7 @@ from zmqagents.cli.checks.findings import Finding, fail, ok, warn
 from zmqagents.config import SLOW_LINK_ADVICE, RuntimeConfig, stretch_of
 from zmqagents.discovery.static import resolve
 from zmqagents.endpoints import Endpoint, parse_endpoint
-from zmqagents.runtime.cluster.membership import PeerInfo
+from zmqagents.runtime.api.monitoring import PeerInfo
 
 SEEDS, FORWARDERS = "seeds", "forwarders"
 

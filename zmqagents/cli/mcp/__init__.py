@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from zmqagents._extras import importing_extra
 from zmqagents.cli.target import Target
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime
 
 
 async def serve(target: Target, agents: Sequence[str], *, timeout_s: float, wait_s: float) -> None:

@@ -15,8 +15,8 @@ from zmqagents.cli.mcp.results import error_result, result_of
 from zmqagents.cli.mcp.tools import Tool, tool_name
 from zmqagents.cli.output import print_note
 from zmqagents.cli.peers import settled_peers
-from zmqagents.runtime.cluster.membership import PeerInfo
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.monitoring import PeerInfo
 
 DESCRIBE_TIMEOUT_S = 10.0  # a host that takes longer is busy or stuck; the other agents are listed without it
 POLL_S = 0.5  # of the local membership table, which costs the cluster nothing

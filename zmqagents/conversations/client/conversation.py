@@ -45,13 +45,10 @@ from zmqagents.errors import (
     SerializationError,
     StateError,
 )
-from zmqagents.runtime import validation
-from zmqagents.runtime.context import User, as_user
-from zmqagents.runtime.durable.jobs.client import Retry
-from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
-from zmqagents.runtime.durable.store.journal_records import Guard
-from zmqagents.runtime.operations.requests import UNREACHABLE
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.approvals import Guard
+from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of, validation
+from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus, Retry
+from zmqagents.runtime.api.users import User, as_user
 
 Message: TypeAlias = ConversationTurn | ExtendedConversationTurn
 

@@ -25,10 +25,8 @@ from zmqagents.errors import (
     StateError,
     ZmqAgentsError,
 )
-from zmqagents.runtime.durable.jobs.client import Retry
-from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
-from zmqagents.runtime.operations.requests import UNREACHABLE
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime
+from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus, Retry
 
 ResponseT = TypeVar("ResponseT")
 

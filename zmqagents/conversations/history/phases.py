@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Final, TypeAlias, TypedDict
 
 from typing_extensions import Self
 
-from zmqagents.runtime.context import User
+from zmqagents.runtime.api.users import User
 
 
 class FailedCall(TypedDict):

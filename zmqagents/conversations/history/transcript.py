@@ -5,13 +5,10 @@ An *exchange* is a turn with a message, and the turns that answer its requests. 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import Any
-
-import msgspec
 
 from zmqagents.conversations.history import stored_turns
 from zmqagents.conversations.history.differences import restore
@@ -28,10 +25,9 @@ from zmqagents.conversations.history.phases import (
 from zmqagents.conversations.history.stored_turns import StateFiles, StoredTurn
 from zmqagents.conversations.tool_errors import NOTE
 from zmqagents.errors import ReplaceRefusedError, SerializationError
-from zmqagents.runtime.serialization.state import FrozenState, JsonList, encode_state
+from zmqagents.runtime.api.serialization import FrozenState, JsonList, encode_state
 
 TRANSCRIPT_KEY = "conversation"
-MAX_TITLE_CHARS = 80
 MAX_RECENT = 16  # their responses are part of the conversation's state
 
 
@@ -223,41 +219,6 @@ def fitted(
             caches = {}
         fitting = smaller or fitting
         factor *= 4  # shared contents count in full, but free little
-
-
-class _ListedInput(msgspec.Struct):
-    text: str = ""
-
-
-class _ListedTurn(msgspec.Struct):
-    finished: str
-    input: _ListedInput
-    cancelled: bool = False
-
-
-class _ListedTranscript(msgspec.Struct):
-    latest_turns: list[_ListedTurn] = []
-
-
-class _ListedState(msgspec.Struct):
-    """What a listing needs of a stored conversation. Decoding skips the rest."""
-
-    transcript: _ListedTranscript = msgspec.field(name=TRANSCRIPT_KEY, default_factory=_ListedTranscript)
-
-
-def summary_of(encoded_state: bytes) -> tuple[str, str]:
-    """The time of a stored conversation's last turn, and the start of its first text. Both are empty without turns."""
-    try:
-        try:
-            listed = msgspec.json.decode(encoded_state, type=_ListedState)
-        except ValueError:  # it has a lone surrogate or NaN, which only Python's parser takes
-            listed = msgspec.convert(json.loads(encoded_state), _ListedState)
-    except ValueError:  # a damaged state must not hide the others
-        return "", ""
-    turns = listed.transcript.latest_turns
-    first = next((turn.input.text for turn in reversed(turns) if turn.input.text and not turn.cancelled), "")
-    title = " ".join(first[: 4 * MAX_TITLE_CHARS].split())[:MAX_TITLE_CHARS]
-    return turns[0].finished if turns else "", title.encode(errors="replace").decode()
 
 
 class RecentTurns:

@@ -83,15 +83,13 @@ from zmqagents.errors import (
     RuntimeNotStartedError,
     StateError,
 )
-from zmqagents.runtime.activations.persistence import persistent
-from zmqagents.runtime.context import User
-from zmqagents.runtime.durable.core.message import JobState
-from zmqagents.runtime.durable.jobs.handle import time_of
-from zmqagents.runtime.durable.jobs.steps import begin_turn, hide_message, is_recording
-from zmqagents.runtime.durable.store.approvals import Approval
-from zmqagents.runtime.durable.store.reports import OutcomeReport
-from zmqagents.runtime.limits.concurrency import concurrency, interleave
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.agents import concurrency, interleave, persistent
+from zmqagents.runtime.api.approvals import Approval
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.current_job import begin_turn, hide_message, is_recording
+from zmqagents.runtime.api.jobs import JobState, time_of
+from zmqagents.runtime.api.records import OutcomeReport
+from zmqagents.runtime.api.users import User
 
 logger = logging.getLogger("zmqagents")
 
@@ -315,7 +313,7 @@ class ConversationAgent(LoadedConversation):
         """Gather the facts for ``admit``. A stopped turn is only replayed, so it can repeat no tool."""
         given = request.given
         approvers = self._approvers
-        await approvers.withdraw_strays(given.answers or (), transcript)
+        await approvers.withdraw_stale(given.answers or (), transcript)
         is_guarded = bool(approvers.guarded_in(transcript))
         if is_expiry(request, transcript):
             tally = await approvers.declined(transcript) if is_guarded else None
@@ -383,7 +381,7 @@ class ConversationAgent(LoadedConversation):
         job = answering.answering_job(start) if is_job(ctx) else None
         if job is not None:
             await self._note_answering_job(job)
-        revocations = await self._approvers.set_precedents(start)
+        revocations = await self._approvers.mark_decisions_used(start)
         is_paused = False
         self._is_in_turn = True
         try:
@@ -399,7 +397,7 @@ class ConversationAgent(LoadedConversation):
                 await self.hosting.stopped.add(adapter, turn, revision, journal)
             self._transcript = answering.after_failure(self._transcript, start, turn, is_job=is_job(ctx))
             if revocations and not start.has_earlier_steps and turn.notes_after_failure() is None:
-                await self._approvers.revoke_precedents(revocations)
+                await self._approvers.unmark_decisions(revocations)
             if job is not None and not answering.has_finished_tools(turn):
                 with suppress(StateError):  # it must not replace the turn's error; a late answer is then refused
                     await self._note_answering_job(None)
@@ -583,7 +581,7 @@ class ConversationAgent(LoadedConversation):
         transcript = self._transcript
         failed = await answering.failed_answers(self.runtime, self.id, transcript.phase, states)
         has_expired = bool(await answering.expired_job(self.runtime, self.id, transcript.phase))
-        return failed, has_expired or (not failed and bool(await self._approvers.precedents(transcript)))
+        return failed, has_expired or (not failed and bool(await self._approvers.used_decisions(transcript)))
 
     async def _keep_failed_answer(self, failed: Sequence[FailedAnswer], ctx: MessageContext) -> None:
         """It enters the history as a stopped turn, which shows who has decided."""

@@ -29,11 +29,10 @@ from zmqagents.conversations.messages import ConversationTurn, ExtendedConversat
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, StateStoreError
-from zmqagents.runtime.durable.core.message import JobState
-from zmqagents.runtime.durable.jobs import steps
-from zmqagents.runtime.durable.jobs.handle import time_of
-from zmqagents.runtime.durable.store.schema import split_key
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api import current_job
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.jobs import JobState, time_of
+from zmqagents.runtime.api.records import split_key
 
 logger = logging.getLogger("zmqagents")
 
@@ -95,7 +94,7 @@ async def expired_job(runtime: AgentRuntime, agent: AgentId, phase: Conversation
 
 def answering_job(start: TurnStart) -> AnsweringJob | None:
     """The running job, if it answers; None in a call, and for a message."""
-    run = steps.current_run()
+    run = current_job.current_run()
     answers = start.given.answers
     if run is None or answers is None:
         return None
@@ -105,20 +104,20 @@ def answering_job(start: TurnStart) -> AnsweringJob | None:
 
 def has_finished_tools(turn: TurnContext) -> bool:
     """Whether a tool has finished in the running job: in this attempt, an earlier one, or a job that it continues."""
-    if turn.notes.is_legacy and steps.has_stored_steps():  # any step of release 0.3.0 may be a tool
+    if turn.notes.is_legacy and current_job.has_stored_steps():  # any step of release 0.3.0 may be a tool
         return True
-    is_noted = any(isinstance(note, dict) and "has_tools" in note for note in steps.notes())
+    is_noted = any(isinstance(note, dict) and "has_tools" in note for note in current_job.notes())
     return is_noted or turn.notes_after_failure() is not None
 
 
 async def journal_for(start: TurnStart, revision: int) -> TurnJournal | None:
     """The journal of an admitted turn, with the steps of a failed job that it continues. Raises InvalidAnswerError."""
     job = start.failed_job
-    if not steps.is_recording():
+    if not current_job.is_recording():
         return None if job is None else StoredSteps(job.journal)
     if job is not None and job.journal is not None:
-        await steps.start_from(job.journal)
-        if steps.notes()[: len(job.journal.notes)] != job.journal.notes:  # this job was retried after that one
+        await current_job.start_from(job.journal)
+        if current_job.notes()[: len(job.journal.notes)] != job.journal.notes:  # this job was retried after that one
             raise InvalidAnswerError(
                 f"turn {job.turn_id!r} has got further with these answers: retry that, or answer with a new turn_id"
             )

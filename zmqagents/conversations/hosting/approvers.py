@@ -28,23 +28,21 @@ from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.hosting import deadlines
 from zmqagents.conversations.messages import Decision, InputRequest, TurnInput, load
 from zmqagents.errors import InvalidAnswerError, StateError, StateStoreError, StoreError
-from zmqagents.runtime.context import current_user
-from zmqagents.runtime.durable.core.message import NEVER_MS, Kind
-from zmqagents.runtime.durable.jobs.handle import time_of
-from zmqagents.runtime.durable.jobs.steps import current_run
-from zmqagents.runtime.durable.store import approvals
-from zmqagents.runtime.durable.store.approvals import (
+from zmqagents.runtime.api import approvals
+from zmqagents.runtime.api.approvals import (
     Approval,
     Content,
+    Guard,
     JobRun,
     OpenRequest,
-    Precedent,
+    UsedDecision,
     turn_approval_key,
 )
-from zmqagents.runtime.durable.store.journal_records import Guard
-from zmqagents.runtime.durable.store.schema import key_of
-from zmqagents.runtime.durable.store.storage import MessageStore
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.current_job import current_run
+from zmqagents.runtime.api.jobs import NEVER_MS, time_of
+from zmqagents.runtime.api.records import Kind, MessageStore, key_of
+from zmqagents.runtime.api.users import current_user
 from zmqagents.state.records import Transaction, Write
 
 logger = logging.getLogger("zmqagents")
@@ -117,7 +115,7 @@ class Approvers:
     def _editable(self, transcript: Transcript) -> Collection[str]:
         return editable_requests(transcript, can_edit_arguments=self.can_edit_arguments)
 
-    async def withdraw_strays(self, answered: Collection[str], transcript: Transcript) -> None:
+    async def withdraw_stale(self, answered: Collection[str], transcript: Transcript) -> None:
         """Delete the records of requests that the conversation has lost, as when its state was replaced."""
         strays = [self._key(one) for one in answered if all(one != asked["id"] for asked in transcript.asked)]
         run = current_run()
@@ -266,13 +264,13 @@ class Approvers:
 
     # -- precedents ----------------------------------------------------------------------------------------------------
 
-    async def precedents(self, transcript: Transcript) -> list[Precedent]:
+    async def used_decisions(self, transcript: Transcript) -> list[UsedDecision]:
         """The decisions on its open requests under which tools may have finished."""
         found = await self._read([self._key(request.id) for request in self.guarded_in(transcript)])
-        return [one.content.precedent for one in found if one is not None and one.content.precedent is not None]
+        return [one.content.used_decision for one in found if one is not None and one.content.used_decision is not None]
 
-    async def set_precedents(self, start: TurnStart) -> list[Write]:
-        """The agent is about to act on the turn's decisions. Returns the argument for ``revoke_precedents``.
+    async def mark_decisions_used(self, start: TurnStart) -> list[Write]:
+        """The agent is about to act on the turn's decisions. Returns the argument for ``unmark_decisions``.
 
         Raises:
             AlreadyDecidedError: An earlier turn has acted on them, and its steps are lost.
@@ -287,11 +285,11 @@ class Approvers:
             for request in await self._read([approval.key for approval in start.decided]):
                 if request is None or request.approval.verdict is None:
                     continue
-                earlier = request.content.precedent
+                earlier = request.content.used_decision
                 if earlier is not None and not start.has_earlier_steps and not await self._has_job(earlier):
                     raise approvals.steps_are_lost(earlier)
-                precedent = earlier or Precedent(request.approval.verdict, request.content.answer, run)
-                content = structs.replace(request.content, precedent=structs.replace(precedent, job=run))
+                precedent = earlier or UsedDecision(request.approval.verdict, request.content.answer, run)
+                content = structs.replace(request.content, used_decision=structs.replace(precedent, job=run))
                 write = request.approval.write(content)
                 writes.append(write)
                 if earlier is None and write.record is not None:
@@ -300,14 +298,14 @@ class Approvers:
             if await self._write(writes):
                 return revocations
 
-    async def revoke_precedents(self, revocations: Sequence[Write]) -> None:
+    async def unmark_decisions(self, revocations: Sequence[Write]) -> None:
         """The turn has failed before any tool had finished, so its requests take any decision again."""
         try:
             await self._write(revocations)
         except StateError as error:  # it must not replace the turn's own exception
             logger.warning("the requests of %s take only the same decisions again: %s", self.agent, error)
 
-    async def _has_job(self, precedent: Precedent) -> bool:
+    async def _has_job(self, precedent: UsedDecision) -> bool:
         try:
             return await approvals.job_of(self._records.store, precedent.job) is not None
         except StoreError as error:

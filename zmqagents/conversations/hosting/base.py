@@ -13,7 +13,7 @@ from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.hosting.stopping import StoppedTurns
 from zmqagents.conversations.persisted_fields import PersistedFields
 from zmqagents.errors import JobFinishedError
-from zmqagents.runtime.context import running_handler
+from zmqagents.runtime.api.agents import running_handler
 
 OptionsOf: TypeAlias = Callable[[TurnContext], Mapping[str, Any] | Awaitable[Mapping[str, Any]]]
 

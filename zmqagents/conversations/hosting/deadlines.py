@@ -34,16 +34,12 @@ from zmqagents.conversations.history.phases import Idle
 from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.messages import ConversationQuery, InputRequest, TurnInput, load, to_json
 from zmqagents.errors import InvalidAnswerError
-from zmqagents.runtime.durable.core.message import Body, Kind, RetryPolicy
-from zmqagents.runtime.durable.jobs.handle import time_of
-from zmqagents.runtime.durable.jobs.steps import current_retry, current_run
-from zmqagents.runtime.durable.reminders import new_reminder
-from zmqagents.runtime.durable.store.approvals import answering_turn
-from zmqagents.runtime.durable.store.schema import key_of
-from zmqagents.runtime.durable.store.storage import Clock
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
-from zmqagents.runtime.serialization import json_text
-from zmqagents.runtime.serialization.content_types import JSON
+from zmqagents.runtime.api.approvals import answering_turn
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.current_job import current_retry, current_run
+from zmqagents.runtime.api.jobs import time_of
+from zmqagents.runtime.api.records import Body, Clock, Kind, RetryPolicy, key_of, new_reminder
+from zmqagents.runtime.api.serialization import JSON, json_text
 from zmqagents.state.records import Write
 
 DECLINE = {"approved": False, "reason": "expired"}

@@ -16,17 +16,16 @@ from typing import Any, ClassVar
 from autogen_core import AgentInstantiationContext, MessageContext
 
 from zmqagents.conversations.adapter import Adapter
-from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, RecentTurns, Transcript, fitted, summary_of
+from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, RecentTurns, Transcript, fitted
 from zmqagents.conversations.hosting.base import HostedAgent, is_job
 from zmqagents.conversations.hosting.source import AgentSource, Loss
+from zmqagents.conversations.inspection import summary_of
 from zmqagents.conversations.order import TurnOrder
 from zmqagents.conversations.turn import TurnToken
-from zmqagents.runtime.activations.catalog import Evictable
-from zmqagents.runtime.activations.persistence import state_version_of
-from zmqagents.runtime.context import running_handler
-from zmqagents.runtime.durable.jobs.steps import commit_change, has_stored_steps
-from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.serialization.state import FrozenState
+from zmqagents.runtime.api.agents import Evictable, running_handler, state_version_of
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.current_job import commit_change, has_stored_steps
+from zmqagents.runtime.api.serialization import FrozenState
 
 
 class LoadedConversation(HostedAgent, Evictable):

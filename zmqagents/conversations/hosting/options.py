@@ -12,7 +12,7 @@ from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY
 from zmqagents.conversations.hosting.base import OptionsOf
 from zmqagents.conversations.hosting.publishing import OnTurnEnded
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.activations.persistence import Migrate
+from zmqagents.runtime.api.agents import Migrate
 
 MAX_TIMEOUT_S = 1e10  # three centuries, so that a record can hold the deadline
 

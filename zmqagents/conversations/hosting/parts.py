@@ -9,13 +9,10 @@ from msgspec import Struct, json
 
 from zmqagents.conversations.messages import ConversationPart, ReasoningDelta, TextDelta, TurnPart
 from zmqagents.conversations.tool_errors import ToolErrors
-from zmqagents.runtime.calls.streaming import send_part
-from zmqagents.runtime.context import running_handler
-from zmqagents.runtime.durable.core.message import Payload
-from zmqagents.runtime.durable.replay.step_parts import TextPiece
-from zmqagents.runtime.durable.replay.steps import StepRunner
-from zmqagents.runtime.durable.store.storage import Codec
-from zmqagents.runtime.serialization.content_types import JSON
+from zmqagents.runtime.api.agents import running_handler, send_part
+from zmqagents.runtime.api.records import Codec, Payload
+from zmqagents.runtime.api.replay import StepRunner, TextPiece
+from zmqagents.runtime.api.serialization import JSON
 
 
 class _TextFrom(Struct, frozen=True, gc=False):

@@ -16,11 +16,11 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, rpc
 from zmqagents.conversations.messages import ConversationQuery, InputRequest, TurnEnded, load
 from zmqagents.conversations.order import is_turn
 from zmqagents.errors import JobNotFoundError
-from zmqagents.runtime.context import current_user
-from zmqagents.runtime.durable.jobs.handle import Job, time_of
-from zmqagents.runtime.durable.store.reports import OutcomeReport
-from zmqagents.runtime.limits.concurrency import concurrency, interleave
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.agents import concurrency, interleave
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.jobs import Job, time_of
+from zmqagents.runtime.api.records import OutcomeReport
+from zmqagents.runtime.api.users import current_user
 
 OnTurnEnded: TypeAlias = Callable[[TurnEnded], object]
 

@@ -29,10 +29,9 @@ from zmqagents.conversations.persisted_fields import PersistedFields
 from zmqagents.conversations.private_names import FRAMEWORKS, Versions, version_advice
 from zmqagents.conversations.turn import agent_type
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.activations.persistence import Migrate, persistent
-from zmqagents.runtime.durable.store.reports import reporter_type
-from zmqagents.runtime.limits.concurrency import concurrency
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.agents import Migrate, concurrency, persistent
+from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.records import reporter_type
 
 logger = logging.getLogger("zmqagents")
 

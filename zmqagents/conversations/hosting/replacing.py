@@ -9,7 +9,7 @@ from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.approvers import Approvers
 from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.errors import JobNotFoundError, ReplaceRefusedError
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 
 
 async def check_replaceable(
@@ -23,7 +23,7 @@ async def check_replaceable(
         if not force and (
             await answering.failed_job(runtime, agent, transcript.request_ids)
             or await answering.expired_job(runtime, agent, transcript.phase)
-            or await approvers.precedents(transcript)
+            or await approvers.used_decisions(transcript)
         ):
             raise _needs_force(turn_id)
         return rolls_back

@@ -17,7 +17,7 @@ from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.hosting.captured import Captures
 from zmqagents.conversations.hosting.repeats import WatchedTurn
 from zmqagents.conversations.objects import in_factory
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
+from zmqagents.runtime.api.current_job import warn_of_tool_change
 
 logger = logging.getLogger("zmqagents")
 

@@ -30,7 +30,7 @@ from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.recorded import Path, RecordedSteps
 from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.conversations.turn import Turn
-from zmqagents.runtime.durable.replay.outcomes import StoredJournal
+from zmqagents.runtime.api.replay import StoredJournal
 
 logger = logging.getLogger("zmqagents")
 

@@ -34,7 +34,7 @@ from zmqagents.conversations.replay.values import (
     unpack_items,
 )
 from zmqagents.conversations.turn import digest_of
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
+from zmqagents.runtime.api.current_job import warn_of_tool_change
 
 MAX_LEVELS = 4  # of attributes that are compared one by one, so that their opaque siblings don't matter
 MAX_MEMBERS = 1_000  # of a dictionary that is compared item by item

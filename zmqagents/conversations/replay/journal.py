@@ -9,7 +9,8 @@ from typing import Any
 from zmqagents._tasks import setting
 from zmqagents.conversations.replay.recorded import Path
 from zmqagents.conversations.turn import digest_of
-from zmqagents.runtime.durable.jobs import steps
+from zmqagents.runtime.api import current_job
+from zmqagents.runtime.api.jobs import MAX_NAME_CHARS
 
 StoreStep = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 
@@ -17,7 +18,7 @@ StoreStep = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 def is_overtaken(revision: int) -> bool:
     """Whether the running job has finished tools at another revision."""
     return any(
-        isinstance(note, dict) and "has_tools" in note and note["revision"] != revision for note in steps.notes()
+        isinstance(note, dict) and "has_tools" in note and note["revision"] != revision for note in current_job.notes()
     )
 
 
@@ -36,7 +37,7 @@ class TurnJournal:
 
     def stored_name(self, name: str) -> str:
         """The name of a turn's step in the journal."""
-        if len(name) > steps.MAX_NAME_CHARS // 2 or not name.isprintable():
+        if len(name) > MAX_NAME_CHARS // 2 or not name.isprintable():
             name = f"{name[:32]!a:.80} {digest_of(name)}"
         return f"{name} @{self.revision}"
 
@@ -47,27 +48,27 @@ class TurnJournal:
 
     async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
         """Run or replay a step. The options are ``is_tool`` and ``is_ordered``, as for ``TurnContext.step``."""
-        return await steps.adapter_step(self.stored_name(path[-1]), function, is_ordered=options["is_ordered"])
+        return await current_job.adapter_step(self.stored_name(path[-1]), function, is_ordered=options["is_ordered"])
 
     def discard(self) -> None:
         """Store nothing of the running step, except the steps inside it."""
-        steps.discard_step()
+        current_job.discard_step()
 
     async def release(self, paths: Iterable[Path]) -> None:
         """Make these steps run again in the next attempt."""
-        steps.release_steps([self.stored_path(path) for path in paths])
+        current_job.release_steps([self.stored_path(path) for path in paths])
 
     def add_note(self, note: Any) -> None:
         """Store JSON data with the journal's next write."""
-        steps.add_note(note)
+        current_job.add_note(note)
 
     async def notes(self) -> list[Any]:
         """The notes of earlier attempts."""
-        return steps.notes()
+        return current_job.notes()
 
     async def may_be_legacy(self) -> bool:
         """Whether a host of release 0.3.0 may continue the job, or may have stored its steps."""
-        return not steps.all_hosts_read_notes() or (steps.has_stored_steps() and not steps.notes())
+        return not current_job.all_hosts_read_notes() or (current_job.has_stored_steps() and not current_job.notes())
 
 
 _discards: ContextVar[list[bool]] = ContextVar("zmqagents_discards")

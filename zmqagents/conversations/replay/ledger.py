@@ -21,7 +21,7 @@ from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.recorded import Path, is_in
 from zmqagents.errors import MessageTooLargeError, PeerLost, StoreError
-from zmqagents.runtime.serialization.exceptions import match_as
+from zmqagents.runtime.api.serialization import match_as
 
 Unsettled = set[Path]
 Kind = Literal["model", "tool", "other"]

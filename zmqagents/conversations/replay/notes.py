@@ -13,8 +13,8 @@ from itertools import takewhile
 from typing import Any
 
 from zmqagents.conversations.replay.recorded import Path, RecordedSteps, text_of
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
-from zmqagents.runtime.serialization.failures import dump_failure, load_failure
+from zmqagents.runtime.api.current_job import warn_of_tool_change
+from zmqagents.runtime.api.serialization import dump_failure, load_failure
 
 ORDER_S = 1.0  # how long a replayed step waits for one that ended before it, which changed code may never ask for
 CANCELLED_S = 1.0  # added to the time after which a step was cancelled; if that doesn't happen again, the step runs

@@ -28,8 +28,8 @@ from zmqagents.conversations.replay.step_names import StepNames
 from zmqagents.conversations.replay.survivors import Survivors, attempts_survivors
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.errors import JobError, MessageTooLargeError, SerializationError
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
-from zmqagents.runtime.events.storage import step_prefix
+from zmqagents.runtime.api.current_job import warn_of_tool_change
+from zmqagents.runtime.api.replay import step_prefix
 
 T = TypeVar("T")
 

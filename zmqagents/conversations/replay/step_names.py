@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from msgspec import field
 
 from zmqagents.conversations.turn import digest_of
-from zmqagents.runtime.durable.core.matching import MatchKind, NameUse, match_arguments
+from zmqagents.runtime.api.replay import MatchKind, NameUse, match_arguments
 
 RIVAL_S = 0.05  # a step with an unknown key waits so long for the one whose record it would otherwise take
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.recorded import Path, RecordedSteps, is_in
-from zmqagents.runtime.durable.replay.outcomes import StoredJournal
+from zmqagents.runtime.api.replay import StoredJournal
 
 _REVISION = re.compile(r" @(\d+)$")
 

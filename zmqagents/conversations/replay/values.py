@@ -24,9 +24,8 @@ from uuid import UUID
 from pydantic import BaseModel
 
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
-from zmqagents.runtime.serialization.names import is_class, loaded_by_key
-from zmqagents.runtime.serialization.state import decode_state, encode_state
+from zmqagents.runtime.api.current_job import warn_of_tool_change
+from zmqagents.runtime.api.serialization import decode_state, encode_state, is_class, loaded_by_key
 
 MAX_ITEMS = 100_000  # a larger value counts as opaque, so that packing never stalls the event loop
 MAX_BASIC_ITEMS = 10_000

@@ -38,7 +38,7 @@ from zmqagents.http.access import MAX_ID_CHARS, USER, check_id, user_key
 from zmqagents.http.jobs import UNFINISHED, follow
 from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.turns import ConversationService, TextDigest, history_since, input_of, part_of
-from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
+from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus
 
 logger = get_logger("zmqagents.http")
 

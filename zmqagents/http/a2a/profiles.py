@@ -10,7 +10,7 @@ from zmqagents.conversations import Conversation
 from zmqagents.conversations.adapter import ANY_MEDIA_TYPE
 from zmqagents.conversations.client.handles import query
 from zmqagents.conversations.messages import ConversationQuery
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime
 
 MAX_AGE_S = 60
 DESCRIBE_TIMEOUT_S = 2.0

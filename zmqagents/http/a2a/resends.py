@@ -28,8 +28,7 @@ from zmqagents.http.a2a.tasks import finished_tasks
 from zmqagents.http.access import USER, user_key
 from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.turns import ConversationService, history_since, input_of
-from zmqagents.runtime.operations.requests import UNREACHABLE
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of
 
 _LAST_GROUP = re.compile("[0-9a-f]{12}")  # of a UUID
 

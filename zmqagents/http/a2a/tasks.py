@@ -28,7 +28,7 @@ from zmqagents.http.access import check_id
 from zmqagents.http.jobs import UNFINISHED, document_of
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.turns import ConversationService, history_since, input_of, open_requests, response_of
-from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.api.jobs import Job
 
 _STATES = {
     "queued": TaskState.TASK_STATE_SUBMITTED,

@@ -29,7 +29,7 @@ from zmqagents.http.bodies import invalid_field
 from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.turns import ConversationService, MaskedConversation, history_since, input_of, open_requests
-from zmqagents.runtime.durable.jobs.handle import Job, JobStatus
+from zmqagents.runtime.api.jobs import Job, JobStatus
 
 MAX_LINKED_TURNS = 8  # each costs a query of the history
 

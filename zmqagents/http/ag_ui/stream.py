@@ -33,7 +33,7 @@ from zmqagents.http.turns import (
     prompt_of,
     response_of,
 )
-from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
+from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus
 
 
 class _OpenMessage(NamedTuple):

@@ -20,7 +20,7 @@ from zmqagents._text import abridged
 from zmqagents.config import check_number, takes_arguments
 from zmqagents.errors import ConfigError, StateVersionError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.runtime.durable.store.schema import LAST_USES, USAGE
+from zmqagents.runtime.schema import LAST_USES, USAGE
 from zmqagents.runtime.serialization.state import decode_state, encode_state, version_of
 from zmqagents.state.clock import host_now_us
 from zmqagents.state.group_commit import GroupCommit

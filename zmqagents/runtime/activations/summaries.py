@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from zmqagents.protocol.wire.ids import AgentKey
-from zmqagents.runtime.durable.store.schema import CHANGED_SUMMARIES, summary_keys_of
+from zmqagents.runtime.schema import CHANGED_SUMMARIES, summary_keys_of
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Write
 
 Summarize: TypeAlias = Callable[[bytes], tuple[str, str]]

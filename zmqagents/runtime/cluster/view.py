@@ -59,7 +59,7 @@ class ClusterView:
         """Whether a given process, or any host of a type, has a handler for a message class."""
         self.subscribers: Callable[[str], tuple[str, ...]] = node.directory.agent_types
         """The agent types that subscribe to a topic type, for a while also after their last host has gone."""
-        self.is_ceded = False
+        self.is_store_foreign = False
         """Whether another cluster has claimed the store, so that this one leaves all stored work alone."""
         self.foreign_types: set[str] = set()
         """The agent types that only other clusters on the store host; see ``hosts/ownership.py``."""
@@ -134,7 +134,7 @@ class ClusterView:
 
     def is_foreign(self, agent_type: str) -> bool:
         """Whether the type's stored work is another cluster's to expire."""
-        return self.is_ceded or agent_type in self.foreign_types
+        return self.is_store_foreign or agent_type in self.foreign_types
 
     def known_home(self, agent: AgentKey) -> NodeId | None:
         """As ``home``, with what this process has just registered. Raises RuntimeNotStartedError after a stop."""

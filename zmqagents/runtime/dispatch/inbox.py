@@ -40,8 +40,8 @@ from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.dispatch.delivery import Outcome, Status, cause_of
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, decide
-from zmqagents.runtime.durable.store.schema import RECEIPT, RECEIPTS
 from zmqagents.runtime.limits.pool import RedirectedError
+from zmqagents.runtime.schema import RECEIPT, RECEIPTS
 from zmqagents.state.records import StoredRecord, Write
 
 _Run: TypeAlias = Callable[[Agent], Awaitable[Outcome]]

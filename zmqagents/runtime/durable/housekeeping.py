@@ -44,7 +44,9 @@ from zmqagents.runtime.durable.retention import delete_unused_agent, gather_all,
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.reader import Backlogs
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.schema import (
+from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time, by_prefix, clock_of
+from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.schema import (
     LAST_USES,
     MESSAGE,
     NOTICE_MS,
@@ -59,8 +61,6 @@ from zmqagents.runtime.durable.store.schema import (
     purged_queues,
     queue_of,
 )
-from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time, by_prefix, clock_of
-from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.stats import Backlog
 from zmqagents.state.group_commit import GroupCommit
@@ -547,7 +547,7 @@ class AgentExpiry:
     async def _expire(self, agent_type: str) -> None:
         expire_ms = self._usage.expire_ms[agent_type]
         await self._drop_unused(agent_type, expire_ms)
-        if (store := self._usage.store) is None or self._view.is_ceded:
+        if (store := self._usage.store) is None or self._view.is_store_foreign:
             return
         used_since_ms = self._clock.now_ms() - expire_ms
         async for page in by_due_time(store, LAST_USES.name + agent_type, used_since_ms - 1, EXPIRY_PAGE):

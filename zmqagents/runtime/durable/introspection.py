@@ -42,7 +42,7 @@ def own_frames() -> Iterator[FrameType]:
     """Yield the application's stack frames in the running task, innermost first."""
     frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
     while frame is not None and frame.f_globals.get("__name__") not in _LOOPS:
-        if _is_application(frame):
+        if is_application(frame):
             yield frame
         frame = frame.f_back
 
@@ -50,7 +50,7 @@ def own_frames() -> Iterator[FrameType]:
 def suspended_frames(task: asyncio.Task[Any] | None) -> list[FrameType]:
     """Return the application's stack frames in a task that is not running, innermost first."""
     frames = (call.cr_frame for call in _calls_of(task) if not call.cr_running)
-    return [frame for frame in frames if frame is not None and _is_application(frame)][::-1]
+    return [frame for frame in frames if frame is not None and is_application(frame)][::-1]
 
 
 def _calls_of(task: asyncio.Task[Any] | None) -> Iterator[CoroutineType[Any, Any, Any]]:
@@ -62,7 +62,8 @@ def _calls_of(task: asyncio.Task[Any] | None) -> Iterator[CoroutineType[Any, Any
         call = getattr(call, "cr_await", None)
 
 
-def _is_application(frame: FrameType) -> bool:
+def is_application(frame: FrameType) -> bool:
+    """Return whether a frame runs the application's code rather than a library's."""
     return str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES
 
 

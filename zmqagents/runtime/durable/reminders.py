@@ -42,11 +42,11 @@ from zmqagents.runtime.durable.core.message import (
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.occurrences import detached, has_open_occurrence, is_movable, replace_reminder
-from zmqagents.runtime.durable.store.schema import RECEIPT, RECEIPTS, key_of
 from zmqagents.runtime.durable.store.storage import Clock
 from zmqagents.runtime.operations.flow_control import check_size
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.operations.rerouting import Rerouting
+from zmqagents.runtime.schema import RECEIPT, RECEIPTS, key_of
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.telemetry.tracing import Telemetry

@@ -1,6 +1,6 @@
 """Deletes the stored data of agents and users, and purges expired records.
 
-``store/schema.py`` defines who owns each kind of record, and when the record expires.
+``runtime/schema.py`` defines who owns each kind of record, and when the record expires.
 
 Some records, such as a journal, belong to a job. Ending the job doesn't update their expiry times, because a process of
 an older release may end the job. Instead, a purge checks each such record at the earliest time that the job could
@@ -26,7 +26,9 @@ from zmqagents.runtime.durable.core.life_cycle import allows
 from zmqagents.runtime.durable.core.message import DurableMessage, JobReference, decode_body
 from zmqagents.runtime.durable.core.transitions import Retried
 from zmqagents.runtime.durable.store.journal_records import Ownership
-from zmqagents.runtime.durable.store.schema import (
+from zmqagents.runtime.durable.store.storage import START, MessageStore, by_prefix, message_of, messages_in
+from zmqagents.runtime.events.storage import DURABLE
+from zmqagents.runtime.schema import (
     JOURNAL,
     MAILBOX,
     MARKER,
@@ -52,8 +54,6 @@ from zmqagents.runtime.durable.store.schema import (
     split_position,
     summary_keys_of,
 )
-from zmqagents.runtime.durable.store.storage import START, MessageStore, by_prefix, message_of, messages_in
-from zmqagents.runtime.events.storage import DURABLE
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
 from zmqagents.state.store import Change, Row, Store

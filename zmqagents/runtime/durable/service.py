@@ -92,7 +92,7 @@ class StoreWork:
 
         After such a change, this process may have to take over messages from another process.
         """
-        seen = self._view.version, self._view.is_ceded, self._view.is_split, self._view.refutations
+        seen = self._view.version, self._view.is_store_foreign, self._view.is_split, self._view.refutations
         if seen == self._seen or not self._view.is_active:
             return
         self._seen = seen
@@ -123,7 +123,7 @@ class StoreWork:
             if view.home(agent) == view.own:
                 pins.setdefault(agent_type_of(agent), set()).add(agent)
         return {
-            name: (view.hosts_digest(name), set(view.claimants(name)), pins.get(name), view.is_ceded, contact)
+            name: (view.hosts_digest(name), set(view.claimants(name)), pins.get(name), view.is_store_foreign, contact)
             for name in view.node.record.types.keys() | pins.keys()
         }
 
@@ -308,7 +308,7 @@ class DurableService:
     def hosts_changed(self) -> None:
         """Update the components after a change of the registered agent types, their hosts, or the store's owner."""
         self.liveness.hosts_changed()
-        if self.view.is_ceded:
+        if self.view.is_store_foreign:
             self.executor.return_unstarted()
         if self.stored is not None:
             self.stored.hosts_changed()

@@ -19,8 +19,8 @@ from zmqagents.runtime.durable.core.transitions import (
     Retained,
 )
 from zmqagents.runtime.durable.service import DurableService
-from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.schema import MESSAGE
 from zmqagents.state.clock import SkippedTime
 
 POLL_S = 0.002

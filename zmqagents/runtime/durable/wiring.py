@@ -296,7 +296,7 @@ class _Wiring:
 
     # -- with records ------------------------------------------------------------------------------------------
 
-    def _refusing_ceded(self, handler: Handler) -> Handler:
+    def _requiring_own_store(self, handler: Handler) -> Handler:
         """Wrap a handler to refuse requests while the store is ceded, meaning owned by another cluster.
 
         A refused request raises StateError. Only the handlers that cancel, retry, resume or signal a job are wrapped.
@@ -343,7 +343,7 @@ class _Wiring:
         )
         self._served += [
             *scheduler.handlers(),
-            *map(self._refusing_ceded, job_server.handlers()),
+            *map(self._requiring_own_store, job_server.handlers()),
             *EventServer(scheduler, self._subscribers).handlers(),
             *self._announcements.handlers(),
         ]

@@ -23,21 +23,10 @@ from msgspec.structs import replace
 from zmqagents.runtime.context import user_prefix
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.approvals import is_open, read_requests
-from zmqagents.runtime.durable.store.schema import (
-    APPROVALS,
-    DEAD,
-    FINISHED,
-    MARKER,
-    MESSAGE,
-    OWNED,
-    REMINDER_ROWS,
-    TURN_INBOXES,
-    blocked_queue_of,
-    queue_of,
-)
 from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, message_of
 from zmqagents.runtime.inspection import stored
 from zmqagents.runtime.inspection.queue_order import LATEST, forwards, latest_first
+from zmqagents.runtime.inspection.readers import turns
 from zmqagents.runtime.inspection.reports import (
     Cursor,
     Inspection,
@@ -50,8 +39,19 @@ from zmqagents.runtime.inspection.reports import (
 )
 from zmqagents.runtime.inspection.runs import add_contents, is_owner
 from zmqagents.runtime.inspection.timeline import iso_time
-from zmqagents.runtime.inspection.turns import owners_requests
 from zmqagents.runtime.legacy import reminders
+from zmqagents.runtime.schema import (
+    APPROVALS,
+    DEAD,
+    FINISHED,
+    MARKER,
+    MESSAGE,
+    OWNED,
+    REMINDER_ROWS,
+    TURN_INBOXES,
+    blocked_queue_of,
+    queue_of,
+)
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord
 
@@ -404,7 +404,7 @@ async def _owners_requests(store: GroupCommit, prefix: str, after: str) -> _Scan
     """Only its state shows that a conversation waits for its owner."""
     while rows := await store.rows(prefix, after, LARGE_PAGE):
         for row in rows:
-            for request in owners_requests(row.key, row.value or b""):
+            for request in turns.owners_requests(row.key, row.value or b""):
                 yield _Scanned(None, request, cost=0)
             yield _Scanned(Cursor("states", key=row.key), None, _cost_of(row.value))
         after = rows[-1].key

@@ -15,9 +15,9 @@ from contextlib import AsyncExitStack, aclosing
 from typing import NamedTuple, TypeAlias
 
 from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage
-from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import PAGE, START, Position, message_of
 from zmqagents.runtime.inspection.reports import Lanes
+from zmqagents.runtime.schema import MESSAGE
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord
 

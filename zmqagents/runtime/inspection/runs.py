@@ -17,10 +17,10 @@ from zmqagents._text import abridged, printable
 from zmqagents.runtime.context import user_in, user_prefix
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, Payload, decode_body
 from zmqagents.runtime.durable.store.journal_records import notes_in, read_journal
-from zmqagents.runtime.durable.store.schema import user_scope_of
 from zmqagents.runtime.durable.store.storage import MessageStore
-from zmqagents.runtime.inspection import turns
+from zmqagents.runtime.inspection.readers import turns
 from zmqagents.runtime.inspection.reports import MessageSummary
+from zmqagents.runtime.schema import user_scope_of
 from zmqagents.runtime.serialization.tagged.compiler import simplified
 from zmqagents.state.records import RecordStore
 

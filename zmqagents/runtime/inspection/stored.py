@@ -29,20 +29,9 @@ from zmqagents.runtime.durable.core.message import (
 )
 from zmqagents.runtime.durable.store.approvals import OpenRequest, described, opened_ms, read_all
 from zmqagents.runtime.durable.store.journal_records import JobHistory, read_history, read_journal
-from zmqagents.runtime.durable.store.schema import (
-    APPROVALS,
-    MESSAGE,
-    blocked_queue_of,
-    key_of,
-    markers_of,
-    queue_of,
-    reminder_row_of,
-    split_key,
-)
 from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time
-from zmqagents.runtime.inspection import turns
 from zmqagents.runtime.inspection.cause import cause_of
-from zmqagents.runtime.inspection.graph_writes import GraphWrites
+from zmqagents.runtime.inspection.readers import GraphWrites, turns
 from zmqagents.runtime.inspection.reports import (
     Inspection,
     InspectRequest,
@@ -56,6 +45,16 @@ from zmqagents.runtime.inspection.reports import (
 from zmqagents.runtime.inspection.runs import add_contents
 from zmqagents.runtime.inspection.timeline import describe_wait, iso_time, timeline_of
 from zmqagents.runtime.legacy import reminders
+from zmqagents.runtime.schema import (
+    APPROVALS,
+    MESSAGE,
+    blocked_queue_of,
+    key_of,
+    markers_of,
+    queue_of,
+    reminder_row_of,
+    split_key,
+)
 from zmqagents.runtime.serialization.content_types import JSON, OCTETS
 from zmqagents.runtime.serialization.state import version_of
 from zmqagents.runtime.serialization.tagged.compiler import simplified
@@ -162,7 +161,7 @@ def request_summary_of(request: OpenRequest) -> RequestSummary:
         job=split_key(approval.job.key)[2] if approval.job is not None and approval.kind == "signal" else None,
         user=None if guard.requester is None else guard.requester.id,
         created=iso_time(opened_ms(approval.id)),
-        note=None if request.content.precedent is None else described(request.content.precedent),
+        note=None if request.content.used_decision is None else described(request.content.used_decision),
     )
 
 

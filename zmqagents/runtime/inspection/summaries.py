@@ -23,10 +23,10 @@ from zmqagents.runtime.activations.summaries import StateSummary, summarizer_of
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.housekeeping import Chore, Housekeeper
 from zmqagents.runtime.durable.jobs.tally import JobTally
-from zmqagents.runtime.durable.store.schema import summary_keys_of
 from zmqagents.runtime.inspection.summary_index import SummaryIndex
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.operations.rerouting import Rerouting
+from zmqagents.runtime.schema import summary_keys_of
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.chunks import digests_in
 from zmqagents.state.store import Row

@@ -17,13 +17,13 @@ from zmqagents.runtime.activations.summaries import StateSummary, Summarize, pla
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.hosts.backfill import Backfiller, Total
 from zmqagents.runtime.durable.retention import gather_all
-from zmqagents.runtime.durable.store.schema import (
+from zmqagents.runtime.durable.store.storage import PAGE, Position, by_due_time
+from zmqagents.runtime.schema import (
     CHANGED_SUMMARIES,
     COUNTED_SUMMARIES,
     SUMMARY_INDEX,
     summary_keys_of,
 )
-from zmqagents.runtime.durable.store.storage import PAGE, Position, by_due_time
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.chunks import digests_in
 from zmqagents.state.group_commit import GroupCommit

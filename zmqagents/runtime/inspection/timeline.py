@@ -19,12 +19,12 @@ from zmqagents.runtime.durable.core.message import (
 )
 from zmqagents.runtime.durable.core.transitions import CANCELLED_LATE, CLEANUP_FAILED
 from zmqagents.runtime.durable.store.journal_records import JobHistory
-from zmqagents.runtime.durable.store.schema import (
-    split_key,
-)
 from zmqagents.runtime.inspection.reports import (
     NOT_RETRIED,
     TimelineEntry,
+)
+from zmqagents.runtime.schema import (
+    split_key,
 )
 from zmqagents.runtime.serialization import json_text
 

@@ -30,7 +30,6 @@ from zmqagents.runtime.durable.reminders import LATEST_MS, REMIND, RemindRequest
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.routing import SchedulerServices
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, key_of, queue_of, reminder_row_of, split_key
 from zmqagents.runtime.durable.store.storage import (
     Codec,
     MessageStore,
@@ -42,6 +41,7 @@ from zmqagents.runtime.durable.store.storage import (
     versioned,
 )
 from zmqagents.runtime.identities import agent_id
+from zmqagents.runtime.schema import REMINDER_ROWS, key_of, queue_of, reminder_row_of, split_key
 from zmqagents.state import Change, Row
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
@@ -311,7 +311,7 @@ class RowReminders:
             self.scheduler.queue(agent_type).rescan()
         elif records is not None:
             self._migrated.add(agent_type)
-        if records is None and self._records is not None and not self._view.is_ceded:
+        if records is None and self._records is not None and not self._view.is_store_foreign:
             await self._hand_back(agent_type, self._records.storage)
 
     async def _hand_back(self, agent_type: str, records: MessageStore) -> None:

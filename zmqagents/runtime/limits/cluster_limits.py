@@ -22,10 +22,10 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import LINEAGE, START_PERMITS
-from zmqagents.runtime.durable.store.schema import RATE, RECEIPTS
 from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.limits.pool import Pool
 from zmqagents.runtime.operations.requests import NO_RESPONSE, Handler, NoResponse, Operations, OperationSpec
+from zmqagents.runtime.schema import RATE, RECEIPTS
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
 
@@ -46,7 +46,7 @@ LEASE_SLOTS = OperationSpec[_Request, int](Operation.LEASE_SLOTS, _Request, _Cou
 
 
 class SlotLeases:
-    """Runs for a type with ``per_cluster`` only while it has a queue or a lease here."""
+    """Leases ``per_cluster`` slots between hosts. It runs for a type only while that has a queue or a lease here."""
 
     def __init__(self, node: Node, limiter: Limiter, operations: Operations) -> None:
         self._node = node
@@ -56,7 +56,7 @@ class SlotLeases:
         limiter.on_queued.append(self._wake)
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handler of LEASE_SLOTS."""
         return [LEASE_SLOTS.served_by(self._grant)]
 
     def close(self) -> None:
@@ -139,12 +139,12 @@ class Rate:
         self.interval_s = (60 + SLACK_S) / (per_minute - self.burst + 1)
 
     def reserve(self, taken_until_s: float, now_s: float, count: int) -> tuple[float, float]:
-        """Returns the new schedule, and how long to wait before the permits are valid."""
+        """Return the new schedule, and how long to wait before the permits are valid."""
         taken_until_s = max(taken_until_s, now_s) + count * self.interval_s
         return taken_until_s, max(taken_until_s - self.burst * self.interval_s - now_s, 0.0)
 
     def after_takeover(self, now_s: float) -> float:
-        """The schedule if the predecessor has granted all that it could."""
+        """Return a new coordinator's schedule, which assumes that its predecessor granted all that it could."""
         return now_s + SLACK_S + self.burst * self.interval_s
 
 
@@ -164,7 +164,7 @@ class RateLimiter:
         limiter.on_queued.append(self._wake)
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handler of RESERVE_STARTS."""
         return [RESERVE_STARTS.served_by(self._serve)]
 
     def close(self) -> None:
@@ -207,7 +207,7 @@ class RateLimiter:
     async def _reserve(self, source: NodeId, reservation: _Reservation) -> float:
         try:
             return await self._operations.ask(source, RESERVE_STARTS, reservation, timeout_s=RESERVATION_TIMEOUT_S)
-        except StoreError:  # perhaps only this host has lost it
+        except StoreError:  # perhaps only this host has lost the store
             for host in self._hosts(reservation[0])[:2]:
                 if host != source:
                     wait_s = await self._operations.try_ask(
@@ -224,7 +224,7 @@ class RateLimiter:
             logger.warning("messages for %r wait, because per_minute can't be enforced: %s", agent_type, error)
 
     def _hosts(self, agent_type: str) -> list[NodeId]:
-        """The hosts that grant permits, the oldest first."""
+        """Return the hosts that grant permits, the oldest first."""
         records = filter(None, map(self._node.membership.get, self._node.directory.hosts(agent_type)))
         ranked = sorted((record.started_ms, record.node_id) for record in records if START_PERMITS in record.features)
         return [node_id for _, node_id in ranked]
@@ -250,7 +250,7 @@ class RateLimiter:
 
 
 async def _reserve_in(store: GroupCommit, key: str, rate: Rate, count: int) -> float:
-    """A write fails only because another host's has succeeded."""
+    """Reserve permits in the store, and return the wait. A write fails only because another host's has succeeded."""
     while True:
         [old] = await store.get_records([key])
         now_s = store.now_us() / 1e6

@@ -21,7 +21,7 @@ from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, Wait, encode
 from zmqagents.runtime.durable.scheduler import reader, scheduler
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.schema import key_of
+from zmqagents.runtime.schema import key_of
 
 NAMES = [f"{number:03}" for number in range(120)]
 

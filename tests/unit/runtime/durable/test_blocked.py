@@ -12,11 +12,11 @@ from tests.unit.runtime.durable.books import BOOK, NOTES, Note, SerialBook
 from tests.unit.runtime.durable.test_events import booked, stored
 from tests.unit.runtime.durable.workers import started
 from zmqagents import ZmqAgentRuntime, persistent
-from zmqagents.admin.durable import export_records, import_records, parse_record, reminders_of
 from zmqagents.errors import StoreError
+from zmqagents.runtime.administration.backup import export_records, import_records, parse_record, reminders_of
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
 from zmqagents.runtime.durable.store import retries
-from zmqagents.runtime.durable.store.schema import queue_of
+from zmqagents.runtime.schema import queue_of
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 KINDS = ["event", "job", "reminder"]

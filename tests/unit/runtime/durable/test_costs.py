@@ -18,9 +18,9 @@ from zmqagents.runtime.activations import state_manager
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.operations import long_polls
 from zmqagents.runtime.operations.requests import Operations
+from zmqagents.runtime.schema import key_of
 from zmqagents.state import open_store
 from zmqagents.state.engine import Engine
 from zmqagents.state.records import Transaction, Write

@@ -16,9 +16,9 @@ from tests.unit.runtime.durable.books import BOOK, DESK, NOTES, Book, Desk, Mail
 from tests.unit.runtime.durable.workers import gates, started
 from zmqagents import SerializationError, StateError
 from zmqagents.runtime.durable.core import transitions as t
-from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore, message_of
 from zmqagents.runtime.runtime import internals_of
+from zmqagents.runtime.schema import MESSAGE
 
 SUBSCRIBER_RECORDS = ["announced/book/", "announced/book/Note", "subscriptions/book"]
 

@@ -12,7 +12,7 @@ from tests.twins.records import MemoryRecordStore
 from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.hosts.absent_types import RENEWALS, RenewedRecords
 from zmqagents.runtime.durable.housekeeping import Chore, Housekeeper
-from zmqagents.runtime.durable.store.schema import SUBSCRIPTIONS, purged_queues
+from zmqagents.runtime.schema import SUBSCRIPTIONS, purged_queues
 from zmqagents.runtime.tasks import Tasks
 
 NEVER_S = 3_600

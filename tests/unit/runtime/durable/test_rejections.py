@@ -17,7 +17,7 @@ from zmqagents.runtime.dispatch import failures, inbox
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.scheduler import reader, scheduler
 from zmqagents.runtime.durable.store import retries
-from zmqagents.runtime.durable.store.schema import journal_of, key_of
+from zmqagents.runtime.schema import journal_of, key_of
 from zmqagents.state.engine import RejectedError
 
 

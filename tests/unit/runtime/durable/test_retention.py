@@ -6,8 +6,8 @@ from zmqagents.runtime.durable import retention
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.journal_records import entry_write, owned_write
-from zmqagents.runtime.durable.store.schema import FINISHED, MAILBOX, OWNED, approvals_of, journal_of
 from zmqagents.runtime.durable.store.storage import record_of, versioned
+from zmqagents.runtime.schema import FINISHED, MAILBOX, OWNED, approvals_of, journal_of
 from zmqagents.state import open_store
 from zmqagents.state.records import StoredRecord, Transaction, Write
 

@@ -19,7 +19,7 @@ from zmqagents.runtime.durable.attempt.dispatch_order import RESEND_S
 from zmqagents.runtime.durable.core import message
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.schema import MESSAGE
+from zmqagents.runtime.schema import MESSAGE
 from zmqagents.runtime.telemetry.metrics import metrics_of
 
 AGENTS = [AgentId("worker", str(number)) for number in range(16)]

@@ -14,13 +14,13 @@ from tests.unit.runtime.durable.books import Book, Note
 from tests.unit.runtime.durable.workers import WORKER, Work, started
 from tests.unit.runtime.wired import is_in_schema, wired_cluster
 from zmqagents import JobNotFoundError, persistent
-from zmqagents.admin import durable as admin
+from zmqagents.runtime import schema
+from zmqagents.runtime.api import administration as admin
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.retention import owns_anything
-from zmqagents.runtime.durable.store import schema
-from zmqagents.runtime.durable.store.schema import KINDS, AgentInKey, Owner, kind_of, owned_by_agents
 from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time, by_prefix
 from zmqagents.runtime.legacy.reminders import ReminderRow, encode
+from zmqagents.runtime.schema import KINDS, AgentInKey, Owner, kind_of, owned_by_agents
 from zmqagents.state import Change, open_store
 from zmqagents.state.records import StoredRecord, Transaction, Write
 

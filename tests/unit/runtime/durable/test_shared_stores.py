@@ -79,7 +79,7 @@ def mailer(number=0):
 
 
 async def until_ceded(runtime):
-    await eventually(lambda: runtime._lifecycle.running.durable.view.is_ceded)
+    await eventually(lambda: runtime._lifecycle.running.durable.view.is_store_foreign)
 
 
 async def test_other_cluster_refuses_to_start_also_while_the_owner_is_down(start, claim, clusters):

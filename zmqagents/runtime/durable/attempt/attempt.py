@@ -37,7 +37,7 @@ from zmqagents.runtime.durable.core.handler_life import (
 )
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobPhase, Kind, decode_body, encode_body
-from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.hosts.absent_types import outage_in, unavailable_in
 from zmqagents.runtime.durable.parts import lifetime_s
 from zmqagents.runtime.durable.replay.journal import Journal
@@ -371,7 +371,7 @@ class Attempt:
             record.message = record.journal.job
             if not is_empty:
                 if keys:
-                    self.handler.warn(Doubt.CHANGE_AFTER_TIMEOUT, keys)
+                    self.handler.warn(WarningKind.CHANGE_AFTER_TIMEOUT, keys)
                 return self._apply(record.message, t.SignalMissed())
         record.storage.note_return()
         return self._apply(record.message, t.Succeeded(encode_body(body) if record.message.kind is Kind.JOB else None))
@@ -393,7 +393,7 @@ class Attempt:
         state, steps = self.handler.state, self.handler.steps
         # Warn now, because the replay can't detect changes that were made after the last stored step or wait.
         if state is not None and steps is not None and steps.has_begun_step and state.has_changed():
-            self.handler.warn(Doubt.COMMITTED_CHANGE, "an attempt that ended early")
+            self.handler.warn(WarningKind.COMMITTED_CHANGE, "an attempt that ended early")
 
     async def _failure(self, body: Body, status: Status, error: BaseException) -> t.Transition:
         """Classify the exception that ended the attempt, and return the resulting transition."""
@@ -512,7 +512,7 @@ class Attempt:
     async def _pause(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
         """End an attempt that was suspended, handed over or lacks a patch, and return the job's latest record.
 
-        A job that is blocked in a wait is stored as suspended. After a hand-over or ``stand_back``, the job is queued
+        A job that is blocked in a wait is stored as suspended. After a hand-over or ``postpone``, the job is queued
         again.
 
         If the job holds its agent's lock, its changes to the persisted state are rolled back first. Without the lock,
@@ -536,8 +536,8 @@ class Attempt:
             return await record.write(halted)
         if self.handler.interruption is Interruption.HAND_OVER:
             return await record.write(self._apply(record.message, t.Interrupted()))
-        if (delay_ms := self.handler.standing_back_ms) is not None:
-            return await record.write(self._apply(record.message, t.StoodBack(delay_ms)))
+        if (delay_ms := self.handler.postponed_ms) is not None:
+            return await record.write(self._apply(record.message, t.Postponed(delay_ms)))
         return await steps.journal.suspend(steps.control.suspended_on)
 
     async def _commit_shared(self, steps: StepRunner, activation: Activation) -> None:
@@ -547,7 +547,7 @@ class Attempt:
         state, the commit happens at once. Otherwise the commit is only scheduled.
         """
         if self.handler.state is not None and (keys := self.handler.state.changes_since_mark()):
-            self.handler.warn(Doubt.CHANGE_OF_SUSPENSION, keys)
+            self.handler.warn(WarningKind.CHANGE_OF_SUSPENSION, keys)
         if (step := steps.audit.changing_step) is None:
             self._services.states.touch(activation)
             return

@@ -41,9 +41,9 @@ from zmqagents.runtime.durable.core.transitions import Interrupted
 from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, Liveness, RunnerStatus
 from zmqagents.runtime.durable.parts import JOB_PARTS
 from zmqagents.runtime.durable.retention import gather_all
-from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
 from zmqagents.runtime.operations.requests import NO_RESPONSE, Handler, Operations, OperationSpec
+from zmqagents.runtime.schema import key_of, split_key
 from zmqagents.runtime.tasks import Tasks
 
 RELEASE_S = 2.0  # at a stop, for interrupted handlers to end and for their messages to be queued again
@@ -183,7 +183,7 @@ class Executor:
             if message.kind is Kind.REMINDER and (under_way := self._attempt_before_detaching(message)) is not None:
                 await asyncio.wait([under_way])
                 return await storage.get(key)
-            is_refusing_all = self._closed or self._view.is_ceded
+            is_refusing_all = self._closed or self._view.is_store_foreign
             is_refused_offer = message.is_blocked and key in self._refused
             if is_refusing_all or is_refused_offer or is_void(storage, message) or not self._returned.admit(message):
                 return message

@@ -32,7 +32,7 @@ from zmqagents.runtime.durable.core.handler_life import (
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import CancellationSeen
-from zmqagents.runtime.durable.core.warnings import FATAL, Doubt, with_warning
+from zmqagents.runtime.durable.core.warnings import FATAL, WarningKind, with_warning
 from zmqagents.runtime.durable.introspection import Site, Timer, own_frames, suspended_frames
 from zmqagents.runtime.durable.parts import PartBuffer
 from zmqagents.runtime.durable.replay.agent_state import AgentState
@@ -72,7 +72,7 @@ class AttemptHandler:
         self.interruption: Interruption | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._has_returned = False
-        self.standing_back_ms: int | None = None
+        self.postponed_ms: int | None = None
         self.missed_entry = ""
         """The label of a stored step or wait that a cancelled job's replay never reached; empty if none."""
         self.fatal_warning: str | None = None
@@ -306,9 +306,9 @@ class AttemptHandler:
             self.interrupt(Interruption.SUSPEND)
         return can_suspend
 
-    def stand_back(self, delay_ms: int) -> None:
+    def postpone(self, delay_ms: int) -> None:
         """End the attempt without a failure, and queue the job to run again after ``delay_ms``."""
-        self.standing_back_ms = delay_ms
+        self.postponed_ms = delay_ms
         self._create_steps()
         self.interrupt(Interruption.SUSPEND)
 
@@ -411,7 +411,7 @@ class AttemptHandler:
 
     # -- warnings ----------------------------------------------------------------------------------------------
 
-    def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
+    def warn(self, doubt: WarningKind, name: str, site: Site | None = None) -> None:
         """Add a replay warning to the job, and log the warning.
 
         ``doubt`` is the kind of warning. ``name`` is its subject, such as a step's label. ``site`` is the source

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.core.message import DurableMessage
-from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.introspection import Site
 from zmqagents.runtime.identities import without_uuids
 
@@ -21,10 +21,10 @@ class WarningLog:
     def __init__(self, counts: Counter[str], unread_signals: Counter[str]) -> None:
         self._unread_signals = unread_signals
         self._counts = counts
-        self._logged: set[tuple[str, str, Doubt]] = set()
+        self._logged: set[tuple[str, str, WarningKind]] = set()
         self.listener: Callable[[str, Site | None], None] | None = None
 
-    def add(self, job: DurableMessage, doubt: Doubt, text: str, site: Site | None, *, is_stored: bool) -> None:
+    def add(self, job: DurableMessage, doubt: WarningKind, text: str, site: Site | None, *, is_stored: bool) -> None:
         """Log and count a job's replay warning.
 
         ``doubt`` is the kind of warning. Each kind is logged only once per agent type and message type.

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from zmqagents.errors import JobError
 from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, JobWarning
 from zmqagents.runtime.durable.core.transitions import Releasing
-from zmqagents.runtime.durable.store.schema import split_key
+from zmqagents.runtime.schema import split_key
 
 MAX_STEPS = 50_000  # steps, waits and children of one job; and again as many operations
 

@@ -19,7 +19,7 @@ from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, JobPh
 
 QUEUED = frozenset([JobPhase.QUEUED])
 WAITING = frozenset([JobPhase.WAITING])
-STANDING_BACK = frozenset([JobPhase.STANDING_BACK])
+POSTPONED = frozenset([JobPhase.POSTPONED])
 BLOCKED = frozenset([JobPhase.BLOCKED])
 RUNNING = frozenset([JobPhase.RUNNING])
 CLOSING = frozenset([JobPhase.CLOSING])
@@ -31,7 +31,7 @@ FAILED = frozenset([JobPhase.FAILED])
 DEAD = frozenset([JobPhase.DEAD])
 CANCELLED = frozenset([JobPhase.CANCELLED])
 
-IDLE = QUEUED | WAITING | STANDING_BACK | BLOCKED
+IDLE = QUEUED | WAITING | POSTPONED | BLOCKED
 ACTIVE = RUNNING | CLOSING
 CLEANUP_IDLE = CLEANUP_QUEUED | CLEANUP_BLOCKED
 CLEANUP = CLEANUP_IDLE | CLEANUP_RUNNING
@@ -51,9 +51,9 @@ TABLE: tuple[tuple[type[t.JobEvent], frozenset[JobPhase], frozenset[JobPhase]], 
     (t.Failed,           IDLE | ACTIVE,                           QUEUED | FAILED | DEAD),
     (t.GivenUp,          IDLE | ACTIVE,                           DEAD),
     (t.Suspended,        ACTIVE,                                  WAITING),
-    (t.StoodBack,        ACTIVE,                                  STANDING_BACK),
+    (t.Postponed,        ACTIVE,                                  POSTPONED),
     (t.Rechecked,        WAITING,                                 STAYS),
-    (t.Woken,            QUEUED | WAITING | STANDING_BACK,        QUEUED),
+    (t.Woken,            QUEUED | WAITING | POSTPONED,        QUEUED),
     (t.Woken,            CLOSING,                                 RUNNING),
     (t.NoCapableHost,    IDLE | ACTIVE,                           BLOCKED | DEAD),
     (t.CalleeAbsent,     QUEUED,                                  QUEUED | BLOCKED),
@@ -67,7 +67,7 @@ TABLE: tuple[tuple[type[t.JobEvent], frozenset[JobPhase], frozenset[JobPhase]], 
     (t.JournalWritten,   CLEANUP_RUNNING,                         STAYS),
     (t.CleanedUp,        CLEANUP_RUNNING,                         CANCELLED),
     (t.Interrupted,      CLEANUP_RUNNING,                         CLEANUP_QUEUED),
-    (t.StoodBack,        CLEANUP_RUNNING,                         CLEANUP_QUEUED),
+    (t.Postponed,        CLEANUP_RUNNING,                         CLEANUP_QUEUED),
     (t.Crashed,          CLEANUP_RUNNING,                         CLEANUP_QUEUED | CANCELLED),
     (t.Failed,           CLEANUP,                                 CLEANUP_QUEUED | CANCELLED),
     (t.GivenUp,          CLEANUP,                                 CANCELLED),

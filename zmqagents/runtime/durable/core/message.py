@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.dispatch.failures import Cause, Work
 from zmqagents.runtime.durable.core.cron import Cron
-from zmqagents.runtime.durable.store.schema import DEAD, FINISHED, OWNED, blocked_queue_of, key_of, queue_of
+from zmqagents.runtime.schema import DEAD, FINISHED, OWNED, blocked_queue_of, key_of, queue_of
 
 MAX_LISTED_WAITS = 16
 MAX_ERROR_CHARS = 500  # in the header, which every scan reads; the body has the whole exception
@@ -58,7 +58,7 @@ class JobPhase(Enum):
     QUEUED = auto()
     WAITING = auto()
     """The job is suspended until a signal arrives, a deadline passes or another job finishes."""
-    STANDING_BACK = auto()
+    POSTPONED = auto()
     """The job has postponed itself so that other jobs can run first."""
     BLOCKED = auto()
     """The message waits for a suitable host, in a separate queue that the scheduler doesn't read."""
@@ -286,8 +286,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
             return JobPhase.WAITING
         # Standing back has no field of its own: the job is unchanged since its suspension, and due later. Any later
         # event, such as a signal, advances ``changed_ms`` or makes the job due.
-        is_standing_back = self.was_suspended and self.history[-1].ended_ms == self.changed_ms < self.due_ms
-        return JobPhase.STANDING_BACK if is_standing_back else JobPhase.QUEUED
+        is_postponed = self.was_suspended and self.history[-1].ended_ms == self.changed_ms < self.due_ms
+        return JobPhase.POSTPONED if is_postponed else JobPhase.QUEUED
 
     @property
     def key(self) -> str:

@@ -390,7 +390,7 @@ class Suspended(JobEvent, frozen=True):
         return Transition(_progressed(waiting) if self.has_progressed else waiting)
 
 
-class StoodBack(JobEvent, frozen=True):
+class Postponed(JobEvent, frozen=True):
     """Postpones a job to let other jobs run first.
 
     The job becomes due after ``delay_ms``, or at an earlier ``Woken`` event. Applications see the job as queued.

@@ -14,7 +14,7 @@ _COMMIT = "make the change in a step with step.options(commit=True), or after th
 _VARYING = "read the time, the agent's state and whatever else can vary in a step"
 
 
-class Doubt(Enum):
+class WarningKind(Enum):
     """The kinds of replay warning. Each value is the warning's message template."""
 
     OTHER_ARGUMENTS = (
@@ -101,15 +101,15 @@ class Doubt(Enum):
 
     def about(self, name: str, place: str) -> JobWarning:
         """Build this warning for the step or state key ``name``. ``place`` is the source line, or empty if unknown."""
-        name = abridged(name, 2 * MAX_NAME_CHARS if self is Doubt.LOST_TOOL_CHANGE else MAX_NAME_CHARS)
-        if self is Doubt.LOST_TOOL_CHANGE:  # its place is in the framework, and the same for different losses
+        name = abridged(name, 2 * MAX_NAME_CHARS if self is WarningKind.LOST_TOOL_CHANGE else MAX_NAME_CHARS)
+        if self is WarningKind.LOST_TOOL_CHANGE:  # its place is in the framework, and the same for different losses
             place = ""
         # Deduplicate by source line, or the differently named items of one loop would crowd out all other warnings.
         subject = f"{self.name} {place or name}"
         return JobWarning(subject, self.value.format(name) + (f" ({place})" if place else ""))
 
 
-FATAL = (Doubt.SHIFTED_ITEMS, Doubt.NO_SOURCE)
+FATAL = (WarningKind.SHIFTED_ITEMS, WarningKind.NO_SOURCE)
 """The replay warnings that always make a job a dead letter, because continuing could skip or repeat a loop item.
 
 Unlike other warnings, these can't be overridden by calling ``resume()``.

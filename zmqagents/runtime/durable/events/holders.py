@@ -28,9 +28,9 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
-from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
+from zmqagents.runtime.schema import MESSAGE
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")

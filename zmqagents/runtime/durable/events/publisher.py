@@ -42,12 +42,12 @@ from zmqagents.runtime.durable.events.records import (
 )
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, outage_in
 from zmqagents.runtime.durable.store.retries import RETRY_S, retrying
-from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import Accepted, EventHistory, new_token, revived
 from zmqagents.runtime.identities import is_agent_key
 from zmqagents.runtime.operations.requests import UNREACHABLE, Operations
 from zmqagents.runtime.operations.rerouting import Rerouting
+from zmqagents.runtime.schema import MESSAGE
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")

@@ -31,9 +31,9 @@ from zmqagents.runtime.durable.events.outbox import Outbox
 from zmqagents.runtime.durable.events.records import EventRecords, event_of
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness, RunnerStatus
 from zmqagents.runtime.durable.store.retries import RETRY_S, retrying
-from zmqagents.runtime.durable.store.schema import RECEIPT
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
 from zmqagents.runtime.events.dead_letters import DeadLetters
+from zmqagents.runtime.schema import RECEIPT
 from zmqagents.runtime.serialization.content_types import read_as
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.tagged.compiler import simplified

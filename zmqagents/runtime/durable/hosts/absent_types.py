@@ -24,10 +24,10 @@ from zmqagents.protocol.wire.records import ANY_MESSAGE, STORES_EVENTS, Record, 
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.failures import Cause
 from zmqagents.runtime.durable.core.message import DurableMessage, encode
-from zmqagents.runtime.durable.store.schema import ANNOUNCEMENT, SUBSCRIPTIONS, RecordKind
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, by_prefix, clock_of, new_version
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
+from zmqagents.runtime.schema import ANNOUNCEMENT, SUBSCRIPTIONS, RecordKind
 from zmqagents.runtime.serialization.exceptions import A_PEER, LOST_PEER, THE_STORE, UNAVAILABLE
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 

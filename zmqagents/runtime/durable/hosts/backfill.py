@@ -28,8 +28,8 @@ from zmqagents.errors import StoreError
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import encode
 from zmqagents.runtime.durable.hosts.heartbeats import LEASE_S, may_have_unindexed_writers
-from zmqagents.runtime.durable.store.schema import BACKFILL, BACKFILLS, TOTAL, TOTAL_RETENTION_MS, TOTALS
 from zmqagents.runtime.durable.store.storage import START, Position, new_version
+from zmqagents.runtime.schema import BACKFILL, BACKFILLS, TOTAL, TOTAL_RETENTION_MS, TOTALS
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.engine import index_invalidation
 from zmqagents.state.group_commit import GroupCommit
@@ -76,7 +76,7 @@ class Backfiller:
         running. ``scans`` are the functions that add the existing data to the index.
         """
         store = self._store
-        if self._view.is_ceded:
+        if self._view.is_store_foreign:
             return None
         invalidations, [record] = await asyncio.gather(
             store.index_invalidations(), store.get_records([BACKFILL.prefix + index])

@@ -54,8 +54,8 @@ from zmqagents.runtime.durable.core.message import DurableMessage, encode
 from zmqagents.runtime.durable.hosts.absent_types import has_store
 from zmqagents.runtime.durable.hosts.ownership import StoreOwnership, owner_in
 from zmqagents.runtime.durable.store.retries import retrying
-from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.runtime.durable.store.storage import by_prefix
+from zmqagents.runtime.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.runtime.serialization.exceptions import A_PEER, THE_STORE, mark_unavailable
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
@@ -408,9 +408,9 @@ class Liveness:
 
         Call this before changing a durable message in the store.
         """
-        if self._view.is_ceded:
+        if self._view.is_store_foreign:
             await self._scan(max_age_s=0)  # the claim may just have been moved here
-        if self._view.is_ceded:
+        if self._view.is_store_foreign:
             # A job that was running when the claim moved must not fail: the owner continues it, as after an outage.
             raise mark_unavailable(StateError(self.ownership.refusal, executed=False), THE_STORE)
 
@@ -527,7 +527,7 @@ class Liveness:
     def _heartbeat(self, now_ms: int, agents: frozenset[AgentKey] = frozenset()) -> StoreHeartbeat:
         own = self._node.record
         self._first_ms = self._first_ms or now_ms
-        types = () if self._view.is_ceded else sorted(self.ownership.hosted)
+        types = () if self._view.is_store_foreign else sorted(self.ownership.hosted)
         return StoreHeartbeat(
             own.node_id,
             own.instance_id,
@@ -609,9 +609,9 @@ class Liveness:
     def _observe_clusters(self, records: list[StoredRecord]) -> None:
         others = (one for one in self._non_members.values() if one.heartbeat.cluster != self._cluster)
         rivals = [one.heartbeat for one in others if self._is_rival_live(one)]
-        was_ceded = self._view.is_ceded
+        was_foreign = self._view.is_store_foreign
         self.ownership.observe(owner_in(records), {name: one.cluster for one in rivals for name in one.types})
-        if self._view.is_ceded != was_ceded:
+        if self._view.is_store_foreign != was_foreign:
             self._on_change()
 
     async def _delete_obsolete(self, store: GroupCommit, records: list[StoredRecord], now_ms: int) -> None:

@@ -24,8 +24,8 @@ import msgspec
 
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
 
 logger = logging.getLogger("zmqagents")
@@ -104,7 +104,7 @@ class StoreOwnership:
         If another cluster owns the store, every type that this cluster hosts maps to the owner's name. Otherwise the
         dictionary is empty.
         """
-        return dict.fromkeys(sorted(self.hosted), self._owner) if self._owner and self._view.is_ceded else {}
+        return dict.fromkeys(sorted(self.hosted), self._owner) if self._owner and self._view.is_store_foreign else {}
 
     @property
     def refusal(self) -> str:
@@ -122,13 +122,13 @@ class StoreOwnership:
 
         A log message reports when this cluster loses or regains the right to run durable messages.
         """
-        was_ceded = self._view.is_ceded
+        was_foreign = self._view.is_store_foreign
         self._owner = owner
         self._others = others
-        self._view.is_ceded = owner is not None and not self.is_owner
-        if self._view.is_ceded and not was_ceded:
+        self._view.is_store_foreign = owner is not None and not self.is_owner
+        if self._view.is_store_foreign and not was_foreign:
             logger.error("this process now leaves jobs, reminders and stored events alone, since %s", self.refusal)
-        elif was_ceded and not self._view.is_ceded:
+        elif was_foreign and not self._view.is_store_foreign:
             logger.warning("this process runs stored work again, since no other cluster claims the state store")
         self.hosts_changed()
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from zmqagents.runtime.calls.client import Call
 from zmqagents.runtime.durable.attempt.handler import current_attempt
-from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.replay.scopes import CallInStep
 
 
@@ -36,7 +36,7 @@ def warn_if_repeated(what: str) -> None:
     if attempt is None or attempt.steps is None or not attempt.runs_this_code():
         return
     if attempt.steps.is_repeating:
-        attempt.warn(Doubt.REPEATED_EFFECT, what)
+        attempt.warn(WarningKind.REPEATED_EFFECT, what)
     attempt.steps.note_unrecorded_effect()
 
 
@@ -56,9 +56,9 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
     # Outside a step nothing records the call, so every replay sends it again.
     if scope.entry is None or scope.has_ended:
         if attempt.will_continue():
-            attempt.warn(Doubt.EFFECT_OF_SUSPENSION, f"a call to {call.key}")
+            attempt.warn(WarningKind.EFFECT_OF_SUSPENSION, f"a call to {call.key}")
         elif steps.is_repeating:
-            attempt.warn(Doubt.REPEATED_EFFECT, f"a call to {call.key}")
+            attempt.warn(WarningKind.REPEATED_EFFECT, f"a call to {call.key}")
         steps.note_unrecorded_effect()
         return work
     # This call may undo an earlier call of the step, as in ``finally``. That call's stored response would then be

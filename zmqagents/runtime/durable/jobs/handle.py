@@ -69,10 +69,10 @@ from zmqagents.runtime.durable.replay.operations import JobOperations, new_id
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store.journal_records import Signal
-from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.limits.limiter import job_marker
 from zmqagents.runtime.operations.requests import UNREACHABLE, OperationSpec
+from zmqagents.runtime.schema import key_of, split_key
 
 T = TypeVar("T")
 

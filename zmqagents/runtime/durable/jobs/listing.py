@@ -25,7 +25,8 @@ from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.durable.core.message import DurableMessage, JobState, Kind
 from zmqagents.runtime.durable.jobs.tally import JobTally
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.schema import (
+from zmqagents.runtime.durable.store.storage import PAGE, START, messages_in
+from zmqagents.runtime.schema import (
     MARKER,
     MESSAGE,
     POSITION,
@@ -35,7 +36,6 @@ from zmqagents.runtime.durable.store.schema import (
     queue_of,
     split_position,
 )
-from zmqagents.runtime.durable.store.storage import PAGE, START, messages_in
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER
 

@@ -57,9 +57,9 @@ from zmqagents.runtime.durable.store.journal_records import (
     read_journal,
     resumption_of,
 )
-from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Codec, take_fitting
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec, Responder
+from zmqagents.runtime.schema import key_of
 from zmqagents.state.records import Write
 
 T = TypeVar("T")
@@ -281,7 +281,7 @@ class JobServer:
 
     def _submit(self, given: Submission, responder: Responder[JobReport | None]) -> None:
         scheduler = self._scheduler
-        if scheduler.view.is_ceded:
+        if scheduler.view.is_store_foreign:
             responder.defer(partial(self._submit_after, scheduler.liveness.require_own, given))
             return
         try:

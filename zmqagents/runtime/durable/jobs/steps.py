@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 import itertools
-import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection
 from datetime import datetime, timedelta, timezone
 from functools import partial
 from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from zmqagents._awaiting import must_be_awaited
-from zmqagents.errors import MessageTooLargeError, UnsupportedError
+from zmqagents.errors import UnsupportedError
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import current_user, running_handler
 from zmqagents.runtime.durable.attempt.handler import (
@@ -24,20 +22,17 @@ from zmqagents.runtime.durable.attempt.handler import (
     warn_if_step_is_repeated,
 )
 from zmqagents.runtime.durable.core.handler_life import (
-    CANCELLED,
     CLOSED,
 )
-from zmqagents.runtime.durable.core.message import NEVER_MS, RetryPolicy
-from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.core.message import NEVER_MS
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
-from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, StepPolicy, StoredJournal
+from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, StepPolicy
 from zmqagents.runtime.durable.replay.patches import decide_patch
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import WaitRunner
-from zmqagents.runtime.durable.store.approvals import ApprovalAsked, Content, JobRun, check_group, to_json
+from zmqagents.runtime.durable.store.approvals import ApprovalAsked, Content, check_group, to_json
 from zmqagents.runtime.serialization.failures import is_failure
 
-logger = logging.getLogger("zmqagents")
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -102,7 +97,7 @@ async def _step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs
         RuntimeError: ``commit=True`` was used where the agent's state can't be committed, such as outside a job. See
             ``help(step.options)``.
     """
-    return await _run_step(NO_POLICY, name, function, *args, **kwargs)
+    return await run_step(NO_POLICY, name, function, *args, **kwargs)
 
 
 def _options(*, retry: Retry | None = None, timeout_s: float | None = None, commit: bool = False) -> StepCall:
@@ -122,10 +117,11 @@ def _options(*, retry: Retry | None = None, timeout_s: float | None = None, comm
     policy = StepPolicy(
         None if retry is None else policy_of(retry), None if timeout_s is None else float(timeout_s), commits=commit
     )
-    return cast("StepCall", partial(_run_step, policy))
+    return cast("StepCall", partial(run_step, policy))
 
 
-async def _run_step(policy: StepPolicy, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+async def run_step(policy: StepPolicy, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Validate a step, and run it under ``policy``."""
     if not callable(given := cast("object", function)):
         if inspect.iscoroutine(given):
             given.close()  # else a second warning would follow the error
@@ -149,7 +145,7 @@ async def _run_step(policy: StepPolicy, name: str, function: Callable[..., Any],
 
 
 # It stays a coroutine function, which is how programs may have inspected it.
-_step.__name__ = _step.__qualname__ = _run_step.__qualname__ = "step"
+_step.__name__ = _step.__qualname__ = run_step.__qualname__ = "step"
 vars(_step)["options"] = _options
 step = cast("_Step", _step)
 
@@ -344,174 +340,3 @@ def _steps_for(function: str, name: str, deadline_of: Callable[[int], int]) -> S
             " with runtime.submit"
         )
     return steps
-
-
-# -- for the host of conversations and its adapters ----------------------------------------------------------------
-
-
-def is_recording() -> bool:
-    """Return whether all hosts of the calling job's agent type support stored steps.
-
-    If so, the job can safely record steps in its journal. Outside a job, the result is False.
-    """
-    attempt = current_job_handler()
-    return attempt is not None and attempt.all_hosts_run_steps()
-
-
-def all_hosts_read_notes() -> bool:
-    """Return whether all hosts of the calling job's agent type can read notes.
-
-    A note is data stored with ``add_note``. Hosts of release 0.3.0 ignore notes, and also ignore the stored failures of
-    steps. Outside a job, the result is False.
-    """
-    attempt = current_job_handler()
-    return attempt is not None and attempt.all_hosts_replay()
-
-
-def begin_turn() -> None:
-    """Mark the calling job as a conversation turn. Unlike other jobs, a cancelled turn can't run clean-up steps.
-
-    Raises CancelledError if the job is already cancelled.
-    """
-    if (attempt := current_job_handler()) is not None:
-        attempt.is_turn = True
-        if attempt.phase in CANCELLED:
-            raise asyncio.CancelledError
-
-
-async def commit_change(function: Callable[[], None]) -> None:
-    """Call ``function`` to change the agent's state, and commit the state immediately.
-
-    The agent is the one that runs the calling job. The change survives even if the job's attempt fails later. Raises
-    StateError if the commit fails. Outside a job, ``function`` is not called.
-
-    Call this only while no other handler of the agent is running. The calling handler must have no other uncommitted
-    changes.
-    """
-    if (attempt := current_job_handler()) is not None and attempt.state is not None:
-        await attempt.state.commit_change(function)
-
-
-def warn_of_tool_change(text: str) -> None:
-    """Warn that a replay may lose or repeat a state change made by a tool.
-
-    ``text`` is added to the calling job's warnings. Outside a job, the text is only sent to the logger.
-    """
-    if (attempt := current_job_handler()) is not None:
-        attempt.warn(Doubt.LOST_TOOL_CHANGE, text)
-    else:
-        logger.warning("%s", text)
-
-
-def hide_message() -> None:
-    """Hide the calling job's input message from approvers.
-
-    By default, a job's approval requests show that message. Conversations call this because their messages are private.
-    """
-    if (attempt := current_job_handler()) is not None:
-        attempt.shows_message = False
-
-
-def current_run() -> JobRun | None:
-    """Return the identity of the calling job's current run, or None outside a job.
-
-    A run spans all of a job's attempts until ``retry()`` starts the job over.
-    """
-    attempt = current_job_handler()
-    return JobRun.of(attempt.stored) if attempt is not None else None
-
-
-def current_retry() -> RetryPolicy | None:
-    """Return the retry policy of the calling job, or None outside a job."""
-    attempt = current_job_handler()
-    return attempt.stored.retry if attempt is not None else None
-
-
-async def stand_back(delay_s: float) -> None:
-    """Postpone the calling job by ``delay_s`` seconds.
-
-    The job's handler is cancelled, and runs again from the start after the delay.
-
-    The postponement is not a failed attempt, and adds no journal entry. The ``GO_AHEAD`` signal ends the delay early.
-    Call this only while no other handler of the agent is running.
-    """
-    if (attempt := current_job_handler()) is None:
-        raise RuntimeError("stand_back was called outside the handler of a job")
-    attempt.stand_back(validation.as_milliseconds("delay_s", delay_s))
-    await asyncio.get_running_loop().create_future()  # until the handler is cancelled
-
-
-async def start_from(other: StoredJournal) -> None:
-    """Restart the calling job with a copy of another job's stored steps and notes.
-
-    The restarted handler replays the copied steps. Does nothing if the calling job's journal already has entries.
-    """
-    steps = current_steps()
-    if steps is not None and not steps.journal.entries.count:
-        steps.notes.copy(other.entries)
-        await steps.flush()
-        await stand_back(0)
-
-
-async def adapter_step(name: str, function: Callable[[], Any], *, is_ordered: bool) -> Any:
-    """Run ``function`` as a durable step for a framework adapter, and return its result.
-
-    A replay finds the stored result by ``name`` alone.
-
-    With ``is_ordered=True``, a replay finishes this step and concurrent steps in their original order. With
-    ``is_ordered=False``, this step may finish out of order, and a cancellation of the step is not stored.
-    """
-    return await _run_step(StepPolicy(is_ordered=is_ordered, is_of_adapter=True), name, function)
-
-
-def discard_step() -> None:
-    """Keep the calling step's result or exception out of the journal. Its inner steps are still stored."""
-    if (steps := current_steps()) is not None:
-        steps.current_scope().is_discarded = True
-
-
-def show_discarded_step(status: str, detail: str) -> None:
-    """Add the calling step to the job's timeline, although its outcome is discarded. Replays ignore the note."""
-    steps = current_steps()
-    if steps is not None and (entry := steps.running.get(steps.current_scope())) is not None:
-        with suppress(MessageTooLargeError):  # a full journal is reported by the write that matters
-            steps.notes.add({"discarded": [entry.names, entry.started_ms, steps.journal.now_ms(), status, detail]})
-
-
-def allow_waits(on_wait: Callable[[], None]) -> None:
-    """Permit durable waits, such as ``wait_for_signal``, inside the calling step, where they normally raise.
-
-    Each such wait calls ``on_wait``. The step's outcome is then not stored, so a replay runs the step again.
-    """
-    if (steps := current_steps()) is not None:
-        steps.current_scope().on_wait = on_wait
-
-
-def release_steps(paths: Iterable[tuple[str, ...]]) -> None:
-    """Discard the stored outcomes of these steps of the calling job, so that its next attempt runs the steps again.
-
-    A path lists step names, outermost first: ``("plan", "model")`` is the step "model" inside the step "plan".
-    """
-    if (steps := current_steps()) is not None:
-        steps.notes.release_steps(paths)
-
-
-def add_note(note: Any) -> None:
-    """Add JSON data to the calling job's journal, for later attempts to read with ``notes()``.
-
-    The note is persisted with the journal's next write. Raises MessageTooLargeError. Outside a job, this does nothing.
-    """
-    if (steps := current_steps()) is not None:
-        steps.notes.add(note)
-
-
-def notes() -> list[Any]:
-    """Return the data that the calling job's earlier attempts have stored with ``add_note``, in order."""
-    steps = current_steps()
-    return [] if steps is None else steps.notes.earlier()
-
-
-def has_stored_steps() -> bool:
-    """Return whether an earlier attempt of the calling job has stored a step."""
-    steps = current_steps()
-    return steps is not None and steps.notes.has_stored_steps()

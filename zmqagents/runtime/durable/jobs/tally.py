@@ -16,7 +16,6 @@ from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.hosts.backfill import Backfiller, Total
-from zmqagents.runtime.durable.store.schema import MESSAGE, TALLY, job_key_of_tally, tally_of, user_scope_of
 from zmqagents.runtime.durable.store.storage import (
     PAGE,
     MessageStore,
@@ -25,6 +24,7 @@ from zmqagents.runtime.durable.store.storage import (
     messages_in,
     tally_writes,
 )
+from zmqagents.runtime.schema import MESSAGE, TALLY, job_key_of_tally, tally_of, user_scope_of
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write

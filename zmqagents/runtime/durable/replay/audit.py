@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from zmqagents.runtime.activations.interleaving import Stepwise
 from zmqagents.runtime.durable.core.entries import CallRound, Entry, Path, label_of, rerun_name_of
-from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.introspection import Site
 from zmqagents.runtime.durable.replay.control import AttemptView, Control
@@ -55,7 +55,7 @@ class ReplayAudit:
         """
         state = self._attempt.state
         if state is not None and state.replay_watch is not None and not self.is_behind and (keys := state.end_replay()):
-            self._attempt.warn(Doubt.REPEATED_CHANGE, keys)
+            self._attempt.warn(WarningKind.REPEATED_CHANGE, keys)
 
     async def watch_step(self, step: Entry, call: Coroutine[Any, Any, T]) -> T:
         """Run a top-level step, and detect its changes to the agent's state.
@@ -87,11 +87,11 @@ class ReplayAudit:
         # A forced replay stands for a crash, but is a graceful hand-over, which has committed the change.
         elif self._attempt.replays_always:
             change = f"{label_of(replayed)} has changed {replayed.changed}"
-            self._attempt.warn(Doubt.UNCOMMITTED_CHANGE, change, _site_in(replayed))
+            self._attempt.warn(WarningKind.UNCOMMITTED_CHANGE, change, _site_in(replayed))
 
     def warn_of_loss(self, step: Entry) -> None:
         """Warn that the step's change to the agent's state was never committed."""
-        self._attempt.warn(Doubt.LOST_CHANGE, f"{label_of(step)} has changed {step.changed}", _site_in(step))
+        self._attempt.warn(WarningKind.LOST_CHANGE, f"{label_of(step)} has changed {step.changed}", _site_in(step))
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
@@ -102,7 +102,7 @@ class ReplayAudit:
         handler. ``order`` and ``identities`` tell which of that scope's entries the replay has reached.
         """
         if (displaced := next(iter(identities.displaced.values()), None)) is not None:
-            self._attempt.warn(Doubt.SHIFTED_ITEMS, label_of(displaced), _site_in(displaced))
+            self._attempt.warn(WarningKind.SHIFTED_ITEMS, label_of(displaced), _site_in(displaced))
         if self._attempt.is_turn or not (scope or self._journal.loaded_count):
             return
         entries = list(self._journal.entries.directly_in(scope))
@@ -112,12 +112,14 @@ class ReplayAudit:
         skipped = [*order.undelivered_steps(), *unclaimed]
         undone = {one.replaces for one in entries if one.replaces is not None}
         if repeated := [one for one in skipped if identities.was_passed_over(one)]:
-            self._attempt.warn(Doubt.PASSED_OVER, label_of(repeated[0]), _site_in(repeated[0]))
-        reported: set[Doubt] = set()  # the first of each kind, or a loop's steps would crowd out all other warnings
+            self._attempt.warn(WarningKind.PASSED_OVER, label_of(repeated[0]), _site_in(repeated[0]))
+        reported: set[WarningKind] = (
+            set()
+        )  # the first of each kind, or a loop's steps would crowd out all other warnings
         for entry in skipped:
             # If the entry came after a failure that a retry has since undone, it may have compensated for that.
             followed = {index for index in undone if entry.seen and index <= entry.seen[-1]}
-            doubt = Doubt.SKIPPED_COMPENSATION if followed else Doubt.SKIPPED
+            doubt = WarningKind.SKIPPED_COMPENSATION if followed else WarningKind.SKIPPED
             # An operator may skip a compensation on purpose, but may not expect another message in place of one.
             is_replaced = entry.is_set_aside and not entry.is_in_except
             is_intended = not followed.isdisjoint(self._journal.job.rerun) and not is_replaced
@@ -133,7 +135,7 @@ class ReplayAudit:
         standing = (one for one in self._journal.entries.within(()) if one.outcome == "failed" and not one.released)
         names = [repr(rerun_name_of(one)) for one in standing if len(one.path) == 1]
         if names and not self._attempt.is_turn:
-            self._attempt.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
+            self._attempt.warn(WarningKind.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
 
     def check_child_not_rejected(self, scope: Scope, step: Entry, error: BaseException | None) -> None:
         """Warn if a step keeps failing with the same result from a child job.
@@ -145,7 +147,7 @@ class ReplayAudit:
         """
         is_retry = step.tries > 0 or step.is_rerun
         if scope.has_reused_child and is_retry and error is not None and unavailable_in(error) is None:
-            self._attempt.warn(Doubt.SAME_CHILD, label_of(step))
+            self._attempt.warn(WarningKind.SAME_CHILD, label_of(step))
 
     def record_call(self, scope: Scope, step: Entry, call: CallInStep, message_class: type) -> None:
         """Store in the journal that ``step`` has called an agent.
@@ -188,7 +190,7 @@ class ReplayAudit:
         """
         repeated = {call.name for call in scope.calls}
         if any(sent.sent_ms and name not in repeated for name, sent in (step.calls or {}).items()):
-            self._attempt.warn(Doubt.OTHER_CALL, label_of(step))
+            self._attempt.warn(WarningKind.OTHER_CALL, label_of(step))
 
     def check_not_expired(self, scope: Scope, step: Entry, call: CallInStep) -> None:
         """Warn if a step repeats an agent call so late that the callee's deduplication record may have expired."""
@@ -202,7 +204,7 @@ class ReplayAudit:
                 sent_ms = max(sent_ms, since_ms, 0 if outer.inside is None else outer.inside[0].seen_ms)
                 outer = outer.outer
         if sent_ms and journal.now_ms() - sent_ms > OUTCOMES_KEPT_S * 1_000:
-            self._attempt.warn(Doubt.EXPIRED_CALL, label_of(step))
+            self._attempt.warn(WarningKind.EXPIRED_CALL, label_of(step))
 
 
 def _site_in(entry: Entry) -> Site | None:

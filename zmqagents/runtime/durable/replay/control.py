@@ -37,7 +37,7 @@ from zmqagents.runtime.durable.core.handler_life import (
     HandlerPhase,
 )
 from zmqagents.runtime.durable.core.message import MAX_LISTED_WAITS, DurableMessage, Wait
-from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.introspection import Site, TimedWait, Timer, suspended_frames
 from zmqagents.runtime.durable.replay.agent_state import AgentState
 from zmqagents.runtime.durable.replay.identities import Identities
@@ -140,7 +140,7 @@ class AttemptView(Protocol):
         Call this after writing the wait to the job's record, because the scheduler rereads that record.
         """
 
-    def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
+    def warn(self, doubt: WarningKind, name: str, site: Site | None = None) -> None:
         """Add a replay warning to the job.
 
         ``doubt`` is the kind of warning. ``name`` says what the warning is about, such as a step. ``site`` is the
@@ -549,7 +549,7 @@ class Control:
             frames = (frame for task in reversed(tasks) for frame in suspended_frames(task))
             first = self.suspended_on[0]
             label = label_of(Entry("result" if first.kind == "job" else "sleep", ((first.name, 0),), 0))
-            self._attempt.warn(Doubt.TIMER, label, Site.of(frames))
+            self._attempt.warn(WarningKind.TIMER, label, Site.of(frames))
         return True
 
     def resume(self) -> None:

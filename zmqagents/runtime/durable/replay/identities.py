@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Path, Round, label_of
 from zmqagents.runtime.durable.core.matching import Match, MatchKind, NameUse, match_step
-from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.introspection import acting_task
 from zmqagents.runtime.durable.replay.digests import Arguments, are_identical, digest_of_0_4_0
 from zmqagents.runtime.durable.replay.journal import Journal
@@ -68,7 +68,7 @@ class Identities:
     """
 
     def __init__(
-        self, journal: Journal, scope: Path, owner: asyncio.Task[Any] | None, warn: Callable[[Doubt, str], None]
+        self, journal: Journal, scope: Path, owner: asyncio.Task[Any] | None, warn: Callable[[WarningKind, str], None]
     ) -> None:
         self._journal = journal
         self._scope = scope
@@ -164,9 +164,9 @@ class Identities:
             use.unfinished.pop(entry.arguments, None)
             # Both are required: a loop that passes one new value to every step, such as today's date, skips nothing.
             if was_displaced and has_changed:
-                self._warn(Doubt.SHIFTED_ITEMS, label_of(found))
+                self._warn(WarningKind.SHIFTED_ITEMS, label_of(found))
         elif has_changed and found.outcome != "abandoned":
-            self._warn(Doubt.OTHER_ARGUMENTS, label_of(entry))
+            self._warn(WarningKind.OTHER_ARGUMENTS, label_of(entry))
             if found.outcome == "done" and (own := use.unfinished.get(entry.arguments)) is not None:
                 self.displaced[own.path] = own
 
@@ -371,6 +371,6 @@ class Identities:
         task = asyncio.current_task()
         twin = use.replayed.get(entry.fingerprint)
         if twin is not None and twin[0] is not task and not are_identical(twin[1], arguments.opaque):
-            self._warn(Doubt.INDISTINGUISHABLE, label_of(entry))
+            self._warn(WarningKind.INDISTINGUISHABLE, label_of(entry))
         elif twin is None and use.is_shared and found is not None:
             use.replayed[entry.fingerprint] = task, arguments.opaque

@@ -42,8 +42,8 @@ from zmqagents.runtime.durable.store.journal_records import (
     read_journal,
 )
 from zmqagents.runtime.durable.store.retries import retrying
-from zmqagents.runtime.durable.store.schema import MAILBOX, PIN, journal_of
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap, replacement
+from zmqagents.runtime.schema import MAILBOX, PIN, journal_of
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
 

@@ -27,10 +27,10 @@ from zmqagents.runtime.durable.core.handler_life import (
     CANCEL_PENDING,
 )
 from zmqagents.runtime.durable.core.message import JobPhase, Kind
-from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.replay.scopes import Scope
 from zmqagents.runtime.durable.replay.steps import StepRunner
-from zmqagents.runtime.durable.store.schema import key_of
+from zmqagents.runtime.schema import key_of
 from zmqagents.runtime.serialization.failures import is_failure
 
 Request: TypeAlias = Callable[[str], Awaitable[None]]
@@ -109,7 +109,7 @@ class JobOperations:
         token = token if stored is None else stored.token
         is_full = stored is None and journal.entries.operations >= MAX_STEPS
         if is_full:
-            steps.attempt.warn(Doubt.UNRECORDED, name)
+            steps.attempt.warn(WarningKind.UNRECORDED, name)
         # No entry can be written; the attempt may have ended during the awaits above. The derived id still lets the
         # recipient recognize a repeat.
         if is_full or entry is None or not self._control.is_recording:
@@ -118,7 +118,7 @@ class JobOperations:
         # The job began under a release that didn't record operations, and may have sent this one with a random id.
         may_repeat_unrecorded = stored is None and not journal.job.has_operations and steps.is_repeating
         if may_repeat_unrecorded:
-            steps.attempt.warn(Doubt.REPEATED_EFFECT, name)
+            steps.attempt.warn(WarningKind.REPEATED_EFFECT, name)
         if stored is not None and stored.has_ended:
             child = journal.entries.find("job", ((key_of(child_of, Kind.JOB, stored.token), 0),)) if child_of else None
             scope.has_reused_child |= child is not None and child.has_ended and not child.has_failed
@@ -126,7 +126,7 @@ class JobOperations:
         entry.token = token
         if stored is not None and not stored.outcome:
             if stored.arguments != digest:  # the request that was cut off may have arrived
-                steps.attempt.warn(Doubt.OTHER_MESSAGE, name)
+                steps.attempt.warn(WarningKind.OTHER_MESSAGE, name)
             entry = stored
         else:
             journal.append(entry)
@@ -163,7 +163,7 @@ class JobOperations:
         Adds a warning to the job if this attempt's message (``entry``) differs from the original (``stored``).
         """
         if stored.arguments != entry.arguments:
-            self._steps.attempt.warn(Doubt.OTHER_MESSAGE, entry.path[-1][0])
+            self._steps.attempt.warn(WarningKind.OTHER_MESSAGE, entry.path[-1][0])
         if stored.outcome == "done":
             return stored.token
         error = self._steps.outcomes.decode_failure(self._journal.body_of(stored))

@@ -33,7 +33,7 @@ from msgspec import Struct, field
 
 from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Round, label_of
 from zmqagents.runtime.durable.core.matching import NameUse
-from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.introspection import (
     Stack,
     acting_task,
@@ -81,7 +81,7 @@ class Rounds:
         journal: Journal,
         owner: asyncio.Task[Any] | None,
         names: Mapping[tuple[EntryKind, str], NameUse],
-        warn: Callable[[Doubt, str], None],
+        warn: Callable[[WarningKind, str], None],
     ) -> None:
         self._journal = journal
         self._owner = owner
@@ -115,7 +115,7 @@ class Rounds:
         progress, position = self._progress_of_task(), self._position(entry)
         entry.round = progress.round
         if stored is not None and self.is_of_later_item(stored):
-            self._warn(Doubt.OUT_OF_PLACE, label_of(entry))
+            self._warn(WarningKind.OUT_OF_PLACE, label_of(entry))
             stored.round = entry.round  # a later replay, which finds more entries, must not decide otherwise
             self._journal.amend(stored)
         if stored is not None and stored.is_rerun:
@@ -173,7 +173,7 @@ class Rounds:
         # A step after the loop has the last round too, and comes next if the loop breaks at its first success.
         is_in_loop = progress.rerun_at is not None and share_a_loop(progress.rerun_at[1], self._position(entry)[1])
         if not own and is_in_loop is None:  # it gets an unused count, and the job halts before anything new runs
-            self._warn(Doubt.NO_SOURCE, label_of(following))
+            self._warn(WarningKind.NO_SOURCE, label_of(following))
         elif not own and not is_in_loop:
             return use.next_count
         self.passed_over.add(following.index)

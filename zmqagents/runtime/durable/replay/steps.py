@@ -35,7 +35,7 @@ from zmqagents.runtime.durable.core.handler_life import (
 )
 from zmqagents.runtime.durable.core.message import Payload, Wait
 from zmqagents.runtime.durable.core.transitions import Releasing
-from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.parts import PartBuffer
 from zmqagents.runtime.durable.replay.agent_state import MAX_KEYS, AgentState
@@ -205,7 +205,7 @@ class StepRunner:
     async def admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
         """Wait until the step's function may run. Raises CancelledError if the attempt ends first."""
         if entry.has_stale_calls:
-            self.attempt.warn(Doubt.STALE_RESPONSES, label_of(entry))
+            self.attempt.warn(WarningKind.STALE_RESPONSES, label_of(entry))
         # Store every outcome that led to this step first, or a replay after a crash could take another branch.
         if max(entry.seen) >= self.journal.job.entries or self.required_index >= self.journal.job.entries:
             await self.flush()
@@ -495,7 +495,7 @@ class StepRunner:
         if stored is not None:
             # After a failed step has run again, the handler may reach this name by another branch than before.
             if entry.arguments and stored.has_ended and order.is_out_of_place(stored):
-                self.attempt.warn(Doubt.OUT_OF_PLACE, label_of(entry))
+                self.attempt.warn(WarningKind.OUT_OF_PLACE, label_of(entry))
             # A step that runs again continues its call ids, so that a persisted callee applies each call once.
             entry.calls = stored.calls
             entry.has_stale_calls = stored.has_stale_calls and not stored.has_result

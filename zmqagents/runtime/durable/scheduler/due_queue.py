@@ -31,8 +31,8 @@ from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kin
 from zmqagents.runtime.durable.scheduler.fair_shares import AgentQueue, FairShares, WaitingMessage
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, BlockedWork, DueBatch, QueueReader, SchedulerLimits
 from zmqagents.runtime.durable.store.retries import retrying
-from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import START, MessageStore, Page
+from zmqagents.runtime.schema import MESSAGE
 from zmqagents.runtime.tasks import Tasks
 
 MAX_LOOKUPS = 64  # concurrent reads of single agents' records; see ``_look_up``

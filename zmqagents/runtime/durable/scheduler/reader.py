@@ -37,7 +37,6 @@ from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import Unblocked
 from zmqagents.runtime.durable.store.retries import retrying
-from zmqagents.runtime.durable.store.schema import MARKER, MARKER_RENEWAL_MS, backlog_of, blocked_queue_of, markers_of
 from zmqagents.runtime.durable.store.storage import (
     PAGE,
     START,
@@ -49,6 +48,7 @@ from zmqagents.runtime.durable.store.storage import (
     record_of,
 )
 from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.schema import MARKER, MARKER_RENEWAL_MS, backlog_of, blocked_queue_of, markers_of
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction, Write
 

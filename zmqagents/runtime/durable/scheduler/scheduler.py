@@ -141,7 +141,7 @@ class Scheduler:
     def is_home(self, agent: AgentKey) -> bool:
         """Return whether this process schedules the agent's messages."""
         view = self.view
-        return not self.closed and view.home(agent) == view.own and not view.is_ceded
+        return not self.closed and view.home(agent) == view.own and not view.is_store_foreign
 
     def _home_of(self, agent: AgentKey) -> NodeId | None:
         home = self.view.home(agent)
@@ -150,7 +150,7 @@ class Scheduler:
     def is_ours(self, message: DurableMessage) -> bool:
         """Return whether this process schedules the message."""
         if message.kind is Kind.EVENT and self._relay is not None:
-            return not self.closed and self._relay.is_ours(message) and not self.view.is_ceded
+            return not self.closed and self._relay.is_ours(message) and not self.view.is_store_foreign
         return self.is_home(message.agent)
 
     def passed_over(self, message: DurableMessage) -> None:
@@ -232,7 +232,7 @@ class Scheduler:
 
         ``then`` is called once the write has succeeded or failed.
 
-        If another cluster may own the store (``view.is_ceded``), the caller must first await ``Liveness.require_own``.
+        If another cluster may own the store, the caller must first await ``Liveness.require_own``.
         This method doesn't check ownership.
         """
         queue = self.queue(agent_type_of(job.agent))

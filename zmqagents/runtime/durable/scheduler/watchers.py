@@ -21,8 +21,8 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import DurableMessage, JobPhase, Kind
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
-from zmqagents.runtime.durable.store.schema import blocked_queue_of, queue_of, split_key
 from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, Position
+from zmqagents.runtime.schema import blocked_queue_of, queue_of, split_key
 from zmqagents.runtime.tasks import Tasks
 
 # -- watchers ------------------------------------------------------------------------------------------------------

@@ -50,13 +50,6 @@ from zmqagents.runtime.durable.core.message import (
     encode,
 )
 from zmqagents.runtime.durable.store.journal_records import Guard, Signal, store_signal
-from zmqagents.runtime.durable.store.schema import (
-    COLLECTED,
-    DECIDED,
-    TURN_APPROVAL,
-    approvals_of,
-    inbox_of,
-)
 from zmqagents.runtime.durable.store.storage import (
     PAGE,
     MessageStore,
@@ -67,6 +60,13 @@ from zmqagents.runtime.durable.store.storage import (
     new_version,
     take_fitting,
     versioned,
+)
+from zmqagents.runtime.schema import (
+    COLLECTED,
+    DECIDED,
+    TURN_APPROVAL,
+    approvals_of,
+    inbox_of,
 )
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
@@ -159,7 +159,7 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
         return Write(self.key, self.version, None)
 
 
-class Precedent(Struct, frozen=True):
+class UsedDecision(Struct, frozen=True):
     """An earlier decision on an approval request, kept because the agent may already have run the approved tools.
 
     A request reopens if the turn that acts on its decision fails. If the request has a precedent, approvers can only
@@ -186,7 +186,7 @@ class Content(Struct, frozen=True, omit_defaults=True):
     arguments: Any = None
     answer: Any = None
     """The approver's answer to a conversation's request; None until the request is decided."""
-    precedent: Precedent | None = None
+    used_decision: UsedDecision | None = msgspec.field(default=None, name="precedent")
     message: str | None = None
     """The text of the user's message that has led to a conversation's request, if its host shows that."""
 
@@ -488,7 +488,7 @@ def already_decided(approval: Approval) -> AlreadyDecidedError:
     return AlreadyDecidedError(f"the request was decided{by} already, and the first decision stands")
 
 
-def steps_are_lost(precedent: Precedent) -> AlreadyDecidedError:
+def steps_are_lost(precedent: UsedDecision) -> AlreadyDecidedError:
     """Build the error to raise when a failed turn can't continue because its stored steps are gone.
 
     ``precedent`` is the approver's decision that started the failed turn. Without the stored steps, answering the
@@ -500,7 +500,7 @@ def steps_are_lost(precedent: Precedent) -> AlreadyDecidedError:
     )
 
 
-def described(precedent: Precedent) -> str:
+def described(precedent: UsedDecision) -> str:
     """Describe an earlier decision on an approval request, for use in an error message.
 
     The text names the approver and the answer, and warns that tools may already have run.
@@ -532,7 +532,7 @@ def decided(request: OpenRequest, user: User | None, answer: Any, now_ms: int) -
     approver = approval.guard.check(user)
     if approval.kind == "approval":
         check_approval(answer, approval.name, is_editable=approval.is_editable)
-    precedent = request.content.precedent
+    precedent = request.content.used_decision
     if precedent is not None and _effect_of(approval, answer) != _effect_of(approval, precedent.answer):
         raise AlreadyDecidedError(
             f"{described(precedent)}: give the same answer and arguments to continue it, or have the requester dismiss"
@@ -612,7 +612,7 @@ async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer
     [request] = await read_requests(records.store, [approval.key])
     if request is None or request.approval.version != approval.version:
         return None
-    precedent = request.content.precedent
+    precedent = request.content.used_decision
     if precedent is not None and precedent.job is not None and await job_of(records.store, precedent.job) is None:
         raise steps_are_lost(precedent)
     request = decided(request, answer.user, answer.value, now_us // 1_000)

@@ -36,8 +36,8 @@ from zmqagents.runtime.durable.core.message import (
     encode,
 )
 from zmqagents.runtime.durable.core.transitions import Rechecked, Resumed, Transition, Woken
-from zmqagents.runtime.durable.store.schema import ENTRIES, MAILBOX, OWNED, journal_of, split_key
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore, message_of, new_version, replacement
+from zmqagents.runtime.schema import ENTRIES, MAILBOX, OWNED, journal_of, split_key
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
 FAILURE = "@failure"
@@ -405,7 +405,7 @@ async def store_signal(
 
 
 def _is_woken_by(job: DurableMessage, signal: Signal) -> bool:
-    lets_others_go = job.was_suspended and job.phase in (JobPhase.STANDING_BACK, JobPhase.QUEUED)
+    lets_others_go = job.was_suspended and job.phase in (JobPhase.POSTPONED, JobPhase.QUEUED)
     return job.is_closing or job.is_waiting_for("signal", signal.name) or (lets_others_go and signal.name == GO_AHEAD)
 
 

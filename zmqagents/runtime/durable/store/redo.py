@@ -22,7 +22,7 @@ from zmqagents.runtime.durable.store.journal_records import (
     owned_write,
     read_all_entries,
 )
-from zmqagents.runtime.durable.store.schema import MAILBOX, journal_of
+from zmqagents.runtime.schema import MAILBOX, journal_of
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore, Write
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, RetryPolicy, encode
-from zmqagents.runtime.durable.store.schema import key_of
+from zmqagents.runtime.schema import key_of
 from zmqagents.runtime.serialization import json_text
 from zmqagents.runtime.serialization.content_types import JSON
 

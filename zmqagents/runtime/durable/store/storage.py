@@ -38,7 +38,8 @@ from zmqagents.runtime.durable.store.reports import (
     reporter_type,
 )
 from zmqagents.runtime.durable.store.retries import retrying
-from zmqagents.runtime.durable.store.schema import (
+from zmqagents.runtime.operations.flow_control import limit_bytes
+from zmqagents.runtime.schema import (
     ANNOUNCEMENT,
     NOTICE,
     NOTICES,
@@ -48,7 +49,6 @@ from zmqagents.runtime.durable.store.schema import (
     tally_of,
     user_scope_of,
 )
-from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.http_errors import masker_of
 from zmqagents.runtime.serialization.names import (

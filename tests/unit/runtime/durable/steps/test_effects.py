@@ -13,7 +13,8 @@ from tests.unit.runtime.durable.books import BOOK, NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import started
 from zmqagents import step, wait_for_signal
-from zmqagents.admin.durable import export_records, forget, import_records, parse_record
+from zmqagents.runtime.administration.backup import export_records, import_records, parse_record
+from zmqagents.runtime.administration.messages import forget
 from zmqagents.runtime.durable import housekeeping
 from zmqagents.runtime.durable.store.storage import MessageStore
 

@@ -36,7 +36,7 @@ from zmqagents import (
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.durable.replay import audit, operations
 from zmqagents.runtime.durable.retention import purge
-from zmqagents.runtime.durable.store.schema import OWNED
+from zmqagents.runtime.schema import OWNED
 
 AGAIN = Retry(attempts=3, backoff_s=0)
 

@@ -16,7 +16,7 @@ from pydantic import BaseModel
 
 from tests.unit.runtime.durable.steps.scripts import after_a_wait
 from zmqagents import step
-from zmqagents.runtime.durable.jobs.steps import adapter_step
+from zmqagents.runtime.api.current_job import adapter_step
 from zmqagents.runtime.durable.replay.snapshots import snapshot
 
 

@@ -23,8 +23,8 @@ from zmqagents.runtime.durable.core.message import DAY_MS, RetryPolicy
 from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.store.approvals import Answer
-from zmqagents.runtime.durable.store.schema import OWNED
 from zmqagents.runtime.runtime import internals_of
+from zmqagents.runtime.schema import OWNED
 
 ANN, BOB, CAROL = (User(name, {"managers"}) for name in ("ann", "bob", "carol"))
 DAVE = User("dave", {"interns"})

@@ -33,8 +33,8 @@ from zmqagents import (
     step,
     wait_for_signal,
 )
+from zmqagents.runtime.api.current_job import warn_of_tool_change
 from zmqagents.runtime.durable.core.entries import Entry
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 from zmqagents.runtime.durable.replay import digests, identities, order
 from zmqagents.testing import AgentCluster, ReplayWarning
 

@@ -14,17 +14,17 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from zmqagents.admin import durable
 from zmqagents.errors import JobError, JobNotFoundError, NotApproverError
+from zmqagents.runtime.administration import messages
 from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.core.entries import Entry, FromStep, label_of
 from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Kind, Payload, RetryPolicy
 from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_all, send_signal
 from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.redo import prepare_redo
-from zmqagents.runtime.durable.store.schema import APPROVALS, key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection.reports import Repeats
+from zmqagents.runtime.schema import APPROVALS, key_of
 from zmqagents.state.group_commit import GroupCommit
 
 MAX_PREVIEWED = 200  # of the steps that a redo would repeat
@@ -53,20 +53,20 @@ class OperatorAction(NamedTuple):
     done: str
     states: tuple[str, ...]
     """Those to which it applies, as applications see them."""
-    rewrite: durable.Rewrite
+    rewrite: messages.Rewrite
 
     def applies(self, subject: Subject, message: DurableMessage) -> bool:
         """Whether the message can be changed so."""
         return message.status in self.states and subject.covers(message)
 
 
-CANCEL = OperatorAction("cancelled", ("queued", "running", "waiting"), durable.cancelled)
-RETRY = OperatorAction("retried", ("failed", "cancelled"), durable.retried)
+CANCEL = OperatorAction("cancelled", ("queued", "running", "waiting"), messages.cancelled)
+RETRY = OperatorAction("retried", ("failed", "cancelled"), messages.retried)
 CHANGES = {
     "cancel": CANCEL,
     "retry": RETRY,
-    "resume": OperatorAction("resumed", ("failed",), durable.resumed),
-    "delete": OperatorAction("deleted", ("failed",), durable.deleted),
+    "resume": OperatorAction("resumed", ("failed",), messages.resumed),
+    "delete": OperatorAction("deleted", ("failed",), messages.deleted),
 }
 
 
@@ -74,14 +74,14 @@ def change_for(name: str, subject: Subject, *, rerun: Collection[str] = ()) -> O
     """The change with this name. A cancelled reminder leaves no outcome, as after ``cancel_reminder``."""
     change = CHANGES[name]
     if name == "resume":
-        return change._replace(rewrite=partial(durable.resumed, rerun=rerun))
-    return change._replace(rewrite=durable.deleted) if change is CANCEL and subject is Subject.REMINDERS else change
+        return change._replace(rewrite=partial(messages.resumed, rerun=rerun))
+    return change._replace(rewrite=messages.deleted) if change is CANCEL and subject is Subject.REMINDERS else change
 
 
 def redo_from(step: str, *, force: bool, includes_succeeded: bool = True) -> OperatorAction:
     """The change that redoes a job from a step, which is named as in its timeline."""
     states = (*RETRY.states, "succeeded") if includes_succeeded else RETRY.states
-    return RETRY._replace(states=states, rewrite=partial(durable.redone, start=FromStep(step), force=force))
+    return RETRY._replace(states=states, rewrite=partial(messages.redone, start=FromStep(step), force=force))
 
 
 class Changed(NamedTuple):
@@ -128,14 +128,14 @@ class Operator:
         def is_eligible(one: DurableMessage) -> bool:
             return change.applies(subject, one)
 
-        is_changed = await durable.change(records, message, is_eligible, change.rewrite, records.clock.now_ms())
+        is_changed = await messages.change(records, message, is_eligible, change.rewrite, records.clock.now_ms())
         if not is_changed:
             message = await self.find(subject, message.agent, message.id, message.kind)
             if not children:
                 raise JobError(f"{message.label} can't be {change.done}: its state is {message.status}")
-        descendants = await durable.cancel_descendants(records, [message] if children else [])
+        descendants = await messages.cancel_descendants(records, [message] if children else [])
         if change is CANCEL and is_changed:
-            await durable.wake_parents(records, [message])
+            await messages.wake_parents(records, [message])
         return Changed(message, is_changed, len(descendants))
 
     async def preview_redo(self, job: DurableMessage, step: str) -> RedoPreview:
@@ -147,7 +147,7 @@ class Operator:
     async def signal(self, job: DurableMessage, signal: Signal) -> DurableMessage:
         """Returns the job afterwards. Raises JobError, or NotApproverError if the wait has approvers."""
         job = await send_signal(self._records, job.key, signal)
-        await durable.announce_woken(self._records, job)
+        await messages.announce_woken(self._records, job)
         return job
 
     async def answer(self, identifier: str, value: Payload, user: str, *, agent: str | None = None) -> OpenRequest:

@@ -29,8 +29,8 @@ from zmqagents.runtime.durable.attempt.record import AttemptServices
 from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.entries import Entry, EntryKind, label_of
 from zmqagents.runtime.durable.core.message import DurableMessage
-from zmqagents.runtime.durable.core.warnings import FATAL, Doubt
-from zmqagents.runtime.durable.introspection import Site, _is_application
+from zmqagents.runtime.durable.core.warnings import FATAL, WarningKind
+from zmqagents.runtime.durable.introspection import Site, is_application
 from zmqagents.runtime.durable.replay.identities import Identities
 from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.order import MAX_PAUSE_S, PAUSE_S
@@ -41,7 +41,7 @@ from zmqagents.runtime.durable.store.storage import MessageStore
 TICK_S = 0.05  # time is counted in ticks, so a handler that blocks the event loop costs the others only one
 MAX_ADDED_STEPS = 1_000  # a loop that polls with a new step would take stand-ins for ever
 _WAITS = ("signal", "sleep", "result")
-_CHANGED_ARGUMENTS = (Doubt.OTHER_ARGUMENTS, Doubt.OTHER_MESSAGE)
+_CHANGED_ARGUMENTS = (WarningKind.OTHER_ARGUMENTS, WarningKind.OTHER_MESSAGE)
 _BREAKING = (*_CHANGED_ARGUMENTS, *FATAL)
 
 Level: TypeAlias = Literal["error", "note", "unchecked"]
@@ -331,7 +331,7 @@ class DryRun(AttemptHandler):
         )
 
     @override
-    def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
+    def warn(self, doubt: WarningKind, name: str, site: Site | None = None) -> None:
         """Turn a warning of the audit into a finding. As in a job, each line gets one of each kind."""
         site, kind, text = site or self.site(), doubt.name.lower(), doubt.about(name, "").text
         level: Level = "error" if doubt in _BREAKING else "note"
@@ -430,7 +430,7 @@ class _DryIdentities(Identities):
         stored = await super().claim_operation(entry, name)
         if stored is not None:
             if stored.arguments != entry.arguments:  # the replay may be stopped before it compares them
-                self._run.warn(Doubt.OTHER_MESSAGE, name)
+                self._run.warn(WarningKind.OTHER_MESSAGE, name)
             await self._run.reached(stored)
         elif self._journal.job.has_operations:  # else an earlier release has not recorded it
             await self._run.pass_new(entry)
@@ -464,6 +464,6 @@ def _matters_if_removed(entry: Entry) -> bool:
 def _site_of(error: BaseException) -> Site | None:
     """Return the application's innermost line in the exception's traceback."""
     lines = [
-        Site(frame.f_code.co_filename, line) for frame, line in walk_tb(error.__traceback__) if _is_application(frame)
+        Site(frame.f_code.co_filename, line) for frame, line in walk_tb(error.__traceback__) if is_application(frame)
     ]
     return lines[-1] if lines else None

@@ -17,17 +17,23 @@ one of these keys identifies the entry's kind:
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
 from typing import Any, TypeAlias
 
-from langchain_core.exceptions import OutputParserException
-from pydantic import ValidationError
-
 Entry: TypeAlias = Mapping[str, Any]
 
-_PARSE_ERRORS = (json.JSONDecodeError, OutputParserException, ValidationError)
+Stored: TypeAlias = str | list[Any]
+"""The JSON form of a serialized value: either ``"<format>:<base64>"`` or ``[format, piece, piece, ...]``.
+
+The pieces are concatenated to get the bytes. Each piece is either Base64 text or a reference ``[key, offset]``, which
+stands for ``content[offset:]`` of the blob with that key.
+"""
+
+
+def pieces_of(stored: Stored) -> list[Any]:
+    """Return a serialized value's format, followed by its pieces."""
+    return stored.rsplit(":", 1) if isinstance(stored, str) else list(stored)
 
 
 def in_force(log: Sequence[Entry], state: Mapping[str, Any]) -> list[Entry]:
@@ -83,12 +89,14 @@ def _only_delegates(caller: Entry, inner: Entry) -> bool:
     return not caller["calls"] and inner["outer"] == caller["task"]
 
 
-def invalid_answers(entries: Sequence[Entry], turn_id: str, error: Exception) -> list[Entry]:
+def invalid_answers(
+    entries: Sequence[Entry], turn_id: str, error: Exception, parse_errors: tuple[type[Exception], ...]
+) -> list[Entry]:
     """Find the graph tasks whose model output appears to have caused ``error``.
 
     Returns those tasks' items from ``entries``, the turn's progress log. A retry reruns the tasks to get new output.
-    Only the most recently finished tasks of turn ``turn_id`` are considered. The result is empty unless ``error`` is a
-    parsing error or quotes the model's output.
+    Only the most recently finished tasks of turn ``turn_id`` are considered. The result is empty unless ``error`` is
+    one of ``parse_errors`` or quotes the model's output.
 
     Don't call this function if the failed task made a model or tool call of its own. That call may be the real cause.
     """
@@ -106,5 +114,5 @@ def invalid_answers(entries: Sequence[Entry], turn_id: str, error: Exception) ->
     texts = [part["part"].get("text", "").strip() for entry in answers for part in entry["parts"]]
     is_quoted = isinstance(error, ValueError | KeyError) and any(text and text in str(error) for text in texts)
     # A rerun may repeat side effects, so there must be evidence that the model's output is at fault.
-    is_evident = is_quoted or isinstance(error, _PARSE_ERRORS) or isinstance(error.__cause__, _PARSE_ERRORS)
+    is_evident = is_quoted or isinstance(error, parse_errors) or isinstance(error.__cause__, parse_errors)
     return [*callers, *answers] if answers and is_evident else []

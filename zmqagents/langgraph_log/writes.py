@@ -1,7 +1,7 @@
 """Decodes the writes of LangGraph's nodes from a turn's journal, for display.
 
-A node's step has no result: its writes are in the turn's log, as ``langgraph/entries.py`` and ``langgraph/blobs.py``
-describe. They are decoded as plain data, so no stored class is imported, and encrypted values stay unreadable.
+A node's step has no result: its writes are in the turn's log, as ``entries.py`` describes. They are decoded as plain
+data, so no stored class is imported, and encrypted values stay unreadable.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import Any
 import msgpack
 from pydantic_core import to_json
 
-from zmqagents.runtime.durable.core.message import Payload
-from zmqagents.runtime.serialization import json_text
-from zmqagents.runtime.serialization.content_types import JSON
+from zmqagents.langgraph_log.entries import pieces_of
+from zmqagents.runtime.api.records import Payload
+from zmqagents.runtime.api.serialization import JSON, json_text
 
 EARLIER_ITEMS = "(earlier items)"
 UNREADABLE = "(not shown: it includes a file or an earlier turn's value, or has a custom serializer)"
@@ -65,7 +65,7 @@ class GraphWrites:
 
     def _decode(self, channel: str, stored: Any) -> Any:
         try:
-            match _pieces_of(stored):
+            match pieces_of(stored):
                 case ["null", *_]:
                     return None
                 # A subgraph writes the whole list of messages, whose start may be in no note of this turn.
@@ -82,13 +82,9 @@ class GraphWrites:
         return b"".join(
             base64.b64decode(piece)
             if isinstance(piece, str)
-            else self._joined(_pieces_of(self._values[piece[0]])[1:])[piece[1] :]
+            else self._joined(pieces_of(self._values[piece[0]])[1:])[piece[1] :]
             for piece in pieces
         )
-
-
-def _pieces_of(stored: Any) -> list[Any]:
-    return stored.rsplit(":", 1) if isinstance(stored, str) else list(stored)
 
 
 def _starts_list(head: str) -> bool:

@@ -13,7 +13,6 @@ from opentelemetry.trace import NoOpTracerProvider
 from typing_extensions import override
 
 from zmqagents._platform import environment
-from zmqagents.admin.job_check.replay import DryRun, JobFinding
 from zmqagents.config import VARIABLES, Concurrency, RuntimeConfig
 from zmqagents.errors import UnsupportedError
 from zmqagents.protocol.wire.frames import Operation
@@ -26,6 +25,7 @@ from zmqagents.runtime.durable.replay.operations import JobOperations, new_id
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.store.storage import clock_of
 from zmqagents.runtime.durable.wiring import Core, wire_durable
+from zmqagents.runtime.job_check.replay import DryRun, JobFinding
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.sender import Sender
 from zmqagents.state.group_commit import GroupCommit

@@ -13,10 +13,6 @@ from msgspec import DecodeError
 from msgspec.structs import replace
 
 from zmqagents._text import abridged
-from zmqagents.admin.job_check.isolation import IsolatedRuntime
-from zmqagents.admin.job_check.replay import DryRun, JobFinding, Level, expected_of
-from zmqagents.admin.job_check.stand_ins import STAND_INS
-from zmqagents.conversations.hosting.agent import ConversationAgent
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.attempt.record import AttemptServices
@@ -25,8 +21,11 @@ from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_
 from zmqagents.runtime.durable.core.transitions import Interrupted, Woken
 from zmqagents.runtime.durable.introspection import Site
 from zmqagents.runtime.durable.store.journal_records import read_journal
-from zmqagents.runtime.durable.store.schema import BACKLOG, BLOCKED, MAILBOX, MESSAGE, PENDING, journal_of, split_key
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore, by_prefix, message_of
+from zmqagents.runtime.job_check.isolation import IsolatedRuntime
+from zmqagents.runtime.job_check.replay import DryRun, JobFinding, Level, expected_of
+from zmqagents.runtime.job_check.stand_ins import STAND_INS
+from zmqagents.runtime.schema import BACKLOG, BLOCKED, MAILBOX, MESSAGE, PENDING, journal_of, split_key
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord, Transaction, Write
 from zmqagents.state.store import Change
@@ -63,10 +62,12 @@ class JobChecker:
         services: AttemptServices,
         timeout_s: float,
         *,
+        conversation_class: type,
         allows_changed_arguments: bool = False,
     ) -> None:
         self._source, self._copy = source, services.states.store
         self._runtime, self._services = runtime, services
+        self._conversation_class = conversation_class
         self._new_run = partial(
             DryRun, services, timeout_s=timeout_s, allows_changed_arguments=allows_changed_arguments
         )
@@ -145,7 +146,7 @@ class JobChecker:
         agent_type = agent_type_of(job.agent)
         if not self._runtime.hosts(agent_type):
             return JobFinding("unchecked", "not_hosted", f"the setup registers no agent type {agent_type!r}")
-        if issubclass(self._services.class_of(job.agent) or object, ConversationAgent):
+        if issubclass(self._services.class_of(job.agent) or object, self._conversation_class):
             return JobFinding("unchecked", "turn", "the job is a turn of a hosted agent")
         if self._services.announcements.is_unhandled(job.agent, job.type_name):
             return JobFinding("error", "no_handler", f"{agent_type!r} has no handler for {job.type_name!r}")

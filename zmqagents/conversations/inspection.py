@@ -1,0 +1,153 @@
+"""Reads what conversations store, for tools that have neither the agent's class nor its framework.
+
+The structs have only the members that are shown, so that decoding skips large files.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Generic, TypeVar
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY
+from zmqagents.conversations.messages import ConversationTurn, ExtendedConversationTurn
+from zmqagents.runtime.api.reports import RequestSummary, TokenUsage
+
+T = TypeVar("T")
+
+MESSAGE_TYPES = (ConversationTurn.__name__, ExtendedConversationTurn.__name__)
+MAX_TITLE_CHARS = 80
+
+# -- a conversation's state ----------------------------------------------------------------------------------------
+
+
+class _ListedInput(Struct):
+    text: str = ""
+
+
+class _ListedTurn(Struct):
+    id: str
+    finished: str
+    input: _ListedInput
+    cancelled: bool = False
+    stopped: bool = False
+
+
+class _AskingResponse(Struct):
+    requests: list[RequestSummary] = []
+
+
+class _AskingTurn(Struct):
+    response: _AskingResponse
+
+
+class _ListedPhase(Struct):
+    """A phase with open requests, whose members are skipped."""
+
+
+class _ListedTranscript(Struct, Generic[T]):
+    latest_turns: list[T] = []
+    waiting: _ListedPhase | None = None
+
+
+class _ListedState(Struct, Generic[T]):
+    transcript: _ListedTranscript[T] = msgspec.field(name=TRANSCRIPT_KEY)
+
+
+def _transcript_in(state: bytes, form: type[_ListedState[T]]) -> _ListedTranscript[T]:
+    """Decode a part of ``Transcript.stored``. The result is empty for another agent's state, or a damaged one."""
+    try:
+        return msgspec.json.decode(state, type=form).transcript
+    except msgspec.ValidationError:
+        return _ListedTranscript()
+    except ValueError:  # it may have a lone surrogate or NaN, which only Python's parser takes
+        with suppress(ValueError):
+            return msgspec.convert(json.loads(state), form).transcript
+    return _ListedTranscript()
+
+
+def summary_of(state: bytes) -> tuple[str, str]:
+    """Return the time of a conversation's last turn, and the start of its first text. Both are empty without turns."""
+    turns = _transcript_in(state, _ListedState[_ListedTurn]).latest_turns
+    first = next((turn.input.text for turn in reversed(turns) if turn.input.text and not turn.cancelled), "")
+    title = " ".join(first[: 4 * MAX_TITLE_CHARS].split())[:MAX_TITLE_CHARS]
+    return turns[0].finished if turns else "", title.encode(errors="replace").decode()
+
+
+def owners_requests(agent: str, state: bytes) -> list[RequestSummary]:
+    """Return a conversation's open requests that have no approvers."""
+    transcript = _transcript_in(state, _ListedState[_AskingTurn])
+    if transcript.waiting is None or not transcript.latest_turns:
+        return []
+    requests = transcript.latest_turns[0].response.requests
+    return [replace(request, agent=agent) for request in requests if request.approvers is None]
+
+
+def kept_turns(state: bytes) -> set[str]:
+    """Return the ids of a conversation's turns that were stopped with ``keep=True``."""
+    return {turn.id for turn in _transcript_in(state, _ListedState[_ListedTurn]).latest_turns if turn.stopped}
+
+
+# -- a turn's job --------------------------------------------------------------------------------------------------
+# These functions raise DecodeError.
+
+
+class _AttachedFile(Struct):
+    media_type: str
+    name: str | None = None
+
+
+class _SubmittedInput(Struct):
+    text: str = ""
+    files: list[_AttachedFile] = []
+    data: Any = None
+    answers: dict[str, Any] | None = None
+
+
+class _SubmittedTurn(Struct):
+    input: _SubmittedInput
+
+
+class _MeteredResponse(Struct):
+    usage: TokenUsage = TokenUsage()
+    requests: list[msgspec.Raw] = []
+
+
+class _JobResult(Struct):
+    response: _MeteredResponse
+
+
+class _UsageNote(Struct):
+    usage: tuple[int, int] = (0, 0)
+
+
+def text_of(message: bytes) -> str:
+    """Return a turn's input as text: its answers, or else its text, data and file names."""
+    given = msgspec.json.decode(message, type=_SubmittedTurn).input
+    if given.answers is not None:
+        return "Answer: " + ", ".join(map(_as_text, given.answers.values()))
+    data = [] if given.data is None else [_as_text(given.data)]
+    return " ".join([given.text, *data, *(f"[{file.name or file.media_type}]" for file in given.files)])
+
+
+def _as_text(value: Any) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def outcome_of(result: bytes) -> tuple[TokenUsage, int]:
+    """Return the tokens of a turn that has succeeded, and the number of requests that it ended with."""
+    response = msgspec.json.decode(result, type=_JobResult).response
+    return response.usage, len(response.requests)
+
+
+def usage_in(notes: Iterable[bytes]) -> TokenUsage:
+    """Return the tokens that a turn has used so far; see ``conversations/replay/ledger.py``."""
+    calls = [msgspec.json.decode(note, type=_UsageNote).usage for note in notes]
+    return TokenUsage(sum(call[0] for call in calls), sum(call[1] for call in calls))

@@ -1,0 +1,1 @@
+"""What an operator reads and changes directly in a store, so that no host needs to run."""

@@ -1,0 +1,142 @@
+"""Exports the records of a store, and imports records and states together with their indexes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from functools import partial
+from itertools import compress
+from typing import Any
+
+import msgspec
+
+from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.runtime.activations.summaries import summary_writes
+from zmqagents.runtime.administration.messages import PAGE
+from zmqagents.runtime.context import user_in
+from zmqagents.runtime.durable.core.message import Kind, decode_body
+from zmqagents.runtime.durable.store.storage import (
+    by_prefix,
+    message_of,
+    new_version,
+    position_write,
+    tally_writes,
+)
+from zmqagents.runtime.inspection.readers import turns
+from zmqagents.runtime.legacy.reminders import ReminderRow
+from zmqagents.runtime.schema import (
+    BACKFILL,
+    BACKLOG,
+    BLOCKED,
+    MESSAGE,
+    PENDING,
+    POSITION,
+    SUMMARY_INDEX,
+    TALLY,
+    kind_of,
+    owned_by_agents,
+    queue_of,
+    split_key,
+)
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
+from zmqagents.state.store import Change
+
+
+class _Exported(msgspec.Struct):
+    key: str
+    queue: str
+    due_ms: int
+    header: bytes
+    body: bytes
+
+
+async def reminders_of(store: RecordStore, prefix: str) -> AsyncIterator[ReminderRow]:
+    """The pending reminders among them that a row can hold."""
+    async for record in _records(store, MESSAGE.of_agents(prefix), _is_reminder):
+        if (row := _as_row(record)) is not None:
+            yield row
+
+
+async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
+    """Records as JSON values, byte for byte: all of them, or those of the agents whose ids have this prefix."""
+    for start in [kind.of_agents(prefix) for kind in owned_by_agents()] if prefix else [""]:
+        async for record in _records(store, start, partial(_is_exported, prefix)):
+            if _as_row(record) is not None:  # such reminders have an export format of their own
+                continue
+            queue = record.queue
+            if BACKLOG.matches(queue):  # hosts rebuild backlogs, and 0.2.0 reads none
+                queue = queue_of(agent_type_of(queue.removeprefix(BACKLOG.name)))
+            yield msgspec.to_builtins(_Exported(record.key, queue, record.due_ms, record.header, record.body or b""))
+
+
+def _is_exported(prefix: str, record: StoredRecord) -> bool:
+    kind = kind_of(record.key)
+    if kind is None:  # a backup must not lose what a later release has written
+        return True
+    if prefix and not kind.agent_in(record.key).startswith(prefix):
+        return False
+    return kind.is_exported
+
+
+def parse_record(exported: Any) -> StoredRecord:
+    """The record for a value of ``export_records``. Raises ValueError."""
+    try:
+        one = msgspec.convert(exported, _Exported)
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None
+    if not one.key or not one.queue.isprintable() or not 0 <= one.due_ms <= MAX_NUMBER:
+        raise ValueError("its key, queue or due time is invalid")
+    return StoredRecord(one.key, new_version(), one.queue, one.due_ms, one.header, one.body)
+
+
+async def import_records(store: RecordStore, records: Iterable[StoredRecord]) -> None:
+    """Write records in place of any others with their keys, and index the jobs among them."""
+    # An export by an earlier release has the positions or the tallies too, since it doesn't know them.
+    wanted = [record for record in records if not record.key.startswith((POSITION.prefix, TALLY.prefix))]
+    await store.transact([Transaction([Write(record.key, None, record), *_index(record)]) for record in wanted])
+
+
+def _index(record: StoredRecord) -> list[Write]:
+    message = message_of(record) if record.key.startswith(MESSAGE.prefix) else None
+    is_job = message is not None and message.kind is Kind.JOB and message.key == record.key
+    return [position_write(message, None), *tally_writes(message)] if message is not None and is_job else []
+
+
+async def import_states(store: GroupCommit, changes: Sequence[Change]) -> list[bool]:
+    """As ``Store.commit``, with the summaries of the conversations among them."""
+    if store.engine is None:
+        return await store.commit(changes)
+    agent_types = list({agent_type_of(change.key) for change in changes})
+    backfills = await store.get_records([BACKFILL.prefix + SUMMARY_INDEX + name for name in agent_types])
+    indexed = set(compress(agent_types, backfills))
+
+    def summary(change: Change) -> list[Write]:
+        state = change.value or b""
+        # The first backfill of a type may start during the import, and pass this row before it is written.
+        is_conversation = agent_type_of(change.key) in indexed or turns.summary_of(state)[0]
+        return summary_writes(change.key, state, turns.summary_of) if is_conversation else []
+
+    return await store.transact([Transaction(summary(change), [change]) for change in changes])
+
+
+async def _records(
+    store: RecordStore, prefix: str, is_wanted: Callable[[StoredRecord], bool]
+) -> AsyncIterator[StoredRecord]:
+    """The wanted records whose keys have this prefix, with their bodies."""
+    async for page in by_prefix(store.list_records, prefix, PAGE):
+        for record in filter(None, await store.get_records([one.key for one in page if is_wanted(one)])):
+            yield record
+
+
+def _is_reminder(record: StoredRecord) -> bool:
+    is_pending = PENDING.matches(record.queue) or BLOCKED.matches(record.queue)
+    return record.key.startswith(MESSAGE.prefix) and is_pending and split_key(record.key)[1] == Kind.REMINDER.value
+
+
+def _as_row(record: StoredRecord) -> ReminderRow | None:
+    """The row of a pending reminder. None for any other record, and if a row would lose the schedule or the user."""
+    reminder = message_of(record) if _is_reminder(record) else None
+    if reminder is None or reminder.cron is not None:
+        return None
+    has_user = user_in(decode_body(reminder.body or b"").trace) is not None
+    return None if has_user else ReminderRow.of(reminder)

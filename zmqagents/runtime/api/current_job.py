@@ -1,0 +1,194 @@
+"""Lets the host of conversations and its adapters read and steer the job that runs a turn."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+from zmqagents.errors import MessageTooLargeError
+from zmqagents.runtime import validation
+from zmqagents.runtime.durable.attempt.handler import (
+    current_job_handler,
+    current_steps,
+)
+from zmqagents.runtime.durable.core.handler_life import (
+    CANCELLED,
+)
+from zmqagents.runtime.durable.core.message import RetryPolicy
+from zmqagents.runtime.durable.core.warnings import WarningKind
+from zmqagents.runtime.durable.jobs.steps import run_step
+from zmqagents.runtime.durable.replay.outcomes import StepPolicy, StoredJournal
+from zmqagents.runtime.durable.store.approvals import JobRun
+
+logger = logging.getLogger("zmqagents")
+
+
+def is_recording() -> bool:
+    """Return whether all hosts of the calling job's agent type support stored steps.
+
+    If so, the job can safely record steps in its journal. Outside a job, the result is False.
+    """
+    attempt = current_job_handler()
+    return attempt is not None and attempt.all_hosts_run_steps()
+
+
+def all_hosts_read_notes() -> bool:
+    """Return whether all hosts of the calling job's agent type can read notes.
+
+    A note is data stored with ``add_note``. Hosts of release 0.3.0 ignore notes, and also ignore the stored failures of
+    steps. Outside a job, the result is False.
+    """
+    attempt = current_job_handler()
+    return attempt is not None and attempt.all_hosts_replay()
+
+
+def begin_turn() -> None:
+    """Mark the calling job as a conversation turn. Unlike other jobs, a cancelled turn can't run clean-up steps.
+
+    Raises CancelledError if the job is already cancelled.
+    """
+    if (attempt := current_job_handler()) is not None:
+        attempt.is_turn = True
+        if attempt.phase in CANCELLED:
+            raise asyncio.CancelledError
+
+
+async def commit_change(function: Callable[[], None]) -> None:
+    """Call ``function`` to change the agent's state, and commit the state immediately.
+
+    The agent is the one that runs the calling job. The change survives even if the job's attempt fails later. Raises
+    StateError if the commit fails. Outside a job, ``function`` is not called.
+
+    Call this only while no other handler of the agent is running. The calling handler must have no other uncommitted
+    changes.
+    """
+    if (attempt := current_job_handler()) is not None and attempt.state is not None:
+        await attempt.state.commit_change(function)
+
+
+def warn_of_tool_change(text: str) -> None:
+    """Warn that a replay may lose or repeat a state change made by a tool.
+
+    ``text`` is added to the calling job's warnings. Outside a job, the text is only sent to the logger.
+    """
+    if (attempt := current_job_handler()) is not None:
+        attempt.warn(WarningKind.LOST_TOOL_CHANGE, text)
+    else:
+        logger.warning("%s", text)
+
+
+def hide_message() -> None:
+    """Hide the calling job's input message from approvers.
+
+    By default, a job's approval requests show that message. Conversations call this because their messages are private.
+    """
+    if (attempt := current_job_handler()) is not None:
+        attempt.shows_message = False
+
+
+def current_run() -> JobRun | None:
+    """Return the identity of the calling job's current run, or None outside a job.
+
+    A run spans all of a job's attempts until ``retry()`` starts the job over.
+    """
+    attempt = current_job_handler()
+    return JobRun.of(attempt.stored) if attempt is not None else None
+
+
+def current_retry() -> RetryPolicy | None:
+    """Return the retry policy of the calling job, or None outside a job."""
+    attempt = current_job_handler()
+    return attempt.stored.retry if attempt is not None else None
+
+
+async def postpone(delay_s: float) -> None:
+    """Postpone the calling job by ``delay_s`` seconds.
+
+    The job's handler is cancelled, and runs again from the start after the delay.
+
+    The postponement is not a failed attempt, and adds no journal entry. The ``GO_AHEAD`` signal ends the delay early.
+    Call this only while no other handler of the agent is running.
+    """
+    if (attempt := current_job_handler()) is None:
+        raise RuntimeError("postpone was called outside the handler of a job")
+    attempt.postpone(validation.as_milliseconds("delay_s", delay_s))
+    await asyncio.get_running_loop().create_future()  # until the handler is cancelled
+
+
+async def start_from(other: StoredJournal) -> None:
+    """Restart the calling job with a copy of another job's stored steps and notes.
+
+    The restarted handler replays the copied steps. Does nothing if the calling job's journal already has entries.
+    """
+    steps = current_steps()
+    if steps is not None and not steps.journal.entries.count:
+        steps.notes.copy(other.entries)
+        await steps.flush()
+        await postpone(0)
+
+
+async def adapter_step(name: str, function: Callable[[], Any], *, is_ordered: bool) -> Any:
+    """Run ``function`` as a durable step for a framework adapter, and return its result.
+
+    A replay finds the stored result by ``name`` alone.
+
+    With ``is_ordered=True``, a replay finishes this step and concurrent steps in their original order. With
+    ``is_ordered=False``, this step may finish out of order, and a cancellation of the step is not stored.
+    """
+    return await run_step(StepPolicy(is_ordered=is_ordered, is_of_adapter=True), name, function)
+
+
+def discard_step() -> None:
+    """Keep the calling step's result or exception out of the journal. Its inner steps are still stored."""
+    if (steps := current_steps()) is not None:
+        steps.current_scope().is_discarded = True
+
+
+def show_discarded_step(status: str, detail: str) -> None:
+    """Add the calling step to the job's timeline, although its outcome is discarded. Replays ignore the note."""
+    steps = current_steps()
+    if steps is not None and (entry := steps.running.get(steps.current_scope())) is not None:
+        with suppress(MessageTooLargeError):  # a full journal is reported by the write that matters
+            steps.notes.add({"discarded": [entry.names, entry.started_ms, steps.journal.now_ms(), status, detail]})
+
+
+def allow_waits(on_wait: Callable[[], None]) -> None:
+    """Permit durable waits, such as ``wait_for_signal``, inside the calling step, where they normally raise.
+
+    Each such wait calls ``on_wait``. The step's outcome is then not stored, so a replay runs the step again.
+    """
+    if (steps := current_steps()) is not None:
+        steps.current_scope().on_wait = on_wait
+
+
+def release_steps(paths: Iterable[tuple[str, ...]]) -> None:
+    """Discard the stored outcomes of these steps of the calling job, so that its next attempt runs the steps again.
+
+    A path lists step names, outermost first: ``("plan", "model")`` is the step "model" inside the step "plan".
+    """
+    if (steps := current_steps()) is not None:
+        steps.notes.release_steps(paths)
+
+
+def add_note(note: Any) -> None:
+    """Add JSON data to the calling job's journal, for later attempts to read with ``notes()``.
+
+    The note is persisted with the journal's next write. Raises MessageTooLargeError. Outside a job, this does nothing.
+    """
+    if (steps := current_steps()) is not None:
+        steps.notes.add(note)
+
+
+def notes() -> list[Any]:
+    """Return the data that the calling job's earlier attempts have stored with ``add_note``, in order."""
+    steps = current_steps()
+    return [] if steps is None else steps.notes.earlier()
+
+
+def has_stored_steps() -> bool:
+    """Return whether an earlier attempt of the calling job has stored a step."""
+    steps = current_steps()
+    return steps is not None and steps.notes.has_stored_steps()

@@ -1,0 +1,48 @@
+"""Jobs as their callers and handlers see them: options, handles, steps and waits."""
+
+from zmqagents.runtime.durable.core.message import NEVER_MS, JobState
+from zmqagents.runtime.durable.jobs.client import JobOptions, Retry, until
+from zmqagents.runtime.durable.jobs.handle import (
+    Job,
+    JobPart,
+    JobStatus,
+    JobStep,
+    JobWait,
+    list_jobs,
+    time_of,
+    wait_for_job,
+)
+from zmqagents.runtime.durable.jobs.steps import (
+    MAX_NAME_CHARS,
+    check_name,
+    durable_sleep,
+    is_replaying,
+    patched,
+    sleep_until,
+    step,
+    wait_for_signal,
+)
+
+__all__ = [
+    "MAX_NAME_CHARS",
+    "NEVER_MS",
+    "Job",
+    "JobOptions",
+    "JobPart",
+    "JobState",
+    "JobStatus",
+    "JobStep",
+    "JobWait",
+    "Retry",
+    "check_name",
+    "durable_sleep",
+    "is_replaying",
+    "list_jobs",
+    "patched",
+    "sleep_until",
+    "step",
+    "time_of",
+    "until",
+    "wait_for_job",
+    "wait_for_signal",
+]

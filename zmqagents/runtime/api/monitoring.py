@@ -1,0 +1,21 @@
+"""The members of a cluster, and their statistics."""
+
+from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
+from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, CANCELLED, Figures, Run, Stats, StatsRow, merged, percentile_s
+from zmqagents.runtime.telemetry.watchdog import is_library_file
+
+__all__ = [
+    "BOUNDS_S",
+    "CANCELLED",
+    "Figures",
+    "HostedAgents",
+    "PeerInfo",
+    "Run",
+    "Stats",
+    "StatsRow",
+    "is_library_file",
+    "merged",
+    "percentile_s",
+    "without_uuids",
+]

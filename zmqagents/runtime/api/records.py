@@ -1,0 +1,46 @@
+"""The stored form of jobs and reminders, for the layers that read a store or commit records with a state."""
+
+from zmqagents.runtime.durable.core.entries import Entry, label_of
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, Payload, RetryPolicy
+from zmqagents.runtime.durable.reminders import new_reminder
+from zmqagents.runtime.durable.store.journal_records import Signal
+from zmqagents.runtime.durable.store.reports import OutcomeReport, reporter_type
+from zmqagents.runtime.durable.store.storage import Clock, Codec, MessageStore, by_prefix, message_of, messages_in
+from zmqagents.runtime.schema import (
+    APPROVALS,
+    ENTRIES,
+    MAILBOX,
+    MESSAGE,
+    REMINDER_ROWS,
+    key_of,
+    reminder_row_of,
+    split_key,
+)
+
+__all__ = [
+    "APPROVALS",
+    "ENTRIES",
+    "MAILBOX",
+    "MESSAGE",
+    "REMINDER_ROWS",
+    "Body",
+    "Clock",
+    "Codec",
+    "DurableMessage",
+    "Entry",
+    "Kind",
+    "MessageStore",
+    "OutcomeReport",
+    "Payload",
+    "RetryPolicy",
+    "Signal",
+    "by_prefix",
+    "key_of",
+    "label_of",
+    "message_of",
+    "messages_in",
+    "new_reminder",
+    "reminder_row_of",
+    "reporter_type",
+    "split_key",
+]

@@ -1,0 +1,26 @@
+"""How steps are named, matched and streamed, for the layers that record a turn in a journal."""
+
+from zmqagents.runtime.durable.core.matching import MatchKind, NameUse, match_arguments
+from zmqagents.runtime.durable.core.message import MAX_ERROR_CHARS
+from zmqagents.runtime.durable.replay.digests import add_run_contexts
+from zmqagents.runtime.durable.replay.operations import new_id
+from zmqagents.runtime.durable.replay.outcomes import StoredJournal
+from zmqagents.runtime.durable.replay.step_parts import TextPiece
+from zmqagents.runtime.durable.replay.steps import StepRunner
+from zmqagents.runtime.durable.store.journal_records import GO_AHEAD
+from zmqagents.runtime.events.storage import current_step, step_prefix
+
+__all__ = [
+    "GO_AHEAD",
+    "MAX_ERROR_CHARS",
+    "MatchKind",
+    "NameUse",
+    "StepRunner",
+    "StoredJournal",
+    "TextPiece",
+    "add_run_contexts",
+    "current_step",
+    "match_arguments",
+    "new_id",
+    "step_prefix",
+]

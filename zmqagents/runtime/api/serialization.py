@@ -1,0 +1,58 @@
+"""Converts messages, states and exceptions to bytes and back."""
+
+from zmqagents.runtime.durable.store.approvals import to_json
+from zmqagents.runtime.serialization import CborSerializer, JsonSerializer, MsgpackSerializer, content_types, json_text
+from zmqagents.runtime.serialization.content_types import JSON, PROTOBUF, TAGGED_JSON, read_as
+from zmqagents.runtime.serialization.exceptions import RemoteTraceback, match_as, wire_text
+from zmqagents.runtime.serialization.failures import dump_failure, load_failure
+from zmqagents.runtime.serialization.json_codecs import TaggedJsonSerializer
+from zmqagents.runtime.serialization.json_text import LongText
+from zmqagents.runtime.serialization.names import class_key, is_class, loaded_by_key, loaded_subclass
+from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
+from zmqagents.runtime.serialization.state import (
+    FrozenState,
+    JsonList,
+    decode_state,
+    encode_state,
+    is_json,
+    join_state,
+    split_state,
+)
+from zmqagents.runtime.serialization.tagged.compiler import simplified
+from zmqagents.runtime.serialization.values import NULL_NAME, VALUE_NAMES
+
+__all__ = [
+    "JSON",
+    "NULL_NAME",
+    "PROTOBUF",
+    "TAGGED_JSON",
+    "VALUE_NAMES",
+    "Accepts",
+    "CborSerializer",
+    "FrozenState",
+    "JsonList",
+    "JsonSerializer",
+    "LongText",
+    "MsgpackSerializer",
+    "PayloadRegistry",
+    "RemoteTraceback",
+    "TaggedJsonSerializer",
+    "class_key",
+    "content_types",
+    "decode_state",
+    "dump_failure",
+    "encode_state",
+    "is_class",
+    "is_json",
+    "join_state",
+    "json_text",
+    "load_failure",
+    "loaded_by_key",
+    "loaded_subclass",
+    "match_as",
+    "read_as",
+    "simplified",
+    "split_state",
+    "to_json",
+    "wire_text",
+]

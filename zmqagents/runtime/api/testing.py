@@ -1,0 +1,7 @@
+"""What the pytest plugin needs to skip time and to see where a handler waits."""
+
+from zmqagents.runtime.durable.introspection import suspended_frames
+from zmqagents.runtime.durable.service import DurableService
+from zmqagents.runtime.durable.time_skipping import POLL_S, TimeSkipper
+
+__all__ = ["POLL_S", "DurableService", "TimeSkipper", "suspended_frames"]
