@@ -34,9 +34,9 @@ from zmqagents.conversations.adapter import TurnResult
 from zmqagents.conversations.admission import NativeTurn, TurnRequest
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.hosting import registration
-from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
+from zmqagents.conversations.hosting.agent import ConversationAgent
 from zmqagents.conversations.hosting.base import HostedAgent, has_reader, is_job
-from zmqagents.conversations.hosting.options import HostOptions
+from zmqagents.conversations.hosting.options import DEFAULT_MAX_HISTORY, HostOptions
 from zmqagents.conversations.hosting.registration import check_per_agent, lenient, limited, register
 from zmqagents.conversations.hosting.source import AgentSource, Loss
 from zmqagents.conversations.messages import (
@@ -366,10 +366,10 @@ class FrameworkConversation(ConversationAgent):
         asked = message.turn
         _check_name(self._name, asked.agent)
         messages = [Message.from_dict(one) for one in asked.messages]
-        _check_unguarded(messages, self.hosting.approvers)
+        _check_unguarded(messages, self._options.approvers)
 
         async def run(adapter: FrameworkAdapter, turn: TurnContext) -> tuple[TurnResult, Any]:
-            send = _send_update if asked.streamed and self.hosting.stream else None
+            send = _send_update if asked.streamed and self._options.stream else None
             response, result = await adapter.converse(turn.state, messages, asked.arguments, send)
             answer = answer_of(response)
             return result, [answer.response, answer.response_format]

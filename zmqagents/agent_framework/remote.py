@@ -16,7 +16,7 @@ from autogen_core import AgentId
 from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core.core_schema import ModelSchema
-from typing_extensions import Self
+from typing_extensions import Self, Unpack
 
 from zmqagents.agent_framework.sessions import (
     apply_changes,
@@ -37,12 +37,11 @@ from zmqagents.agent_framework.wire import (
     response_of,
     to_dict,
 )
-from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.conversations.client.handles import TurnJob, check_runtime
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.turn import agent_type, check_turn_id, conversation_type
 from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.jobs import Retry
+from zmqagents.runtime.api.jobs import SubmitOptions, takes_submit_options
 
 SLOTS = 64
 """The sessions of callers are spread over this many Core agents, so that several processes share them."""
@@ -104,15 +103,14 @@ class RemoteAgent(StreamedAgent):
         proxy._turn_id = check_turn_id(turn_id)  # noqa: SLF001
         return proxy
 
+    @takes_submit_options
     async def submit(
         self,
         messages: Inputs,
         *,
         turn_id: str | None = None,
         options: Mapping[str, Any] | None = None,
-        retry: Retry | None = None,
-        retention_s: float = DEFAULT_RETENTION_S,
-        attempt_timeout_s: float | None = None,
+        **job_options: Unpack[SubmitOptions],
     ) -> TurnJob[AgentResponse[Any]]:
         """Run a turn of the conversation as a job, which outlives both this process and the agent's host.
 
@@ -120,9 +118,7 @@ class RemoteAgent(StreamedAgent):
             messages: The input, as for ``run``.
             turn_id: The job's id. Submitting the same turn again returns the existing job.
             options: The framework's options, except ``tools``.
-            retry: Which exceptions are retried; by default none.
-            retention_s: How long the outcome is retained.
-            attempt_timeout_s: How long one attempt may run.
+            **job_options: The options of every job, such as ``retry``; see ``SubmitOptions``.
 
         Returns:
             A handle to the stored job.
@@ -136,14 +132,7 @@ class RemoteAgent(StreamedAgent):
         job = self.job(turn_id, response_format=(options or {}).get("response_format"))
         asked = Asked(normalize_messages(messages), None, {"options": dict(options)} if options else {}, streamed=True)
         task = FrameworkTask(job.id, is_job=True, turn=self._turn(asked))
-        await self._runtime.submit(
-            task,
-            self._conversation_id(),
-            job_id=job.id,
-            retry=retry,
-            retention_s=retention_s,
-            attempt_timeout_s=attempt_timeout_s,
-        )
+        await self._runtime.submit(task, self._conversation_id(), job_id=job.id, **job_options)
         return job
 
     def job(self, turn_id: str, *, response_format: Any = None) -> TurnJob[AgentResponse[Any]]:

@@ -21,8 +21,8 @@ from zmqagents.conversations.admission import NativeTurn, TurnRequest
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.history.transcript import RecentTurns
 from zmqagents.conversations.hosting import registration
-from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
-from zmqagents.conversations.hosting.options import HostOptions
+from zmqagents.conversations.hosting.agent import ConversationAgent
+from zmqagents.conversations.hosting.options import DEFAULT_MAX_HISTORY, HostOptions
 from zmqagents.conversations.hosting.registration import check_per_agent, lenient, register
 from zmqagents.conversations.hosting.source import AgentSource
 from zmqagents.conversations.messages import TurnInput, dump

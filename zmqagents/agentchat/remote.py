@@ -19,16 +19,15 @@ from autogen_agentchat.messages import (
     ToolCallSummaryMessage,
 )
 from autogen_core import AgentId, CancellationToken
-from typing_extensions import Self
+from typing_extensions import Self, Unpack
 
 from zmqagents.agentchat.wire import RESPONSE_SERIALIZERS, ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, read, write
-from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.conversations.client.handles import TurnJob, check_runtime
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.turn import check_turn_id
 from zmqagents.errors import StateError
 from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.jobs import Retry
+from zmqagents.runtime.api.jobs import SubmitOptions, takes_submit_options
 
 
 class RemoteAgent(BaseChatAgent):
@@ -81,23 +80,20 @@ class RemoteAgent(BaseChatAgent):
         proxy._turn_id = check_turn_id(turn_id)  # noqa: SLF001
         return proxy
 
+    @takes_submit_options
     async def submit(
         self,
         task: str | BaseChatMessage | Sequence[BaseChatMessage],
         *,
         turn_id: str | None = None,
-        retry: Retry | None = None,
-        retention_s: float = DEFAULT_RETENTION_S,
-        attempt_timeout_s: float | None = None,
+        **options: Unpack[SubmitOptions],
     ) -> TurnJob[Response]:
         """Run a turn as a job, which outlives both this process and the agent's host.
 
         Args:
             task: A text, a chat message, or a list of chat messages.
             turn_id: The job's id. Submitting the same turn again returns the existing job.
-            retry: Which exceptions are retried; by default none.
-            retention_s: How long the outcome is retained.
-            attempt_timeout_s: How long one attempt may run.
+            **options: The options of every job, such as ``retry``; see ``SubmitOptions``.
 
         Returns:
             A handle to the stored job.
@@ -109,14 +105,7 @@ class RemoteAgent(BaseChatAgent):
         job = self.job((self._turn_id or uuid.uuid4().hex) if turn_id is None else turn_id)
         message = ChatTask.of(job.id, _messages_of(task), is_job=True)
         message.has_random_id = turn_id is None and self._turn_id is None
-        await self._runtime.submit(
-            message,
-            self._agent,
-            job_id=job.id,
-            retry=retry,
-            retention_s=retention_s,
-            attempt_timeout_s=attempt_timeout_s,
-        )
+        await self._runtime.submit(message, self._agent, job_id=job.id, **options)
         return job
 
     def job(self, turn_id: str) -> TurnJob[Response]:

@@ -17,11 +17,11 @@ from zmqagents._platform.forking import after_fork
 from zmqagents.blocking.conversations import BlockingConversation
 from zmqagents.blocking.handles import BlockingJob, BlockingStream, iterate
 from zmqagents.blocking.runtime_thread import CLOSED, RuntimeThread
-from zmqagents.config import DEFAULT_RETENTION_S, Settings, make_config, new_instance_id
+from zmqagents.config import Settings, make_config, new_instance_id
 from zmqagents.conversations.client.conversation import Conversation
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.runtime.api.client import DeadLetter, Reminder, ZmqAgentRuntime
-from zmqagents.runtime.api.jobs import Retry
+from zmqagents.runtime.api.jobs import SubmitOptions, takes_submit_options
 from zmqagents.runtime.api.users import User
 
 T = TypeVar("T")
@@ -178,6 +178,7 @@ class BlockingClient:
             )
         )
 
+    @takes_submit_options
     def submit(
         self,
         message: Any,
@@ -186,10 +187,8 @@ class BlockingClient:
         job_id: str | None = None,
         sender: AgentId | None = None,
         in_s: float = 0.0,
-        retry: Retry | None = None,
-        retention_s: float = DEFAULT_RETENTION_S,
-        attempt_timeout_s: float | None = None,
         user: User | str | None = None,
+        **options: Unpack[SubmitOptions],
     ) -> BlockingJob:
         """Store a call as a job, as ``ZmqAgentRuntime.submit`` does.
 
@@ -199,10 +198,8 @@ class BlockingClient:
             job_id: Identifies the job within its agent, so that repeating ``submit`` is harmless. Random by default.
             sender: The agent to name as the sender.
             in_s: The delay before the first attempt.
-            retry: Which exceptions are retried; by default none.
-            retention_s: How long the outcome is retained.
-            attempt_timeout_s: An attempt that runs for so long is cancelled, and counts as having raised TimeoutError.
             user: Whom the handler works for.
+            **options: The options of every job, such as ``retry``; see ``SubmitOptions``.
 
         Returns:
             A handle to the stored job.
@@ -213,15 +210,7 @@ class BlockingClient:
         """
         job = self._run(
             lambda runtime: runtime.submit(
-                message,
-                recipient,
-                job_id=job_id,
-                sender=sender,
-                in_s=in_s,
-                retry=retry,
-                retention_s=retention_s,
-                attempt_timeout_s=attempt_timeout_s,
-                user=user,
+                message, recipient, job_id=job_id, sender=sender, in_s=in_s, user=user, **options
             )
         )
         return BlockingJob(self._connect, job)

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from typing import Any, TypeVar
 
+from typing_extensions import Unpack
+
 from zmqagents.blocking.handles import iterate
 from zmqagents.blocking.runtime_thread import RuntimeThread
-from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.conversations.client.conversation import Conversation, SubmittedTurn
 from zmqagents.conversations.messages import File, HistoryEntry, InputRequest, TurnResponse
-from zmqagents.runtime.api.jobs import JobPart, JobStatus, Retry
+from zmqagents.runtime.api.jobs import JobPart, JobStatus, SubmitOptions, takes_submit_options
 from zmqagents.runtime.api.users import User
 
 T = TypeVar("T")
@@ -57,6 +58,7 @@ class BlockingConversation:
             )
         )
 
+    @takes_submit_options
     def submit(
         self,
         text: str = "",
@@ -68,10 +70,8 @@ class BlockingConversation:
         replaces: str | None = None,
         force: bool = False,
         turn_id: str | None = None,
-        retry: Retry | None = None,
-        retention_s: float = DEFAULT_RETENTION_S,
-        attempt_timeout_s: float | None = None,
         user: User | str | None = None,
+        **options: Unpack[SubmitOptions],
     ) -> BlockingTurn:
         """Run a turn as a job, as ``Conversation.submit`` does."""
         turn = self._run(
@@ -84,35 +84,23 @@ class BlockingConversation:
                 replaces=replaces,
                 force=force,
                 turn_id=turn_id,
-                retry=retry,
-                retention_s=retention_s,
-                attempt_timeout_s=attempt_timeout_s,
                 user=user,
+                **options,
             )
         )
         return BlockingTurn(self._connect, turn)
 
+    @takes_submit_options
     def answer(
         self,
         answers: Mapping[str, Any],
         *,
         turn_id: str | None = None,
-        retry: Retry | None = None,
-        retention_s: float = DEFAULT_RETENTION_S,
-        attempt_timeout_s: float | None = None,
         user: User | str | None = None,
+        **options: Unpack[SubmitOptions],
     ) -> BlockingTurn:
         """Submit the answers to all open requests, as ``Conversation.answer`` does."""
-        turn = self._run(
-            lambda chat: chat.answer(
-                answers,
-                turn_id=turn_id,
-                retry=retry,
-                retention_s=retention_s,
-                attempt_timeout_s=attempt_timeout_s,
-                user=user,
-            )
-        )
+        turn = self._run(lambda chat: chat.answer(answers, turn_id=turn_id, user=user, **options))
         return BlockingTurn(self._connect, turn)
 
     def dismiss(self, *, keep: bool = False, turn_id: str | None = None) -> bool:

@@ -33,7 +33,7 @@ from typing_extensions import Self, Unpack
 
 from zmqagents._platform.signals import EXIT_SIGNALS
 from zmqagents._text import check_text
-from zmqagents.config import DEFAULT_RETENTION_S, RuntimeConfig, Settings, make_config
+from zmqagents.config import RuntimeConfig, Settings, make_config
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime import validation
@@ -44,7 +44,7 @@ from zmqagents.runtime.calls.client import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.context import User, as_user, check_timeout, running_handler
-from zmqagents.runtime.durable.jobs.client import JobOptions, Retry
+from zmqagents.runtime.durable.jobs.client import JobOptions, SubmitOptions, takes_submit_options
 from zmqagents.runtime.durable.jobs.effects import refuse_while_suspending, warn_if_repeated
 from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
 from zmqagents.runtime.durable.reminders import Reminder, Timing
@@ -309,6 +309,7 @@ class ZmqAgentRuntime(AgentRuntime):
         call = partial(self._sender.call, message, recipient, sender, cancellation_token, message_id, timeout_s, user)
         return Stream(call)
 
+    @takes_submit_options
     async def submit(
         self,
         message: Any,
@@ -317,10 +318,8 @@ class ZmqAgentRuntime(AgentRuntime):
         job_id: str | None = None,
         sender: AgentId | None = None,
         in_s: float = 0.0,
-        retry: Retry | None = None,
-        retention_s: float = DEFAULT_RETENTION_S,
-        attempt_timeout_s: float | None = None,
         user: User | str | None = None,
+        **options: Unpack[SubmitOptions],
     ) -> Job:
         """Store a call as a job, which outlives this process and its worker.
 
@@ -339,11 +338,8 @@ class ZmqAgentRuntime(AgentRuntime):
                 in a job the same in each replay.
             sender: The submitting agent, if any.
             in_s: The delay before the job starts.
-            retry: The exceptions to retry, and how often. By default, none.
-            retention_s: How long the result, and the id, are retained after the job has finished. If it is given, the
-                host's ``failed_retention_s`` doesn't apply.
-            attempt_timeout_s: An attempt that runs this long is cancelled, and counts as having raised TimeoutError.
             user: Whom the handler works for; by default ``current_user()``.
+            **options: The options of every job, such as ``retry``; see ``SubmitOptions``.
 
         Returns:
             The job, once it is stored.
@@ -356,10 +352,10 @@ class ZmqAgentRuntime(AgentRuntime):
         """
         job = self.job(recipient, "any" if job_id is None else job_id)  # checks both
         validation.check_message(sender, None, None)
-        options = JobOptions.of(in_s=in_s, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s)
+        checked = JobOptions.of(in_s=in_s, **options)
         refuse_while_suspending()
         jobs = await self._internals.jobs()
-        job.id = await jobs.submit(message, recipient, job_id, sender, options, as_user(user))
+        job.id = await jobs.submit(message, recipient, job_id, sender, checked, as_user(user))
         return job
 
     def job(self, agent: AgentId, job_id: str) -> Job:

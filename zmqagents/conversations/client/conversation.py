@@ -9,9 +9,9 @@ from typing import Any, ClassVar, TypeAlias, overload
 
 from autogen_core import AgentId
 from pydantic_core import to_jsonable_python
+from typing_extensions import Unpack
 
 from zmqagents._platform import environment
-from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.conversations.admission import TurnRequest, checked_input, conflict, needs_upgrade
 from zmqagents.conversations.client.handles import TurnHandle, answering_job, check_can_keep, is_hosted, query
 from zmqagents.conversations.history.stored_turns import entries_of, is_same_request
@@ -47,7 +47,7 @@ from zmqagents.errors import (
 )
 from zmqagents.runtime.api.approvals import Guard
 from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of, validation
-from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus, Retry
+from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus, SubmitOptions, takes_submit_options
 from zmqagents.runtime.api.users import User, as_user
 
 Message: TypeAlias = ConversationTurn | ExtendedConversationTurn
@@ -183,6 +183,7 @@ class Conversation:
                 if (await job.status()).state not in ("succeeded", "failed", "cancelled"):
                     raise
 
+    @takes_submit_options
     async def submit(
         self,
         text: str = "",
@@ -194,12 +195,12 @@ class Conversation:
         replaces: str | None = None,
         force: bool = False,
         turn_id: str | None = None,
-        retry: Retry | None = None,
-        retention_s: float = DEFAULT_RETENTION_S,
-        attempt_timeout_s: float | None = None,
         user: User | str | None = None,
+        **options: Unpack[SubmitOptions],
     ) -> SubmittedTurn:
         """Run a turn as a job, which outlives both this process and the agent's host.
+
+        The turn stays in the history after its job has expired.
 
         Args:
             text: The user's message.
@@ -210,10 +211,8 @@ class Conversation:
             replaces: The id of the last turn, which is rolled back if this one succeeds.
             force: Replace it although tools have finished in it.
             turn_id: The job's id. Submitting the same turn again returns the existing job.
-            retry: Which exceptions are retried; by default none.
-            retention_s: How long the job and its steps are retained. The turn stays in the history regardless.
-            attempt_timeout_s: How long one attempt may run.
             user: Whom the turn works for, or who answers; by default ``current_user()``.
+            **options: The options of every job, such as ``retry``; see ``SubmitOptions``.
 
         Returns:
             A handle to the stored turn.
@@ -234,15 +233,7 @@ class Conversation:
             with suppress(StateError, *UNREACHABLE):  # the turn checks again when it runs
                 await self._check(TurnRequest.of(message), as_user(user))
         with self._explaining_refusal(message):
-            job = await self._runtime.submit(
-                message,
-                agent,
-                job_id=turn_id,
-                retry=retry,
-                retention_s=retention_s,
-                attempt_timeout_s=attempt_timeout_s,
-                user=user,
-            )
+            job = await self._runtime.submit(message, agent, job_id=turn_id, user=user, **options)
         return SubmittedTurn(self, turn_id, job)
 
     async def _check(self, request: TurnRequest, user: User | None) -> None:
@@ -266,15 +257,14 @@ class Conversation:
             if is_idle and view == await self._query(asked):
                 raise
 
+    @takes_submit_options
     async def answer(
         self,
         answers: Mapping[str, Any],
         *,
         turn_id: str | None = None,
-        retry: Retry | None = None,
-        retention_s: float = DEFAULT_RETENTION_S,
-        attempt_timeout_s: float | None = None,
         user: User | str | None = None,
+        **options: Unpack[SubmitOptions],
     ) -> SubmittedTurn:
         """Submit the answers to all open requests, by their ids, as a turn; see ``submit``.
 
@@ -293,14 +283,7 @@ class Conversation:
             crash of the host can repeat a tool that had finished.
         """
         validation.check("answers", answers, Mapping, "a dictionary, such as {request.id: True}")
-        return await self.submit(
-            answers=answers,
-            turn_id=turn_id,
-            retry=retry,
-            retention_s=retention_s,
-            attempt_timeout_s=attempt_timeout_s,
-            user=user,
-        )
+        return await self.submit(answers=answers, turn_id=turn_id, user=user, **options)
 
     async def dismiss(self, *, keep: bool = False, turn_id: str | None = None) -> bool:
         """Drop the open requests, and roll back the turns that have led to them.

@@ -45,6 +45,7 @@ from zmqagents.conversations.hosting.approvers import Approvers
 from zmqagents.conversations.hosting.base import Hosting, TurnOutcome, has_reader, is_job
 from zmqagents.conversations.hosting.deadlines import Deadlines, is_expiry, is_reminder, may_decline, stored_retry
 from zmqagents.conversations.hosting.loaded import LoadedConversation
+from zmqagents.conversations.hosting.options import DEFAULT_MAX_HISTORY, HostOptions
 from zmqagents.conversations.hosting.parts import send_text, send_turn_part
 from zmqagents.conversations.hosting.repeats import WatchedTurn
 from zmqagents.conversations.hosting.replacing import check_replaceable
@@ -93,7 +94,6 @@ from zmqagents.runtime.api.users import User
 
 logger = logging.getLogger("zmqagents")
 
-DEFAULT_MAX_HISTORY = 1_000
 MAX_HISTORY_BYTES = 32 << 20  # or a quarter of max_message_bytes, so that a response can carry the whole history
 _FORGETS_TOOLS = "%s forgets the tools that a failed answer to turn %r has finished, and its model may repeat them: %s"
 _LOST_STEPS = "that answer's steps are no longer stored"
@@ -105,12 +105,13 @@ class ConversationAgent(LoadedConversation):
     """One conversation with a hosted agent. Subclasses add the messages and stored forms of a ``RemoteAgent``."""
 
     token_class: ClassVar[type[TurnToken]] = TurnToken
-    hosting: ClassVar[Hosting] = Hosting()
+    hosting: ClassVar[Hosting] = Hosting(HostOptions())
     """``host`` registers a subclass with its own."""
 
     def __init__(self, source: AgentSource, name: str, max_history: int = DEFAULT_MAX_HISTORY) -> None:
         super().__init__(source, name)
         self._max_history = max_history
+        self._options = self.hosting.options
         self._is_in_turn = False
         self._stopping_id = ""
         """The turn that a caller is about to cancel with ``keep=True``."""
@@ -123,15 +124,15 @@ class ConversationAgent(LoadedConversation):
 
     @property
     def _approvers(self) -> Approvers:
-        hosting, can_edit_arguments = self.hosting, self._source.first.can_edit_arguments
-        return Approvers(self.runtime, self.id, hosting.approvers, can_edit_arguments, hosting.approvers_see_message)
+        options, can_edit_arguments = self._options, self._source.first.can_edit_arguments
+        return Approvers(self.runtime, self.id, options.approvers, can_edit_arguments, options.approvers_see_message)
 
     @property
     def _deadlines(self) -> Deadlines:
         return Deadlines(self._cluster, self.id)
 
     def _shared(self, state: Any, transcript: Transcript) -> SharedKeys:
-        return SharedKeys(self.hosting.shared_keys, self._source.first, state, transcript)
+        return SharedKeys(self._options.shared_state or (), self._source.first, state, transcript)
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -167,10 +168,10 @@ class ConversationAgent(LoadedConversation):
         turns = [{**turn, "response": self.hosting.with_output_keys(turn["response"])} for turn in turns]
         editable = admission.editable_requests(transcript, can_edit_arguments=adapter.can_edit_arguments)
         view = ConversationView(turns, transcript.requests, adapter.can_keep, editable, has_before=end is not None)
-        view.media_types = list(self.hosting.media_types or adapter.media_types)
+        view.media_types = list(self._options.media_types or adapter.media_types)
         if message.data_schema:
-            view.data_schema = adapter.data_schema(self.hosting.input_keys)
-        if message.client_state is not None and self.hosting.shared_keys:
+            view.data_schema = adapter.data_schema(self._options.input_keys)
+        if message.client_state is not None and self._options.shared_state:
             shared = self._shared(self._state, transcript)
             view.shared_state = {**shared.values(), **shared.changes(message.client_state)}
         requester = transcript.phase.requester
@@ -352,7 +353,7 @@ class ConversationAgent(LoadedConversation):
 
     def _publish(self, turn_id: str, user: User | None) -> None:
         """The turn has succeeded, once the snapshot is committed. The runtime reports any other end of a job."""
-        if self.hosting.publishes:
+        if self._options.publish_to is not None or self._options.on_turn_ended is not None:
             report = OutcomeReport(str(self.id), turn_id, "succeeded", self._transcript.requests)
             internals_of(self._cluster).report_with_state(report, user)
 
@@ -433,7 +434,7 @@ class ConversationAgent(LoadedConversation):
         if response.requests:
             move = Move.PAUSE if is_paused else Move.REQUEST
             members = admission.fields_after(start, turn, response, self._pack(start.state), is_paused=is_paused)
-            members["retry"] = None if self.hosting.answer_timeout_s is None else stored_retry()
+            members["retry"] = None if self._options.answer_timeout_s is None else stored_retry()
             self._untried_ids = members["ids"]
         return self._finish(
             request,
@@ -468,15 +469,15 @@ class ConversationAgent(LoadedConversation):
             send=None if request.send is None else partial(request.send, tool_errors),
             journal=journal,
             notes=notes,
-            is_streaming=self.hosting.stream and has_reader(),
+            is_streaming=self._options.stream and has_reader(),
             reported=self.hosting.reported,
             on_usage=partial(_count_tokens, self.runtime, self.id.type),
-            approvers=self.hosting.approvers,
+            approvers=self._options.approvers,
             tool_errors=tool_errors,
             is_trusted=start.is_trusted(request),
-            input_keys=self.hosting.input_keys,
-            shows_reasoning=self.hosting.reasoning,
-            shared_keys=self.hosting.shared_keys,
+            input_keys=self._options.input_keys,
+            shows_reasoning=self._options.reasoning,
+            shared_keys=self._options.shared_state or (),
             client_state=self._shared(start.state, start.transcript).to_write(sent_state),
             persisted_fields=self.hosting.persisted_fields,
         )
@@ -494,11 +495,11 @@ class ConversationAgent(LoadedConversation):
         return outcome
 
     async def _set_options(self, turn: TurnContext) -> None:
-        if self.hosting.frontend_tools:
+        if self._options.frontend_tools:
             turn.frontend_tools = [load(FrontendTool, one) for one in turn.identity.context.get(FRONTEND_TOOLS, ())]
-        if self.hosting.options is None:
+        if self._options.options is None:
             return
-        returned = self.hosting.options(turn)
+        returned = self._options.options(turn)
         options = await returned if inspect.isawaitable(returned) else returned
         if not isinstance(options, Mapping):
             raise TypeError(f"the options= function of {self._name!r} has to return a dictionary, not {options!r:.80}")
@@ -521,7 +522,7 @@ class ConversationAgent(LoadedConversation):
         If the turn has made requests, ``members`` are the fields of the next phase.
         """
         asked = zip(result.response.requests, members.get("ids", ()), strict=True)
-        expires = self._deadlines.after(self.hosting.answer_timeout_s)
+        expires = self._deadlines.after(self._options.answer_timeout_s)
         requests = tuple(self._approvers.published(one, public_id, expires) for one, public_id in asked)
         response = messages.added_to(dump(replace(result.response, requests=requests)))
         given = dict(request.input) if start.given.answers is None else dump(start.given)

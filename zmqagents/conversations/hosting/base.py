@@ -2,47 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from autogen_core import MessageContext, RoutedAgent
 from autogen_core.exceptions import CantHandleException
 
-from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.hosting.options import HostOptions
 from zmqagents.conversations.hosting.stopping import StoppedTurns
 from zmqagents.conversations.persisted_fields import PersistedFields
 from zmqagents.errors import JobFinishedError
 from zmqagents.runtime.api.agents import running_handler
 
-OptionsOf: TypeAlias = Callable[[TurnContext], Mapping[str, Any] | Awaitable[Mapping[str, Any]]]
 
-
-@dataclass(frozen=True)
 class Hosting:
     """What all conversations with one hosted agent share in a process."""
 
-    stream: bool = True
-    options: OptionsOf | None = None
-    frontend_tools: bool = False
-    approvers: Mapping[str, str] = field(default_factory=dict)
-    reported: set[str] = field(default_factory=set)
-    """The unrecorded calls that were logged."""
-    stopped: StoppedTurns = field(default_factory=StoppedTurns)
-    media_types: Sequence[str] | None = None
-    name: str = ""
-    input_keys: Sequence[str] | None = None
-    output_keys: Sequence[str] | None = None
-    shared_keys: Sequence[str] = ()
-    reasoning: bool = False
-    publishes: bool = False
-    answer_timeout_s: float | None = None
-    approvers_see_message: bool = False
-    persisted_fields: PersistedFields = field(default_factory=PersistedFields)
+    def __init__(self, options: HostOptions, name: str = "") -> None:
+        self.options = options
+        self.name = name
+        self.reported: set[str] = set()
+        """The unrecorded calls that were logged."""
+        self.stopped = StoppedTurns()
+        self.persisted_fields = PersistedFields(options.persisted_fields or ())
 
     def with_output_keys(self, response: dict[str, Any]) -> dict[str, Any]:
         """Return a dumped response with the keys to which an HTTP server must limit its output."""
-        keys = self.output_keys
+        keys = self.options.output_keys
         # LangChain's key for a `response_format`, whose value is then the whole output. A dict may be the state.
         is_listed_whole = "structured_response" in (keys or ()) and response.get("output_type", "dict") != "dict"
         return response if keys is None or is_listed_whole else {**response, "output_keys": list(keys)}

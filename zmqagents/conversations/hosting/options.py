@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, TypeAlias
 
 from zmqagents.config import Concurrency, check_number
-from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY
-from zmqagents.conversations.hosting.base import OptionsOf
+from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.hosting.publishing import OnTurnEnded
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.api.agents import Migrate
 
+OptionsOf: TypeAlias = Callable[[TurnContext], Mapping[str, Any] | Awaitable[Mapping[str, Any]]]
+
+DEFAULT_MAX_HISTORY = 1_000
 MAX_TIMEOUT_S = 1e10  # three centuries, so that a record can hold the deadline
 
+_KEY_LISTS = ("input_keys", "output_keys", "shared_state", "persisted_fields")
 _FUNCTIONS = {
     "migrate": "a state and its version",
     "options": "the turn and returns them",
@@ -23,30 +27,40 @@ _FUNCTIONS = {
 }
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class HostOptions:
-    """The options that all ``host`` functions have. Raises ConfigError."""
+    """The options of ``host``, each under the name of its parameter. An invalid one raises ConfigError."""
 
-    limits: Concurrency
+    limits: Concurrency = field(default_factory=Concurrency)
     expire_s: float | None = None
     version: int | None = None
     migrate: Migrate | None = None
     max_history: int = DEFAULT_MAX_HISTORY
     stream: bool = True
     options: OptionsOf | None = None
-    approvers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
-    media_types: Sequence[str] | None = field(default=None, kw_only=True)
-    frontend_tools: bool = field(default=False, kw_only=True)
-    idle_s: float | None = field(default=None, kw_only=True)
-    input_keys: Collection[str] | None = field(default=None, kw_only=True)
-    output_keys: Collection[str] | None = field(default=None, kw_only=True)
-    shared_state: Collection[str] | None = field(default=None, kw_only=True)
-    reasoning: bool = field(default=False, kw_only=True)
-    publish_to: str | None = field(default=None, kw_only=True)
-    on_turn_ended: OnTurnEnded | None = field(default=None, kw_only=True)
-    answer_timeout_s: float | None = field(default=None, kw_only=True)
-    approvers_see_message: bool = field(default=False, kw_only=True)
-    persisted_fields: Collection[str] | None = field(default=None, kw_only=True)
+    approvers: Mapping[str, str] = field(default_factory=dict)
+    media_types: Sequence[str] | None = None
+    frontend_tools: bool = False
+    idle_s: float | None = None
+    input_keys: Sequence[str] | None = None
+    output_keys: Sequence[str] | None = None
+    shared_state: Sequence[str] | None = None
+    reasoning: bool = False
+    publish_to: str | None = None
+    on_turn_ended: OnTurnEnded | None = None
+    answer_timeout_s: float | None = None
+    approvers_see_message: bool = False
+    persisted_fields: Sequence[str] | None = None
+
+    @classmethod
+    def of(cls, arguments: Mapping[str, Any]) -> HostOptions:
+        """Pick and check the options among the arguments of ``host``, and copy those that the caller could change."""
+        given = _fields_among(cls, arguments)
+        if given["approvers"] is None:
+            del given["approvers"]
+        options = cls(limits=Concurrency(**_fields_among(Concurrency, arguments)), **given)
+        key_lists: dict[str, Any] = {name: sorted(given[name]) for name in _KEY_LISTS if given[name] is not None}
+        return replace(options, approvers=dict(options.approvers), **key_lists)
 
     def __post_init__(self) -> None:
         _check_seconds("idle_s", self.idle_s, math.inf)
@@ -55,7 +69,7 @@ class HostOptions:
             raise ConfigError(f"media_types={self.media_types!r:.80}: write a list, such as ['text/plain', 'image/*']")
         if not _has_only_names(self.approvers):
             raise ConfigError(f"approvers={self.approvers!r:.80}: write a group per tool, as {{'refund': 'managers'}}")
-        for name in ("input_keys", "output_keys", "shared_state", "persisted_fields"):
+        for name in _KEY_LISTS:
             if (keys := getattr(self, name)) is not None and not _are_keys(keys):
                 raise ConfigError(f"{name}={keys!r:.80}: write a list, such as ['language']")
         if self.publish_to is not None and not _is_topic_type(self.publish_to):
@@ -68,6 +82,10 @@ class HostOptions:
         for name, arguments in _FUNCTIONS.items():
             if (function := getattr(self, name)) is not None and not callable(function):
                 raise ConfigError(f"{name}={function!r:.80}: write a function that takes {arguments}")
+
+
+def _fields_among(cls: type[Any], arguments: Mapping[str, Any]) -> dict[str, Any]:
+    return {option.name: arguments[option.name] for option in fields(cls) if option.name in arguments}
 
 
 def _check_seconds(name: str, given_s: float | None, most_s: float) -> None:

@@ -20,12 +20,11 @@ from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.history.phases import Idle
 from zmqagents.conversations.history.stored_turns import StateFiles
 from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcript
-from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
-from zmqagents.conversations.hosting.base import Hosting, OptionsOf
-from zmqagents.conversations.hosting.options import HostOptions
+from zmqagents.conversations.hosting.agent import ConversationAgent
+from zmqagents.conversations.hosting.base import Hosting
+from zmqagents.conversations.hosting.options import DEFAULT_MAX_HISTORY, HostOptions, OptionsOf
 from zmqagents.conversations.hosting.publishing import OnTurnEnded, TurnNotifier, TurnPublisher
 from zmqagents.conversations.hosting.source import AgentSource, result_of
-from zmqagents.conversations.persisted_fields import PersistedFields
 from zmqagents.conversations.private_names import FRAMEWORKS, Versions, version_advice
 from zmqagents.conversations.turn import agent_type
 from zmqagents.errors import ConfigError
@@ -150,31 +149,7 @@ async def host(
 
         The docstring of ``zmqagents.conversations`` says when a factory is called again, and what is closed.
     """
-    limits = Concurrency(
-        per_process=per_process, per_cluster=per_cluster, max_queued=max_queued, per_minute=per_minute, fair_by=fair_by
-    )
-    checked = HostOptions(
-        limits,
-        expire_s,
-        version,
-        migrate,
-        max_history,
-        stream,
-        options,
-        idle_s=idle_s,
-        media_types=media_types,
-        frontend_tools=frontend_tools,
-        approvers={} if approvers is None else approvers,
-        input_keys=input_keys,
-        output_keys=output_keys,
-        shared_state=shared_state,
-        reasoning=reasoning,
-        publish_to=publish_to,
-        on_turn_ended=on_turn_ended,
-        answer_timeout_s=answer_timeout_s,
-        approvers_see_message=approvers_see_message,
-        persisted_fields=persisted_fields,
-    )
+    checked = HostOptions.of(locals())
     source = await source_of(
         agent, adapter, bind_answers=bind_answers, keep_streamed=keep_streamed, replay_tool_hooks=replay_tool_hooks
     )
@@ -334,22 +309,7 @@ async def register(
     protect_loggers(*_FRAMEWORK_LOGGERS)
     takes_turns = source.is_shared and source.first.is_exclusive
     cls = limited(base, replace(options.limits, per_process=1) if takes_turns else options.limits)
-    cls.hosting = Hosting(
-        options.stream,
-        options.options,
-        media_types=options.media_types,
-        frontend_tools=options.frontend_tools,
-        approvers=dict(options.approvers),
-        name=name,
-        input_keys=None if options.input_keys is None else sorted(options.input_keys),
-        output_keys=None if options.output_keys is None else sorted(options.output_keys),
-        shared_keys=sorted(options.shared_state or ()),
-        reasoning=options.reasoning,
-        publishes=options.publish_to is not None or options.on_turn_ended is not None,
-        answer_timeout_s=options.answer_timeout_s,
-        approvers_see_message=options.approvers_see_message,
-        persisted_fields=PersistedFields(options.persisted_fields or ()),
-    )
+    cls.hosting = Hosting(options, name)
     cls.idle_s = options.idle_s
     migrate = None if options.migrate is None else _migration(source.first, base.state_key, options.migrate)
     persistent(expire_s=options.expire_s, version=options.version, migrate=migrate)(cls)

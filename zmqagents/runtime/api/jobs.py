@@ -1,7 +1,7 @@
 """Jobs as their callers and handlers see them: options, handles, steps and waits."""
 
 from zmqagents.runtime.durable.core.message import NEVER_MS, JobState
-from zmqagents.runtime.durable.jobs.client import JobOptions, Retry, until
+from zmqagents.runtime.durable.jobs.client import JobOptions, Retry, SubmitOptions, takes_submit_options, until
 from zmqagents.runtime.durable.jobs.handle import (
     Job,
     JobPart,
@@ -34,6 +34,7 @@ __all__ = [
     "JobStep",
     "JobWait",
     "Retry",
+    "SubmitOptions",
     "check_name",
     "durable_sleep",
     "is_replaying",
@@ -41,6 +42,7 @@ __all__ = [
     "patched",
     "sleep_until",
     "step",
+    "takes_submit_options",
     "time_of",
     "until",
     "wait_for_job",

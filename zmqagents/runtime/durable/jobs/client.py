@@ -6,19 +6,22 @@ Each request goes to the home of the job's agent. All requests are idempotent, a
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
+import re
 import sys
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from functools import partial, wraps
+from inspect import Parameter
+from typing import Any, NamedTuple, TypedDict, TypeVar, cast, get_type_hints
 
 from autogen_core import AgentId, CancellationToken, MessageContext
 from autogen_core.exceptions import MessageDroppedException
 from msgspec.structs import replace
+from typing_extensions import Unpack
 
 from zmqagents._tasks import create_task
-from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.errors import (
     CallTimeoutError,
     JobNotFoundError,
@@ -70,6 +73,7 @@ from zmqagents.runtime.telemetry.tracing import Telemetry
 logger = logging.getLogger("zmqagents")
 T = TypeVar("T")
 RequestT = TypeVar("RequestT")
+MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 JobRequestT = TypeVar("JobRequestT", JobRequest, Submission, SignalRequest, DetailsRequest)
 
 
@@ -132,8 +136,52 @@ def policy_of(retry: Retry | None) -> RetryPolicy:
     return RetryPolicy(retry.attempts, names, backoff_ms, max_backoff_ms)
 
 
+class SubmitOptions(TypedDict, total=False):
+    """The options that every method which submits a job or a turn takes. Each defaults to None.
+
+    Args:
+        retry: The exceptions to retry, and how often. By default, none.
+        retention_s: How long the job, with its id, steps and outcome, is retained after it has finished. By default one
+            day, which the host's ``failed_retention_s`` can extend for a failed job.
+        attempt_timeout_s: An attempt that runs this long is cancelled, and counts as having raised TimeoutError.
+    """
+
+    retry: Retry | None
+    retention_s: float | None
+    attempt_timeout_s: float | None
+
+
+def takes_submit_options(method: MethodT) -> MethodT:
+    """Make a method's ``**options: Unpack[SubmitOptions]`` behave as if each option were a parameter.
+
+    ``help()`` lists the options, and their descriptions replace the docstring's line ``**options: ...``. Any other
+    keyword raises TypeError, instead of reaching the method that the options are passed on to.
+    """
+    signature = inspect.signature(method)
+    *parameters, _ = signature.parameters.values()
+    for name, hint in SubmitOptions.__annotations__.items():
+        parameters.append(Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=hint.__forward_arg__))
+    known = {parameter.name for parameter in parameters}
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if not known.issuperset(kwargs):
+            unknown = min(kwargs.keys() - known)
+            raise TypeError(f"{method.__qualname__}() got an unexpected keyword argument {unknown!r}")
+        return method(*args, **kwargs)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        return await call(*args, **kwargs)
+
+    wrapper = wraps(method)(call_async if inspect.iscoroutinefunction(method) else call)
+    vars(wrapper)["__signature__"] = signature.replace(parameters=parameters)
+    wrapper.__annotations__ = {**method.__annotations__, **get_type_hints(SubmitOptions)}
+    descriptions = inspect.cleandoc(SubmitOptions.__doc__ or "").partition("Args:")[2].strip()
+    wrapper.__doc__ = re.sub(r"\*\*\w*options: .*", descriptions, inspect.cleandoc(method.__doc__ or ""))
+    return cast("MethodT", wrapper)
+
+
 class JobOptions(NamedTuple):
-    """The validated options of one job. Every ``submit`` method builds them with ``JobOptions.of``."""
+    """The validated options of one job, in their stored form and in the order of ``Submission``."""
 
     in_ms: int
     retry: RetryPolicy
@@ -141,28 +189,26 @@ class JobOptions(NamedTuple):
     attempt_timeout_ms: int = 0
 
     @classmethod
-    def of(
-        cls, *, in_s: float, retry: Retry | None, retention_s: float, attempt_timeout_s: float | None = None
-    ) -> JobOptions:
-        """Validate the options of ``submit``, and convert their durations to milliseconds.
-
-        ``in_s`` is the delay before the job starts. Raises TypeError or ValueError.
-        """
-        if isinstance(attempt_timeout_s, (int, float)) and attempt_timeout_s <= 0:
-            raise ValueError(f"attempt_timeout_s={attempt_timeout_s}: write more than 0 seconds, or leave it out")
-        retention_ms = max(validation.as_milliseconds("retention_s", retention_s), 1)
-        # In the records of every release, exactly one day means the default, which ``failed_retention_s`` extends. A
-        # separate flag would be dropped whenever an earlier release rewrites the record.
-        if retention_ms == DAY_MS and retention_s is not DEFAULT_RETENTION_S:
-            retention_ms += 1
+    def of(cls, *, in_s: float, **given: Unpack[SubmitOptions]) -> JobOptions:
+        """Validate the options of a job that starts after ``in_s``. Raises TypeError or ValueError."""
+        timeout_s = given.get("attempt_timeout_s")
+        if isinstance(timeout_s, (int, float)) and timeout_s <= 0:
+            raise ValueError(f"attempt_timeout_s={timeout_s}: write more than 0 seconds, or leave it out")
         return cls(
+            retention_ms=_retention_ms(given.get("retention_s")),
             in_ms=max(validation.as_delay_ms(in_s), 0),
-            retry=policy_of(retry),
-            retention_ms=retention_ms,
-            attempt_timeout_ms=0
-            if attempt_timeout_s is None
-            else validation.as_milliseconds("attempt_timeout_s", attempt_timeout_s),
+            retry=policy_of(given.get("retry")),
+            attempt_timeout_ms=0 if timeout_s is None else validation.as_milliseconds("attempt_timeout_s", timeout_s),
         )
+
+
+def _retention_ms(retention_s: float | None) -> int:
+    # In the records of every release, exactly one day means the default, which ``failed_retention_s`` extends. A
+    # separate flag would be dropped whenever an earlier release rewrites the record.
+    if retention_s is None:
+        return DAY_MS
+    retention_ms = max(validation.as_milliseconds("retention_s", retention_s), 1)
+    return DAY_MS + 1 if retention_ms == DAY_MS else retention_ms
 
 
 # -- client --------------------------------------------------------------------------------------------------------
