@@ -38,13 +38,21 @@ AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
 
 ADAPTERS: dict[str, str] = {
     "agent_framework": "zmqagents.agent_framework.adapter:FrameworkAdapter",
+    "agents": "zmqagents.openai_agents:OpenAIAgentsAdapter",
     "autogen_agentchat": "zmqagents.agentchat.adapter:AgentChatAdapter",
     "langgraph": "zmqagents.langgraph:LangGraphAdapter",
     "pydantic_ai": "zmqagents.pydantic_ai:PydanticAIAdapter",
 }
 """The adapters in this package, by the top-level module of their framework. They are imported when needed."""
 
-_FRAMEWORK_LOGGERS = (*ADAPTERS, "autogen_core", "autogen_ext", "langchain", "langchain_core")
+_FRAMEWORK_LOGGERS = (
+    *ADAPTERS.keys() - {"agents"},
+    "autogen_core",
+    "autogen_ext",
+    "langchain",
+    "langchain_core",
+    "openai.agents",
+)
 
 _REGISTRATIONS = {
     "zmqagents.agent_framework.adapter": "zmqagents.agent_framework.agents:register_agents",
@@ -128,9 +136,10 @@ async def host(
             "expiry-". Otherwise, as for a question, the requests are dismissed, with ``keep=True`` if the framework can
             keep a turn. A change of this option applies only to new requests. This needs a store.
         approvers_see_message: Show ``approvers`` the text of the user's message beside each request.
-        persisted_fields: For Pydantic AI. The fields of ``deps`` that outlast a turn. ``options`` must create a new
-            object for each turn, whose fields are then set to their stored values. They are rolled back with a turn,
-            and neither ``migrate`` nor a client sees them. So convert an old value in a validator of its class.
+        persisted_fields: The fields of Pydantic AI's ``deps``, or of the ``context`` in OpenAI's Agents SDK, that
+            outlast a turn. ``options`` must create a new object for each turn, whose fields are then set to their
+            stored values. They are rolled back with a turn, and neither ``migrate`` nor a client sees them. So convert
+            an old value in a validator of its class.
         bind_answers: For LangGraph. If False, an answer goes to the ``interrupt`` in its place, as it does unhosted,
             even if the value has changed since it was shown. By default the graph then asks again.
         keep_streamed: For LangGraph. If True, the text that a graph's models have streamed stays in the history, beside
@@ -237,7 +246,9 @@ async def source_of(agent: Any, adapter: Any, **switches: bool | None) -> AgentS
             " `await host(runtime, agent)` and the rest of the program"
         )
     if found is None:
-        frameworks = "AgentChat, Agent Framework, LangGraph or Pydantic AI (for others, pass adapter=)"
+        frameworks = (
+            "AgentChat, Agent Framework, LangGraph, Pydantic AI or OpenAI's Agents SDK (for others, pass adapter=)"
+        )
         expected = frameworks if adapter is None else adapter.__name__
         raise TypeError(f"host() takes an agent for {expected}, or a function that returns one, not {first!r:.80}")
     return AgentSource(_with_switches(found, switches), first, factory)
@@ -276,7 +287,9 @@ def _built_in_adapters(agent: object) -> Iterator[type[Adapter[Any]]]:
     if "agent_framework" in sys.modules and hasattr(agent, "create_session"):  # its agents need no base class
         frameworks.append("agent_framework")
     for framework in dict.fromkeys(frameworks):
-        if framework in ADAPTERS:
+        # Many applications have a module of their own with the name of OpenAI's.
+        is_namesake = framework == "agents" and not hasattr(sys.modules.get("agents"), "RunContextWrapper")
+        if framework in ADAPTERS and not is_namesake:
             yield _imported_adapter(ADAPTERS[framework])
 
 
