@@ -14,6 +14,7 @@ NEWEST_TESTED = {
     "autogen-ext": "0.7.5",
     "langgraph": "1.3.6",
     "langgraph-prebuilt": "1.2.0",
+    "openai-agents": "0.30.0",
     "pydantic-ai-slim": "2.84.0",
     "uvicorn": "0.58.0",
 }
@@ -23,6 +24,7 @@ FRAMEWORKS = {
     "agent_framework": "agent-framework-core",
     "agentchat": "autogen-agentchat",
     "langgraph": "langgraph",
+    "openai_agents": "openai-agents",
     "pydantic_ai": "pydantic-ai-slim",
 }
 """The distribution of each framework, by the subpackage with its adapter."""

@@ -1,0 +1,221 @@
+"""Translates a turn into a run of an agent. The state has the session's ``items``, and the name of the last ``agent``.
+
+An approval pauses the turn as ``ask`` does, and the turn that answers replays the run up to it.
+
+*Rejected:* storing the SDK's ``RunState``. It repeats the history with its files, loses a context that isn't JSON, and
+an older version of the SDK refuses that of a newer one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
+
+import agents
+from agents.sandbox import SandboxAgent
+
+from zmqagents._tasks import setting
+from zmqagents.conversations import Adapter, File, InputRequest, TurnContext, TurnInput, TurnResponse, TurnResult
+from zmqagents.conversations.messages import base64_of, to_json
+from zmqagents.openai_agents import copies
+from zmqagents.openai_agents.history import TurnSession, kept_items
+from zmqagents.openai_agents.parts import RootRun, parsed
+from zmqagents.openai_agents.runs import Attempt, current_run
+
+_OWN_ARGUMENTS = ("input", "session", "conversation_id", "previous_response_id", "auto_previous_response_id")
+_PERSISTED = "persisted_fields"
+
+
+class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
+    """The adapter for OpenAI's Agents SDK. The host's ``options`` are further arguments of ``Runner.run``.
+
+    **Parts.** Function tools, MCP tools and hand-offs appear as tool calls. A call that was declined, or rejected by
+    its input guardrail, doesn't appear. The SDK treats an error that an MCP server returns as an ordinary result, so
+    HTTP clients see its text.
+
+    **A replay loses the following:**
+
+    - With a warning: changes in the context that aren't data, and a result that is too large to store.
+    - With a warning: the class of a result that can't be rebuilt. The model gets the same text, and a guardrail's
+      ``output_info`` becomes None.
+    - The changes of a tool or callback that has timed out, or whose exception has left it.
+    - The share of a finished agent tool in the SDK's ``context.usage``. The turn's ``usage`` has it.
+
+    **A replay runs the following again:**
+
+    - The callbacks ``on_approval`` and ``on_approval_request``.
+    - A nested run's writes to a session of its own, unless the tool around it has finished without an approval.
+
+    **Stopping.** If a stopped turn has to be replayed, that ends at the first local tool or hand-built ``Handoff``. The
+    model then learns which function tools had finished later, but not their results.
+
+    A model's checkpoint, as in persistent reasoning, fails the turn.
+    """
+
+    can_keep = True
+
+    _run: RootRun | None = None
+    """The latest run, for ``stopped``. A turn can be stopped until its commit."""
+
+    @classmethod
+    def accepts(cls, agent: object) -> bool:
+        """Return whether this is an ``agents.Agent``."""
+        return isinstance(agent, agents.Agent)
+
+    @property
+    def description(self) -> str:
+        """The agent's ``handoff_description``."""
+        return self.agent.handoff_description or ""
+
+    def unsupported(self) -> Iterator[str]:
+        """Name each ``SandboxAgent``, and the agents that a stored name could not tell apart."""
+        for agent in copies.reachable_agents(self.agent, through_tools=True):
+            if isinstance(agent, SandboxAgent):
+                yield copies.NO_SANDBOX.format(agent.name)
+        for name, count in Counter(agent.name for agent in copies.reachable_agents(self.agent)).items():
+            if count > 1:
+                yield f"its hand-offs lead to {count} agents that are called {name!r}: give each a name of its own"
+
+    def why_unguarded(self, tool: str) -> str | None:
+        """Return why the tool's calls could run without a request."""
+        tools = [known for agent in copies.reachable_agents(self.agent, through_tools=True) for known in agent.tools]
+        matches = [known for known in tools if isinstance(known, agents.FunctionTool) and known.name == tool]
+        if not matches:
+            return "neither the agent, its hand-offs nor its agents as tools have such a function tool"
+        return None if all(known.needs_approval for known in matches) else "it never asks; give it needs_approval=True"
+
+    def persistable_fields(self) -> None:
+        """Allow any field, since an agent doesn't declare the class of its context."""
+
+    async def run(self, turn: TurnContext) -> TurnResult:
+        """Run the agent until it responds, or a guardrail refuses."""
+        options, state, attempt = dict(turn.options), self._state_before(turn), Attempt(turn)
+        if state.get("paused"):
+            raise ValueError(
+                "this conversation holds a RunState of the example adapter: settle its open requests with that adapter"
+                " first, or dismiss them"
+            )
+        config = copies.recorded_config(attempt, options.get("run_config"))
+        refused = {name: options.get(name) for name in _OWN_ARGUMENTS} | {
+            "input_queue": vars(config).get("input_queue")
+        }
+        if taken := [name for name, value in refused.items() if value not in (None, False)]:
+            raise TypeError(f"the options include {taken[0]!r}, but the host supplies the input and the history itself")
+        agent = copies.recorded_agent(attempt, options.pop("starting_agent", None) or self._find(turn, state["agent"]))
+        session = TurnSession(turn.identity.conversation, state["items"])
+        run = RootRun(attempt, options.get("context"), agent, config, session)
+        turn.persisted_fields.check_is_new(run.context)
+        turn.persisted_fields.restore(run.context, state.get(_PERSISTED, {}))
+        self._run = run
+        options.update(session=session, run_config=config, hooks=run.hooks_after(options.get("hooks")))
+        copies.record_nested_runs()
+        async with attempt.cleanup:
+            with setting(current_run, run):
+                response = await _respond(run, agent, options)
+        run.accepted = session.items
+        if response.refusal is not None:  # nobody has answered
+            run.speaker = agent.name
+        return TurnResult(_state_after(turn, state, session.items, run), response)
+
+    async def stopped(self, turn: TurnContext) -> Any:
+        """Return the state with the turn's message, and with what has finished and passed the guardrails."""
+        state = self._state_before(turn)
+        run = self._run if self._run is not None and self._run.turn is turn else None
+        added = run.accepted[len(state["items"]) :] if run else []
+        if not added and turn.input.answers is None:
+            added = agents.ItemHelpers.input_to_new_input_list(_input_of(turn.input))
+        return _state_after(turn, state, state["items"] + kept_items(added, turn.notes.log, turn.identity.id), run)
+
+    async def recover(self) -> bool:
+        """Return True, since a turn runs only copies of the agents."""
+        self._run = None
+        return True
+
+    async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Return the converted state. ``migrate`` doesn't get the persisted fields, so it can't drop them."""
+        if _PERSISTED not in state:
+            return await convert(state)
+        shown = {key: value for key, value in state.items() if key != _PERSISTED}
+        return {**await convert(shown), _PERSISTED: state[_PERSISTED]}
+
+    def _state_before(self, turn: TurnContext) -> dict[str, Any]:
+        if turn.state is not None and "items" not in turn.state:
+            raise ValueError("this conversation was stored by another framework: delete it, or use another name")
+        return turn.state or {"items": [], "agent": self.agent.name}
+
+    def _find(self, turn: TurnContext, name: str) -> agents.Agent[Any]:
+        """Return the agent with this name, or else warn and return the hosted one."""
+        known = {agent.name: agent for agent in copies.reachable_agents(self.agent)}
+        if name not in known:
+            turn.warn_once(
+                f"agent {name}",
+                f"{name!r} has answered last, but no handoff() leads to it, so the next turn starts at"
+                f" {self.agent.name!r}. To start elsewhere, return starting_agent from options=",
+            )
+        return known.get(name, self.agent)
+
+
+def _state_after(turn: TurnContext, before: dict[str, Any], items: list[Any], run: RootRun | None) -> dict[str, Any]:
+    state = {"items": items, "agent": (run and run.speaker) or before["agent"]}
+    if persisted := {**before.get(_PERSISTED, {}), **(turn.persisted_fields.saved(run.context) if run else {})}:
+        state[_PERSISTED] = persisted
+    return state
+
+
+async def _respond(run: RootRun, agent: agents.Agent[Any], options: dict[str, Any]) -> TurnResponse:
+    """Run to the end, through all approvals."""
+    given = _input_of(run.turn.input)
+    try:
+        while (result := await agents.Runner.run(agent, given, **options)).interruptions:
+            await run.release_texts()
+            given = result.to_state()
+            await asyncio.gather(*(_ask(run, given, call) for call in result.interruptions))
+    except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered) as error:
+        return TurnResponse("", refusal=error.guardrail_result.guardrail.get_name())
+    except (agents.ToolInputGuardrailTripwireTriggered, agents.ToolOutputGuardrailTripwireTriggered) as error:
+        return TurnResponse("", refusal=error.guardrail.get_name())
+    if getattr(result, "checkpoint_reason", None):
+        raise agents.UserError("the model has paused at a checkpoint, which a hosted agent can't store")
+    text, output = (result.final_output, None) if type(result.final_output) is str else ("", result.final_output)
+    await run.finish(text)
+    run.speaker = result.last_agent.name
+    return TurnResponse(text, output, tuple(_images_in(result)))
+
+
+async def _ask(run: RootRun, state: agents.RunState[Any], call: agents.ToolApprovalItem) -> None:
+    """Ask for the approval of a call, and apply the answer."""
+    turn = run.turn
+    # A shell's commands and a patch are not among the ``arguments``.
+    arguments = to_json(call.raw_item) if call.arguments is None else parsed(call.arguments)
+    request = InputRequest("", "approval", "", call.name, arguments, turn.approvers.get(call.name or ""))
+    is_approved, decision = await turn.ask(request)
+    if is_approved:
+        run.attempt.cleared_calls.add((call.name, call.call_id))
+        state.approve(call)
+    else:  # the replay after a later approval gets this answer again, but not its reason
+        reason = await run.decide(f"declined {call.name}", call.call_id, lambda: decision.reason, str)
+        state.reject(call, rejection_message=reason or None)
+
+
+def _images_in(result: agents.RunResult) -> Iterator[File]:
+    for item in (item for response in result.raw_responses for item in response.output):
+        if item.type == "image_generation_call" and item.result:
+            yield File(f"image/{getattr(item, 'output_format', None) or 'png'}", base64.b64decode(item.result))
+
+
+def _input_of(given: TurnInput) -> Any:
+    text = "\n\n".join(filter(None, [given.text, "" if given.data is None else json.dumps(given.data)]))
+    texts = [{"type": "input_text", "text": text}] if text else []
+    return [{"role": "user", "content": [*texts, *map(_content_of, given.files)]}] if given.files else text
+
+
+def _content_of(file: File) -> dict[str, Any]:
+    url = file.url or f"data:{file.media_type};base64,{base64_of(file)}"
+    if file.media_type.startswith("image/"):
+        return {"type": "input_image", "image_url": url, "detail": "auto"}
+    source = {"file_url": url} if file.url else {"file_data": url, "filename": file.name or "file"}
+    return {"type": "input_file", **source}

@@ -1,0 +1,61 @@
+"""Holds the items that the model remembers: the SDK's session, and what a stopped turn adds to it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zmqagents.conversations.objects import copied
+from zmqagents.conversations.replay.recording import LOST_RESULT
+from zmqagents.conversations.turn import digest_of
+
+
+class TurnSession:
+    """The SDK's ``Session`` for one turn. Filters may change items in place, so it takes and returns copies."""
+
+    session_settings = None
+
+    def __init__(self, session_id: str, items: list[Any]) -> None:
+        self.session_id = session_id
+        self.items = list(items)
+
+    async def get_items(self, limit: int | None = None) -> list[Any]:
+        """Return the latest items; by default all."""
+        start = 0 if limit is None or limit < 0 else max(len(self.items) - limit, 0)
+        return list(map(copied, self.items[start:]))
+
+    async def add_items(self, items: list[Any]) -> None:
+        """Append items."""
+        self.items += copied(items)
+
+    async def pop_item(self) -> Any:
+        """Remove and return the latest item, if there is one."""
+        return self.items.pop() if self.items else None
+
+    async def clear_session(self) -> None:
+        """Remove all items."""
+        self.items.clear()
+
+
+def kept_items(items: list[Any], log: list[Any], turn_id: str) -> list[Any]:
+    """Return a stopped turn's items in a form that a message can follow.
+
+    Calls without a result are dropped, with the reasoning before them. The turn's log adds the tools that have finished
+    all the same, as in a nested run. Their results stay out, since a guardrail may not have seen them.
+    """
+    answered = {item.get("call_id") for item in items if item.get("type", "").endswith("_output")}
+    answered |= {item.get("approval_request_id") for item in items}
+    kept: list[Any] = []
+    is_kept = False
+    for item in reversed(items):
+        call_id = item.get("id" if item.get("type") == "mcp_approval_request" else "call_id")
+        if item.get("type") != "reasoning":  # which shares the fate of the next item
+            is_kept = call_id is None or call_id in answered
+        if is_kept:
+            kept.insert(0, item)
+    lost = {f"call_{digest_of([turn_id, entry])}": entry for entry in log if entry["within"] not in answered}
+    for call_id, entry in lost.items():
+        kept += [
+            {"type": "function_call", "call_id": call_id, "name": entry["name"], "arguments": entry["arguments"]},
+            {"type": "function_call_output", "call_id": call_id, "output": LOST_RESULT},
+        ]
+    return kept

@@ -1,0 +1,134 @@
+"""Tracks the calls of the SDK's runner within a turn, and takes their steps.
+
+The copies of agents, tools and models serve all runs of a turn. Each finds the run that uses it in ``current_run``.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+from agents import Agent, FunctionTool, RunContextWrapper, RunHooks, Tool
+
+from zmqagents._tasks import setting
+from zmqagents.conversations import TurnContext
+from zmqagents.conversations.messages import to_json
+from zmqagents.conversations.replay.deps import DepsWatcher
+from zmqagents.conversations.replay.values import add_services, pack, unpack
+from zmqagents.conversations.turn import digest_of
+from zmqagents.openai_agents.proxy import overriding
+from zmqagents.runtime.api.current_job import warn_of_tool_change
+
+T = TypeVar("T")
+
+current_run: ContextVar[Run] = ContextVar("zmqagents_openai_agents_run")
+
+add_services(Agent)
+
+
+@dataclass
+class Attempt:
+    """The data that all runs of one attempt at a turn share."""
+
+    turn: TurnContext
+    copies: dict[int, tuple[Agent[Any], Agent[Any]]] = field(default_factory=dict)
+    """Each agent and its copy, by the ``id`` of either."""
+    cleared_calls: set[tuple[str | None, str | None]] = field(default_factory=set)
+    """The tool's name and the id of each call that an answer has approved, or that ``needs_approval`` has exempted."""
+    cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
+
+
+class Run:
+    """One call of the runner. Its methods that begin with ``on_`` are hooks of the SDK."""
+
+    def __init__(self, attempt: Attempt, context: Any = None, root_call_id: str = "") -> None:
+        self.attempt = attempt
+        self.turn = attempt.turn
+        self.context = context.context if isinstance(context, RunContextWrapper) else context
+        self.root_call_id = root_call_id
+        """The id of the outermost tool call around this run, if there is one."""
+        self.speaker = ""
+        """The name of the agent whose model was called last."""
+        self.successful_calls: set[str] = set()
+        """The ids of the speaker's tool calls that have neither raised nor timed out."""
+        self._watcher = DepsWatcher({"context": self.context})
+
+    def hooks_after(self, given: RunHooks[Any] | None) -> RunHooks[Any]:
+        """Return hooks that call the application's, and then those of this run."""
+        hooks = RunHooks() if given is None else given
+
+        async def call_both(name: str, *arguments: Any) -> None:
+            await getattr(hooks, name)(*arguments)
+            await getattr(self, name)(*arguments)
+
+        return overriding(hooks, **{name: partial(call_both, name) for name in dir(self) if name.startswith("on_")})
+
+    async def on_llm_start(self, _context: object, agent: Agent[Any], *_prompt: object) -> None:
+        """Note the speaker, and forget the tools of the previous response."""
+        self.speaker = agent.name
+        self.successful_calls.clear()
+        self._watcher.uncertain.clear()
+
+    async def on_tool_start(self, _context: Any, _agent: object, tool: Tool) -> None:
+        """Warn of a tool that is not recorded. The step also keeps the replay of a stopped turn from running it."""
+
+        async def decline() -> None:
+            self.turn.decline(f"a {type(tool).__name__} is not recorded; use a function tool for effects")
+
+        if not isinstance(tool, FunctionTool):
+            await self.turn.step(f"tool {tool.name}", decline)
+
+    async def step(
+        self,
+        name: str,
+        function: Callable[[], Awaitable[T] | T],
+        simplify: Callable[[T], T] = lambda result: result,
+        **options: Any,
+    ) -> T:
+        """Run the application's code as a step, whose replay also restores its changes to the context.
+
+        Args:
+            name: As for ``TurnContext.step``.
+            function: A sync or async function.
+            simplify: Returns a substitute for a result that a replay can't rebuild, or the result if it is plain data.
+            options: Further arguments of ``TurnContext.step``.
+        """
+        changes: list[dict[str, Any]] = []
+
+        async def call() -> T:
+            self._watcher.begin()
+            try:
+                # If the code calls a model directly, that is not this run's response.
+                with setting(current_run, Run(self.attempt, self.context, self.root_call_id)):
+                    returned = function()
+                    result: T = await returned if inspect.isawaitable(returned) else returned
+                changes.extend(self._watcher.take_changes())
+                return result
+            finally:
+                self._watcher.end()
+
+        def dump(result: T) -> dict[str, Any]:
+            record = {"changes": changes}
+            with suppress(TypeError):
+                record["result"] = pack(result)
+            if (substitute := simplify(result)) is not result or "result" not in record:
+                record["substitute"] = pack(substitute)
+            return record
+
+        def load(record: dict[str, Any]) -> Any:
+            self._watcher.apply(record["changes"])
+            with suppress(LookupError, ValueError):  # it is missing, or a deploy has changed its class
+                return unpack(record["result"])
+            warn_of_tool_change(f"the result of {name} can't be rebuilt, so it is replayed in a plain form")
+            return unpack(record["substitute"])
+
+        return await self.turn.step(name, call, dump=dump, load=load, **options)
+
+    async def decide(self, name: str, subject: Any, function: Callable[[], Any], simplify: Callable[[Any], Any]) -> Any:
+        """Run a check as a step. Its verdict holds only for this subject, since a retry may ask the model again."""
+        return await self.step(f"{name}: {digest_of(to_json(subject))}", function, simplify, is_tool=False)

@@ -1,0 +1,142 @@
+"""Copies function tools, MCP tools and guardrails, so that their calls and verdicts become steps."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import agents
+from agents.tool_context import ToolContext
+
+from zmqagents.conversations.messages import to_json
+from zmqagents.openai_agents import compat
+from zmqagents.openai_agents.parts import RootRun
+from zmqagents.openai_agents.runs import current_run
+from zmqagents.runtime.api.serialization import is_json
+
+# ruff: noqa: SLF001 - compat.py checks these names
+
+_ERROR_FLAG = "_zmqagents_has_failed"
+"""The attribute of a call's context which says that the SDK has turned an exception into the result."""
+_MEDIA = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
+
+_Outcome = tuple[Any, list[str]]
+"""A tool's result, and the flags that are set on its context."""
+
+
+class RecordedInvoker(compat.ToolInvoker):
+    """Calls a tool in a step.
+
+    With a callable ``needs_approval``, the SDK also asks whenever validation changes the arguments, as by a default
+    amount. It does so only for an invoker of this base class.
+    """
+
+    def __init__(self, original: agents.FunctionTool, tool: agents.FunctionTool) -> None:
+        handler = tool.on_invoke_tool
+        while isinstance(handler, compat.PolicyInvoker):
+            handler = handler._invoke
+        # Copying a tool copies the SDK's own invoker. Any other may be a method that changes the original.
+        self._invoke = original.on_invoke_tool
+        if type(handler) is compat.ToolInvoker:
+            handler._on_handled_error = partial(_flag_error, handler._on_handled_error)
+            self._invoke = tool.on_invoke_tool
+        self._invoke_tool_impl = getattr(self._invoke, "_invoke_tool_impl", self._invoke)
+        self._tool = tool
+
+    def __agents_bind_function_tool__(self, function_tool: agents.FunctionTool) -> RecordedInvoker:
+        """Stay in place if the SDK copies the tool again."""
+        return self
+
+    async def __call__(self, context: ToolContext[Any], arguments: str) -> Any:
+        """Run or replay the call. Raises UserError if the application's code has bypassed the tool's approvers."""
+        run, name, call_id = current_run.get(), self._tool.name, context.tool_call_id
+        if name in run.turn.approvers and (name, call_id) not in run.attempt.cleared_calls:
+            raise agents.UserError(f"the tool {name!r} has approvers=, but this call has not asked them")
+        result, flags = await run.step(
+            f"tool {name} {call_id}",
+            partial(self._perform, context, arguments),
+            self._simplify,
+            key=arguments,
+            is_tool=self._tool._agent_instance is None,
+            placeholder=lambda text: (text, [compat.DEFAULT_FAILURE_FLAG]),  # which exempts it from an output schema
+        )
+        vars(context).update(dict.fromkeys(flags, True))
+        if _ERROR_FLAG not in flags:
+            run.successful_calls.add(call_id)
+        return result
+
+    async def _perform(self, context: ToolContext[Any], arguments: str) -> _Outcome:
+        run, call_id = current_run.get(), context.tool_call_id
+        run.root_call_id = run.root_call_id or call_id
+        result = await self._invoke(context, arguments)
+        flags = [flag for flag in (_ERROR_FLAG, compat.DEFAULT_FAILURE_FLAG) if getattr(context, flag, False)]
+        if compat.has_waited(context):  # only running it sets and clears the SDK's note of that; its steps are replayed
+            run.turn.decline(is_repeatable=True)
+        elif not flags and self._tool._agent_instance is None:  # for ``kept_items``
+            entry = {"within": run.root_call_id, "id": call_id, "name": self._tool.name, "arguments": arguments}
+            await run.turn.log_from_any_loop(entry)
+        return result, flags
+
+    def _simplify(self, outcome: _Outcome) -> _Outcome:
+        """Return the outcome with plain data that looks the same to the model."""
+        result, flags = outcome
+        if is_json(result):
+            return outcome
+        has_media = any(isinstance(item, _MEDIA) for item in (result if isinstance(result, list | tuple) else [result]))
+        return to_json(result) if has_media or self._tool.output_json_schema else str(result), flags
+
+
+def _flag_error(report: Any, tool: object, error: Exception, arguments: str, context: object) -> None:
+    setattr(context, _ERROR_FLAG, True)
+    report(tool, error, arguments, context)
+
+
+def recorded_tool(original: agents.Tool) -> agents.Tool:
+    """Return a recorded copy of a function tool, or any other tool as it is."""
+    if not isinstance(original, agents.FunctionTool) or isinstance(original.on_invoke_tool, RecordedInvoker):
+        return original
+    tool = copy.copy(original)
+    tool.on_invoke_tool = RecordedInvoker(original, tool)
+    tool.tool_input_guardrails = recorded_guardrails(tool.tool_input_guardrails)
+    tool.tool_output_guardrails = recorded_guardrails(tool.tool_output_guardrails)
+    if callable(tool.needs_approval):
+        tool.needs_approval = partial(_needs_approval, original)
+    return tool
+
+
+async def _needs_approval(tool: Any, context: object, arguments: object, call_id: str) -> bool:
+    """Decide only once. If a limit rose during the wait, the replay would otherwise skip a declined request."""
+    run = current_run.get()
+    check = partial(tool.needs_approval, context, arguments, call_id)
+    is_needed = bool(await run.decide(f"needs_approval {tool.name}", [call_id, arguments], check, bool))
+    if not is_needed:
+        run.attempt.cleared_calls.add((tool.name, call_id))
+    return is_needed
+
+
+def recorded_guardrails(originals: list[Any] | None) -> list[Any]:
+    """Return copies of guardrails of any kind, whose verdicts are steps."""
+    guardrails = list(map(copy.copy, originals or ()))
+    for guardrail in guardrails:
+        guardrail.name = guardrail.get_name()
+        guardrail.guardrail_function = partial(_check, guardrail.name, guardrail.guardrail_function)
+        if isinstance(guardrail, agents.InputGuardrail):  # a subclass may decide without the function
+            vars(guardrail)["run"] = partial(_check_input, guardrail, guardrail.run)
+    return guardrails
+
+
+async def _check(name: str, function: Any, *arguments: Any) -> Any:
+    subject = arguments[-1]
+    if isinstance(subject, agents.ToolInputGuardrailData):  # also the base class of the data about an output
+        subject = [subject.context.tool_call_id, subject.context.tool_arguments, getattr(subject, "output", None)]
+    check = partial(function, *arguments)
+    return await current_run.get().decide(f"guardrail {name}", subject, check, partial(replace, output_info=None))
+
+
+async def _check_input(guardrail: object, check: Any, *arguments: Any) -> Any:
+    result = await check(*arguments)
+    if isinstance(run := current_run.get(), RootRun) and not result.output.tripwire_triggered:
+        run.note_passed(guardrail)
+    return result
