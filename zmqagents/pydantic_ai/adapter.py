@@ -90,7 +90,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
     can_edit_arguments = True
     takes_frontend_tools = True
     replay_tool_hooks: ClassVar[bool | None] = None
-    """As passed to ``host``."""
+    """The argument of this name that was passed to ``host``."""
 
     _replayed: TurnContext | None = None
     _completed: ref[TurnContext] | None = None
@@ -99,7 +99,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
     _blocks: Sequence[Block[list[Any]]] = ()
     """The messages of ``_state``, as objects and as JSON data."""
     _deps: Any = None
-    """Those of the running turn. They stay after a stop, which keeps what the finished tools have changed."""
+    """The running turn's ``deps``. They stay after a stop, which keeps what the finished tools have changed."""
 
     @classmethod
     def accepts(cls, agent: object) -> bool:
@@ -158,7 +158,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         return deps
 
     async def replay(self, turn: TurnContext) -> None:
-        """As ``run``, but no output function or handler of deferred calls begins."""
+        """Run the agent as ``run`` does, but start no output function or handler of deferred calls."""
         self._replayed = turn
         try:
             await self.run(turn)
@@ -183,7 +183,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         return self._state_of([*_with_shown_results(repair_messages(messages), turn), *delegated], turn, latest)
 
     async def recover(self) -> bool:
-        """The agent holds no history. The aborted run may have changed the cached messages in place."""
+        """Drop the cached messages, which the aborted run may have changed in place. The agent holds no history."""
         self._state = self._deps = None
         self._blocks = ()
         return True
@@ -237,12 +237,12 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         return dict((state or {}).get("shared", {}))
 
     def check_shared(self, values: Mapping[str, Any]) -> None:
-        """Validate them as fields of the model in ``deps.state``."""
+        """Validate the values as fields of the model in ``deps.state``."""
         if (model := state_model_of(self.agent.deps_type)) is not None:
             check_fields(model, values)
 
     def why_unguarded(self, tool: str) -> str | None:
-        """Return why its calls could run without a request, or be approved within the run."""
+        """Return why the tool's calls could run without a request, or be approved within the run."""
         return why_unguarded(self.agent, tool)
 
     def resources(self) -> list[Resource]:
@@ -251,11 +251,15 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         for toolset in self.agent.toolsets:
             toolset.apply(leaves.append)
         transports = (getattr(getattr(leaf, "client", None), "transport", None) for leaf in leaves)
-        return [Resource(one, one.close) for one in transports if one is not None and getattr(one, "keep_alive", False)]
+        return [
+            Resource(transport, transport.close)
+            for transport in transports
+            if transport is not None and getattr(transport, "keep_alive", False)
+        ]
 
 
 def _shared_after(turn: TurnContext) -> dict[str, Any]:
-    """The shared state, with what the client and the turn have changed so far."""
+    """Return the shared state, with what the client and the turn have changed so far."""
     values = {**(turn.state or {}).get("shared", {}), **turn.shared_state}
     return {key: value for key, value in values.items() if key in turn.shared_keys}
 
@@ -272,7 +276,7 @@ def _warn_of_lost_changes(turn: TurnContext, changed: Collection[str]) -> None:
 
 
 def _takes_output_type(agent: AbstractAgent[Any, Any]) -> bool:
-    """With an output validator, a run can't have an output type of its own."""
+    """Return whether a run can have its own output type, which an output validator rules out."""
     while isinstance(agent, WrapperAgent):
         agent = agent.wrapped
     return isinstance(agent, Agent) and not has_output_validators(agent)
@@ -283,7 +287,7 @@ def _dumped(messages: list[ModelMessage]) -> list[Any]:
 
 
 def _marked(data: list[Any]) -> list[Any]:
-    """Saves checking each message again whenever the state is encoded. Metadata may have a NaN, for example."""
+    """Mark the data as JSON if it is, so that encoding the state needn't check it again. Metadata may have a NaN."""
     return JsonList(data) if is_json(data) else data
 
 

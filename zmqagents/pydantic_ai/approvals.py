@@ -14,7 +14,7 @@ from zmqagents.conversations.messages import to_json
 
 
 def requests_of(deferred: DeferredToolRequests) -> Iterator[InputRequest]:
-    """One for each call."""
+    """Yield a request for each deferred call."""
     texts = {call_id: json.dumps(to_json(metadata)) for call_id, metadata in deferred.metadata.items() if metadata}
     for call in deferred.approvals:
         text = texts.get(call.tool_call_id, "")
@@ -27,7 +27,7 @@ def requests_of(deferred: DeferredToolRequests) -> Iterator[InputRequest]:
 def results_of(
     answers: Mapping[str, Any], decisions: Mapping[str, Decision], metadata: dict[str, dict[str, Any]]
 ) -> DeferredToolResults:
-    """The answers by the ids of ``requests_of``. An approved tool gets its request's metadata back."""
+    """Convert the answers to ``requests_of`` into results. An approved tool gets its request's metadata back."""
     results = DeferredToolResults(metadata=metadata)
     for request_id, answer in answers.items():
         kind, _, call_id = request_id.partition(" ")

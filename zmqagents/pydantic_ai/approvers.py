@@ -1,4 +1,4 @@
-"""Whether the calls of a tool, in an agent and its delegates, make requests that nothing else can approve."""
+"""Checks that a tool's calls, in an agent and its delegates, make requests that nothing else can approve."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ _CALL_DEPTH = 3  # a deeper search would wander through libraries
 
 class _KnownTool(NamedTuple):
     name: str
-    """As the model sees it."""
+    """The name that the model sees."""
     tool: Tool[Any]
     may_ask: bool
 
 
 def why_unguarded(root: AbstractAgent[Any, Any], name: str) -> str | None:
-    """See ``Adapter.why_unguarded``."""
+    """Return why the tool's calls could run without a request or be approved within the run, or None."""
     is_found = False
     for agent in _agents_in(root):
         where = "the agent" if agent is root else f"its delegate {agent.name or ''}".strip()
-        for tool in (one for one in _tools_of(agent) if one.name == name):
+        for tool in (known for known in _tools_of(agent) if known.name == name):
             is_found = True
             if not tool.may_ask:
                 return f"in {where}, it never asks for approval; give it requires_approval=True"
@@ -51,9 +51,9 @@ def _agents_in(root: AbstractAgent[Any, Any]) -> list[AbstractAgent[Any, Any]]:
     agents = [root]
     for agent in agents:  # it grows
         for known in _tools_of(agent):
-            for one in referenced_by(known.tool.function):
-                if isinstance(one, AbstractAgent) and not any(one is other for other in agents):
-                    agents.append(one)
+            for value in referenced_by(known.tool.function):
+                if isinstance(value, AbstractAgent) and not any(value is other for other in agents):
+                    agents.append(value)
     return agents
 
 
@@ -62,7 +62,7 @@ def _tools_of(agent: AbstractAgent[Any, Any]) -> list[_KnownTool]:
 
 
 def _tools_in(toolset: AbstractToolset[Any]) -> Iterator[_KnownTool]:
-    """Those that are known without a run; an MCP server's are not."""
+    """Yield the tools that are known without a run. An MCP server's are not."""
     if isinstance(toolset, FunctionToolset):
         for name, tool in toolset.tools.items():
             raises = any(map(_may_raise_approval, (tool.function, tool.args_validator)))
@@ -77,16 +77,16 @@ def _tools_in(toolset: AbstractToolset[Any]) -> Iterator[_KnownTool]:
 
 
 def _may_raise_approval(function: Any, depth: int = _CALL_DEPTH) -> bool:
-    """Whether it, or a function that it names, names ``ApprovalRequired``."""
+    """Return whether the function, or one that it refers to, names ``ApprovalRequired``."""
     function = getattr(function, "__func__", getattr(function, "func", function))
     if not inspect.isfunction(function):
         return False
     named = list(referenced_by(function))
     if "ApprovalRequired" in inspect.unwrap(function).__code__.co_names or any(
-        one is ApprovalRequired for one in named
+        value is ApprovalRequired for value in named
     ):
         return True
-    return depth > 0 and any(_may_raise_approval(one, depth - 1) for one in named if inspect.isroutine(one))
+    return depth > 0 and any(_may_raise_approval(value, depth - 1) for value in named if inspect.isroutine(value))
 
 
 def _outer_name(toolset: WrapperToolset[Any], name: str) -> str:

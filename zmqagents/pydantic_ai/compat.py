@@ -59,14 +59,14 @@ REPLAYED_MEMBERS = (
 )
 """The members of ``RunContext`` whose calls a replay repeats. Older versions lack some of them."""
 UNREPLAYABLE_MEMBERS = ("cancel", "in_flight")
-"""A tool that uses one of these runs again."""
+"""The members of ``RunContext`` whose use makes a tool run again."""
 
 FALLBACK_CAPABILITIES = tuple(
     getattr(capabilities, name) for name in ("ModelFallback", "RetryOnModelErrors") if hasattr(capabilities, name)
 )
-"""Older versions lack them."""
+"""The capabilities that retry a model or fall back to another. Older versions lack them."""
 STATE_CLASS: Any = getattr(capabilities, "CapabilityState", None)
-"""None in older versions."""
+"""The class ``CapabilityState``, or None in older versions."""
 
 _HAS_OLD_FALLBACK = "_predicates" not in FallbackModel.__dataclass_fields__
 
@@ -85,12 +85,12 @@ require_names(
 
 
 def has_output_validators(agent: Agent[Any, Any]) -> bool:
-    """Whether any function has the decorator ``output_validator``."""
+    """Return whether any function has the decorator ``output_validator``."""
     return bool(agent._output_validators)
 
 
 def registered_hooks(hooks: Hooks[Any], tool_name: str | None) -> Iterable[str]:
-    """The names of the capability's methods for which it has functions, except those limited to other tools."""
+    """Return the names of the hooks that have functions, except those limited to other tools."""
     return [
         name
         for name, entries in hooks._registry.items()
@@ -99,7 +99,7 @@ def registered_hooks(hooks: Hooks[Any], tool_name: str | None) -> Iterable[str]:
 
 
 def is_synchronous(ctx: RunContext[Any], tool_name: str) -> bool:
-    """Whether the tool runs in a thread."""
+    """Return whether the tool runs in a thread."""
     tool: Any = ((ctx.tool_manager and ctx.tool_manager.tools) or {}).get(tool_name)
     while hasattr(tool, "source_tool"):  # of a combined toolset
         tool = tool.source_tool
@@ -107,13 +107,13 @@ def is_synchronous(ctx: RunContext[Any], tool_name: str) -> bool:
 
 
 def judges_responses(owner: Any) -> bool:
-    """Whether a ``FallbackModel``, ``ModelFallback`` or ``RetryOnModelErrors`` may reject a complete response."""
+    """Return whether a fallback model or one of the ``FALLBACK_CAPABILITIES`` may reject a complete response."""
     if _HAS_OLD_FALLBACK:
         return bool(owner._response_handlers)
     return bool(owner._predicates.response_handlers or owner._predicates.content_filter)
 
 
 async def publish(ctx: RunContext[Any], event: AgentStreamEvent) -> None:
-    """As ``ctx.emit``, for an event that names its origin already."""
+    """Emit an event that names its origin already, as ``ctx.emit`` would."""
     ctx._emit_event(event)
     await dispatch_event_immediate(ctx, event)

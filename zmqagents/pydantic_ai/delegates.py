@@ -25,13 +25,13 @@ _enclosing_id: ContextVar[str] = ContextVar("zmqagents_pydantic_ai_enclosing_cal
 
 @contextmanager
 def within(call: ToolCallPart) -> Iterator[None]:
-    """Surrounds a tool of the hosted agent itself."""
+    """Attribute the delegates' calls in the block to this tool call of the hosted agent."""
     with setting(_enclosing_id, call.tool_call_id):
         yield
 
 
 async def log_call(turn: TurnContext, call: ToolCallPart, result: ToolResult) -> None:
-    """A delegate's tool has finished. Call it within the tool's step, whose end persists the entry."""
+    """Log a delegate's finished tool call. Call this within the tool's step, whose end persists the entry."""
     try:
         text = ToolReturnPart(call.tool_name, result.result).model_response_str()
     except (TypeError, ValueError):  # it is no JSON data
@@ -49,7 +49,7 @@ async def log_call(turn: TurnContext, call: ToolCallPart, result: ToolResult) ->
 
 
 def lost_calls(log: list[Any], before: list[ModelMessage], after: list[ModelMessage]) -> list[ModelMessage]:
-    """The logged calls whose enclosing tools have not returned between these two histories."""
+    """Return the logged calls whose enclosing tools have not returned between these two histories."""
     returned = _returns_in(after) - _returns_in(before)
     messages: list[ModelMessage] = []
     for entry in log:
@@ -61,4 +61,6 @@ def lost_calls(log: list[Any], before: list[ModelMessage], after: list[ModelMess
 
 def _returns_in(messages: list[ModelMessage]) -> Counter[str]:
     parts = (part for message in messages for part in message.parts)
-    return Counter(one.tool_call_id for one in parts if isinstance(one, ToolReturnPart) and one.outcome == "success")
+    return Counter(
+        part.tool_call_id for part in parts if isinstance(part, ToolReturnPart) and part.outcome == "success"
+    )

@@ -33,17 +33,17 @@ class RunEffects:
 
     ctx: RunContext[Any]
     outer: RunEffects | None
-    """Of the tool that has started this call's run."""
+    """The effects of the tool that has started this call's run."""
     calls: list[list[Any]] = field(default_factory=list)
-    """Of the context's methods: the name, the arguments, and the keyword arguments or an event's class."""
+    """The calls of the context's methods: the name, the arguments, and the keyword arguments or an event's class."""
     usage: dict[str, Any] = field(default_factory=dict)
     details: Counter[str] = field(default_factory=Counter)
     changes: list[dict[str, Any]] = field(default_factory=list)
     obstacle: str | None = None
-    """Why they can't be replayed."""
+    """The reason why the effects can't be replayed."""
 
     def stored(self) -> dict[str, Any]:
-        """As JSON data."""
+        """Return the effects as JSON data."""
         usage = self.usage and pack(self.usage)
         members = {"calls": self.calls, "usage": usage, "details": dict(self.details), "changes": self.changes}
         return {name: value for name, value in members.items() if value}
@@ -54,7 +54,7 @@ _usage_observers: Counter[int] = Counter()
 
 
 def is_in_call() -> bool:
-    """Whether the caller runs in a tool or an output function."""
+    """Return whether the caller runs in a tool or an output function."""
     return _running.get() is not None
 
 
@@ -104,7 +104,10 @@ def _usage_of(numbers: dict[str, Any], details: dict[str, int]) -> RunUsage:
 
 
 def _effects_on(ctx: RunContext[Any], name: str) -> RunEffects | None:
-    """Those of the running call on this context's run. A call of another run in between can't be replayed."""
+    """Return the effects of the running call on this context's run.
+
+    Any call of another run in between is marked as not replayable.
+    """
     effects = _running.get()
     while effects is not None and effects.ctx.run_id != ctx.run_id:
         effects.obstacle = f"it calls {name} on the context of another run"
@@ -113,7 +116,7 @@ def _effects_on(ctx: RunContext[Any], name: str) -> RunEffects | None:
 
 
 def _note(ctx: RunContext[Any], name: str, arguments: tuple[Any, ...], options: dict[str, Any], result: Any) -> None:
-    """A method of the context was called."""
+    """Record a call of one of the context's methods."""
     effects = _effects_on(ctx, name)
     if effects is None:
         return
@@ -126,7 +129,7 @@ def _note(ctx: RunContext[Any], name: str, arguments: tuple[Any, ...], options: 
             effects.calls.append([name, _events(class_name).dump_json(result, warnings="error").decode(), class_name])
         elif name in ("load_capability", "unload_capability"):
             capability = arguments[0] if arguments else options.pop("capability")
-            ids = [one_id for one_id, one in ctx.capabilities.items() if one is capability]
+            ids = [known_id for known_id, known in ctx.capabilities.items() if known is capability]
             effects.calls.append([name, pack(ids or [getattr(capability, "id", capability)]), pack(options)])
         elif name in REPLAYED_MEMBERS:
             effects.calls.append([name, pack(arguments), pack(options)])
@@ -157,7 +160,7 @@ def _reporting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def wrap_context_methods() -> None:
-    """Call this once. Older versions of Pydantic AI lack some of these public methods."""
+    """Make the methods of ``RunContext`` report their calls. Call this once. Older versions lack some of them."""
     for name, member in list(vars(RunContext).items()):
         if name in (*REPLAYED_MEMBERS, *UNREPLAYABLE_MEMBERS):
             is_property = isinstance(member, property)
@@ -172,7 +175,7 @@ def _pending_messages() -> TypeAdapter[Any]:
 
 @lru_cache(maxsize=256)
 def _events(class_name: str) -> TypeAdapter[Any]:  # noqa: ARG001
-    """One for each class of events, since a schema includes only those that were defined before it."""
+    """Return a type adapter for this class of events. A schema includes only the classes defined before it."""
     return TypeAdapter(AgentStreamEvent, config=_CONFIG)
 
 
@@ -180,7 +183,10 @@ def _events(class_name: str) -> TypeAdapter[Any]:  # noqa: ARG001
 
 
 def _counting(usage: RunUsage) -> Iterator[RunEffects]:
-    """The running calls whose runs have this usage. Parallel tools share it, so their difference would not do."""
+    """Yield the running calls whose runs have this usage.
+
+    Parallel tools share it, so comparing it before and after a call would not work.
+    """
     effects = _running.get()
     while effects is not None:
         if effects.ctx.usage is usage:
@@ -198,7 +204,9 @@ class _ObservedUsage(RunUsage):
 
     def incr(self, incr_usage: Any) -> None:
         for effects in _counting(self):
-            effects.details.update({name: one for name, one in incr_usage.details.items() if isinstance(one, int)})
+            effects.details.update(
+                {name: count for name, count in incr_usage.details.items() if isinstance(count, int)}
+            )
         super().incr(incr_usage)
 
 
@@ -210,7 +218,7 @@ def _observed(cls: type) -> Any:
 
 @contextmanager
 def _observing_usage(usage: RunUsage) -> Iterator[None]:
-    """The caller of a run may own its usage, which therefore gets its class back."""
+    """Make the usage report its changes in the block. It gets its class back, since the run's caller may own it."""
     if not isinstance(usage, _ObservedUsage):
         own_class: Any = type(usage)
         usage.__class__ = _observed(own_class)

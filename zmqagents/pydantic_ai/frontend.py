@@ -19,12 +19,12 @@ _ANY_ARGUMENTS = SchemaValidator(core_schema.any_schema())  # the page checks th
 
 @dataclass
 class FrontendTools(AbstractCapability[Any]):
-    """Adds them to one run."""
+    """Adds a page's tools to one run."""
 
     tools: Sequence[FrontendTool]
 
     def get_ordering(self) -> CapabilityOrdering:
-        """Outside all others, where the agent's tools have their final names."""
+        """Place this capability outermost, where the agent's tools have their final names."""
         return CapabilityOrdering(position="outermost")
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
@@ -37,7 +37,7 @@ class _WithFrontendTools(WrapperToolset[Any]):
     tools: Sequence[FrontendTool]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
-        """A page's tool never takes the name of one of the agent's, also while ``prepare`` hides that."""
+        """Return the agent's tools and the page's. The agent's win a name clash, even while ``prepare`` hides them."""
         own = await super().get_tools(ctx)
         taken = set(own)
         self.wrapped.apply(lambda leaf: taken.update(leaf.tools if isinstance(leaf, FunctionToolset) else ()))

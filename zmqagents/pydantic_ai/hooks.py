@@ -23,11 +23,11 @@ from zmqagents.pydantic_ai.outputs import hook_owners
 _LOG_ENTRY = {"replay_tool_hooks": True}
 
 tool_step: ContextVar[Callable[..., Awaitable[Any]] | None] = ContextVar("zmqagents_pydantic_ai_step", default=None)
-"""While a call's hooks run outside its step: takes the function that calls the tool, and runs it as that step."""
+"""The function that runs a tool call as its step. It is set while the call's hooks run outside that step."""
 
 
 class ToolHooks:
-    """How one attempt at a turn treats them, also in delegates. ``option`` is the host's ``replay_tool_hooks``."""
+    """One attempt's policy for tool hooks, also in delegates. ``option`` is the host's ``replay_tool_hooks``."""
 
     def __init__(self, turn: TurnContext, *, option: bool | None) -> None:
         self.turn = turn
@@ -58,7 +58,7 @@ class StepsBelowHooks(AbstractCapability[Any]):
     """Runs ``tool_step`` in a toolset, the only public place between a tool and all of its hooks."""
 
     def get_ordering(self) -> CapabilityOrdering:
-        """Outside all others, even outermost ones: a tool that another wrapper implements must be recorded too."""
+        """Wrap all capabilities, even outermost ones: a tool that another wrapper implements must be recorded too."""
         return CapabilityOrdering(position="outermost", wraps=[AbstractCapability])
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:

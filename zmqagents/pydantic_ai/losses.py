@@ -28,7 +28,7 @@ _running: ContextVar[tuple[Losses, ...]] = ContextVar("zmqagents_pydantic_ai_los
 
 
 class Losses:
-    """Those of one step: a call of a tool, an output function, or the handlers of deferred calls."""
+    """What a replay loses of one step: a call of a tool, an output function, or the handlers of deferred calls."""
 
     def __init__(self, turn: TurnContext, ctx: RunContext[Any], step: str) -> None:
         self._turn = turn
@@ -39,7 +39,7 @@ class Losses:
         self._has_run = False
 
     async def watch(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        """Make the call."""
+        """Call the function, and log what a replay of it would lose."""
         self._has_run = True
         try:
             with setting(_running, (*_running.get(), self)):
@@ -49,7 +49,7 @@ class Losses:
                 await self._turn.log_from_any_loop({"losses_of": self._step, "warnings": sorted(self.warnings)})
 
     def warn_if_replayed(self, further: Iterable[str] = ()) -> None:
-        """Give the logged warnings and these, once the step has returned or raised."""
+        """Give the logged and the ``further`` warnings if the step, which has ended, was replayed."""
         if self._has_run:
             return
         logged = [entry["warnings"] for entry in self._turn.notes.log if entry.get("losses_of") == self._step]

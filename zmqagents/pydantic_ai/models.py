@@ -41,7 +41,7 @@ class ModelCalls:
     ctx: RunContext[Any]
     name: str
     key_of: Callable[..., object]
-    """Takes the arguments of a request."""
+    """The function that computes a step's key from the arguments of a request."""
     shows_text: bool
 
 
@@ -80,7 +80,7 @@ class RecordedModel(WrapperModel):
     async def request_stream(
         self, messages: Any, model_settings: Any, model_request_parameters: Any, run_context: Any = None
     ) -> AsyncGenerator[Any]:
-        """The run streams by itself, as for an event handler. A replay yields each part in one piece."""
+        """Record a request that the run itself streams, as for an event handler. A replay yields each part whole."""
         request, text = (messages, model_settings, model_request_parameters), _Text(self._calls)
         while True:
             async with self._calls.turn.open_step(self._calls.name, **self._options(request)) as step:
@@ -212,11 +212,11 @@ class _Member(WrapperModel):
 
 
 def _with_streaming(model: Model, text: _Text, *, wants_stream: bool) -> Model:
-    """A stand-in for the model that streams where that changes nothing else. The user's objects stay as they are."""
+    """Return a substitute for the model that streams where that changes nothing else. The original is unchanged."""
     if type(model) is FallbackModel:
         stand_in = copy.copy(model)
         wants_stream = wants_stream and not judges_responses(model)
-        stand_in.models = [_Member(one, text, wants_stream=wants_stream) for one in model.models]
+        stand_in.models = [_Member(member, text, wants_stream=wants_stream) for member in model.models]
         text.has_member_steps = True
         return stand_in
     if isinstance(model, WrapperModel) and _is_built_in(model) and not _can_stream(model):
@@ -231,7 +231,7 @@ def _is_built_in(model: Model) -> bool:
 
 
 def _can_stream(model: Model) -> bool:
-    """Whether its stream is equivalent to its ordinary request."""
+    """Return whether the model's stream is equivalent to its ordinary request."""
     nearest = next(vars(cls) for cls in type(model).__mro__ if vars(cls).keys() & {"request", "request_stream"})
     if "request_stream" not in nearest:  # a stream would bypass what a subclass does in `request`
         return False
@@ -250,7 +250,7 @@ def _can_request(model: Model) -> bool:
 
 @contextmanager
 def _counting_failure(turn: TurnContext, stream: StreamedResponse) -> Iterator[None]:
-    """The tokens of a stream that breaks or is stopped are paid for, too."""
+    """Count the tokens of a stream that breaks or is stopped, since they are paid for too."""
     try:
         yield
     except BaseException:
@@ -259,10 +259,13 @@ def _counting_failure(turn: TurnContext, stream: StreamedResponse) -> Iterator[N
 
 
 def _usage_of(response: ModelResponse) -> Usage:
-    """Includes the responses that a ``FallbackModel`` has rejected, where Pydantic AI is new enough to report them."""
+    """Return a response's usage.
+
+    It includes the responses that a ``FallbackModel`` has rejected, if Pydantic AI is new enough to report them.
+    """
     attempts = getattr(response, "failed_attempts", None) or ()
     paid = [response.usage, *(attempt.usage for attempt in attempts if attempt.usage is not None)]
-    return Usage(sum(one.input_tokens for one in paid), sum(one.output_tokens for one in paid))
+    return Usage(sum(usage.input_tokens for usage in paid), sum(usage.output_tokens for usage in paid))
 
 
 def _load(record: str | None) -> Any:

@@ -39,7 +39,7 @@ _GUARDS = {
 
 
 def can_defer(output_type: Any) -> bool:
-    """Whether a run can end with requests."""
+    """Return whether a run can end with requests."""
     return any(member is DeferredToolRequests for member in _members_of(output_type))
 
 
@@ -51,7 +51,7 @@ def _members_of(output_type: Any) -> Iterator[Any]:
 
 
 def capabilities_of(root: AbstractCapability[Any] | None) -> list[AbstractCapability[Any]]:
-    """Those that a run's root capability combines."""
+    """Return the capabilities that a run's root capability combines."""
     found: list[AbstractCapability[Any]] = []
     if root is not None:
         root.apply(found.append)
@@ -59,7 +59,7 @@ def capabilities_of(root: AbstractCapability[Any] | None) -> list[AbstractCapabi
 
 
 def may_reject_text(ctx: RunContext[Any], output_type: Any) -> bool:
-    """Whether a validator, an output function or a hook sees the text before the caller of ``Agent.run`` does."""
+    """Return whether a validator, an output function or a hook sees the text before the caller of ``Agent.run``."""
     if ctx.agent is not None and has_output_validators(ctx.agent):
         return True
     has_text_function = any(isinstance(member, TextOutput) for member in _members_of(output_type))
@@ -67,30 +67,41 @@ def may_reject_text(ctx: RunContext[Any], output_type: Any) -> bool:
 
 
 def asks_again(request: ModelRequest) -> bool:
-    """Whether the request tells the model that its output was rejected. The part's class depends on the release."""
+    """Return whether the request tells the model that its output was rejected.
+
+    The part's class depends on the release.
+    """
     return any(part.part_kind.startswith("retry") for part in request.parts)
 
 
 def handles_deferred_calls(capability: AbstractCapability[Any]) -> bool:
-    """Whether it may answer requests within the run."""
+    """Return whether the capability may answer requests within the run."""
     is_built_in = isinstance(_unwrapped(capability), HandleDeferredToolCalls)
     return is_built_in or "handle_deferred_tool_calls" in _own_hooks(capability)
 
 
 def is_loaded(ctx: RunContext[Any], capability: AbstractCapability[Any]) -> bool:
-    """Whether its tools and hooks take part in the run by now."""
+    """Return whether the capability's tools and hooks take part in the run by now."""
     return not capability.defer_loading or capability.id in ctx.loaded_capability_ids
 
 
 def hook_owners(ctx: RunContext[Any], hooks: Sequence[str]) -> list[str]:
-    """The class names of the loaded capabilities that have one of these hooks for the current tool call."""
-    loaded = (one for one in capabilities_of(ctx.root_capability) if is_loaded(ctx, one))
-    return sorted({type(_unwrapped(one)).__name__ for one in loaded if _own_hooks(one, ctx.tool_name) & set(hooks)})
+    """Return the class names of the loaded capabilities that have one of these hooks for the current tool call."""
+    loaded = (capability for capability in capabilities_of(ctx.root_capability) if is_loaded(ctx, capability))
+    return sorted(
+        {
+            type(_unwrapped(capability)).__name__
+            for capability in loaded
+            if _own_hooks(capability, ctx.tool_name) & set(hooks)
+        }
+    )
 
 
 def state_owners(ctx: RunContext[Any]) -> set[str]:
-    """The names of the classes of the run's capabilities that declare a ``CapabilityState``."""
-    classes = {cls for one in capabilities_of(ctx.root_capability) for cls in type(_unwrapped(one)).__mro__}
+    """Return the names of the classes of the run's capabilities that declare a ``CapabilityState``."""
+    classes = {
+        cls for capability in capabilities_of(ctx.root_capability) for cls in type(_unwrapped(capability)).__mro__
+    }
     return {cls.__name__ for cls in classes if STATE_CLASS in map(type, vars(cls).values())}
 
 
@@ -102,7 +113,7 @@ def _is_guard(capability: AbstractCapability[Any]) -> bool:
 
 
 def _own_hooks(capability: AbstractCapability[Any], tool_name: str | None = None) -> set[str]:
-    """The methods that the application has given it."""
+    """Return the names of the methods that the application has given the capability."""
     own = [cls for cls in type(capability).__mro__ if not cls.__module__.startswith(("pydantic_ai.", "zmqagents."))]
     names = {name for cls in own for name in vars(cls)}
     if isinstance(capability, WrapperCapability):

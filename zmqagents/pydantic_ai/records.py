@@ -41,29 +41,29 @@ class ToolOutcome:
     effects: dict[str, Any] = field(default_factory=dict)
     is_replayed: bool = False
     obstacle: str | None = None
-    """Why it can't be replayed."""
+    """The reason why the call can't be replayed."""
     is_refused: bool = False
     """Whether it has refused the model's arguments, and has no retry left."""
 
 
 def dump_message(message: ModelMessage) -> str:
-    """A message as JSON text."""
+    """Return a message as JSON text."""
     return ModelMessagesTypeAdapter.dump_json([message]).decode()
 
 
 def load_message(record: str) -> Any:
-    """The inverse of ``dump_message``."""
+    """Parse a message from the text of ``dump_message``."""
     return ModelMessagesTypeAdapter.validate_json(record)[0]
 
 
 def dump_outcome(outcome: ToolOutcome) -> dict[str, Any]:
-    """Raises an exception if the result is no JSON data to Pydantic AI either."""
+    """Return an outcome as JSON data. Raises an exception if Pydantic AI can't serialize the result either."""
     record = _dump_result(outcome.result) if outcome.raised is None else _dump_signal(outcome.raised)
     return {**record, "effects": outcome.effects}
 
 
 def load_outcome(record: dict[str, Any]) -> ToolOutcome:
-    """The inverse of ``dump_outcome``."""
+    """Rebuild an outcome from the record of ``dump_outcome``."""
     raised = _load_signal(record) if "raised" in record else None
     result = None if "raised" in record else _load_result(record)
     if "effects" in record:
@@ -73,12 +73,12 @@ def load_outcome(record: dict[str, Any]) -> ToolOutcome:
 
 
 def outcome_without_effects(result: Any) -> ToolOutcome:
-    """A replayed one. It has only the effect of each call that returns."""
+    """Return a replayed outcome whose only effect is to count as one tool call."""
     return ToolOutcome(result, effects={"usage": Packed({"tool_calls": 1}).data}, is_replayed=True)
 
 
 def _dump_result(result: Any) -> dict[str, Any]:
-    """As the model sees it, and for hooks and validators also with its classes, unless those can't be rebuilt."""
+    """Dump a result as the model sees it. Hooks and validators also get its classes, if those can be rebuilt."""
     is_bare = not isinstance(result, ToolReturn)
     returned = _RETURNS.dump_json([ToolReturn(result) if is_bare else result], by_alias=True).decode()
     record = {"returned": returned, "bare": is_bare}

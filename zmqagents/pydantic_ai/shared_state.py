@@ -27,7 +27,7 @@ def state_model_of(deps_type: Any) -> type[BaseModel] | None:
     annotation = get_type_hints(get_origin(deps_type) or deps_type).get("state")
     if isinstance(annotation, TypeVar):  # of StateDeps[Model], or of a subclass of that
         generics = (deps_type, *getattr(deps_type, "__orig_bases__", ()))
-        annotation = next((argument for one in generics for argument in get_args(one)), None)
+        annotation = next((argument for generic in generics for argument in get_args(generic)), None)
     if (get_origin(annotation) or annotation) is dict:
         return None
     if not isinstance(annotation, type) or not issubclass(annotation, BaseModel):
@@ -61,12 +61,12 @@ class StateSharing(AbstractCapability[Any]):
     """The shared fields of ``deps.state`` after the previous round."""
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
-        """A request to the model has the results of the last round."""
+        """Share the state before each node. A request to the model has the results of the last round."""
         await self._share(ctx, node.request if Agent.is_model_request_node(node) else None)
         return node
 
     async def after_run(self, ctx: RunContext[Any], *, result: AgentRunResult[Any]) -> AgentRunResult[Any]:
-        """Tools may have run beside the output tool, or beside a call that waits."""
+        """Share the final state. Tools may have run beside the output tool, or beside a call that waits."""
         await self._share(ctx, result.all_messages()[-1])
         return result
 
@@ -89,7 +89,11 @@ class StateSharing(AbstractCapability[Any]):
 
         prefixes = tuple(f"/{key}/" for key in self.turn.shared_keys)
         try:
-            return dict(jsonpatch.apply_patch(values, [one for one in delta if f"{one['path']}/".startswith(prefixes)]))
+            return dict(
+                jsonpatch.apply_patch(
+                    values, [operation for operation in delta if f"{operation['path']}/".startswith(prefixes)]
+                )
+            )
         except (jsonpatch.JsonPatchException, jsonpatch.JsonPointerException) as error:  # a page would skip it too
             self.turn.warn_once("state delta", f"a tool's STATE_DELTA doesn't apply, and is skipped: {error!s:.200}")
             return values
@@ -99,7 +103,7 @@ def _state_events(message: ModelMessage | None) -> Iterator[dict[str, Any]]:
     for part in () if message is None else message.parts:
         if isinstance(part, ToolReturnPart):
             attached = to_json(part.metadata or part.content)
-            for one in attached if isinstance(attached, list) else [attached]:
-                match one:
+            for event in attached if isinstance(attached, list) else [attached]:
+                match event:
                     case {"type": "STATE_SNAPSHOT", "snapshot": dict()} | {"type": "STATE_DELTA", "delta": list()}:
-                        yield one
+                        yield event

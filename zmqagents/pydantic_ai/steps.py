@@ -82,9 +82,9 @@ class StepRecorder(AbstractCapability[Any]):
     output_type: Any
     is_delegate: bool = False
     may_run: bool = True
-    """See ``WaitableCall``."""
+    """Whether output functions and handlers of deferred calls may begin. See ``WaitableCall``."""
     ctx: RunContext[Any] | None = field(default=None, init=False)
-    """The latest."""
+    """The run's latest context."""
     holds_text: bool = field(default=False, init=False)
     """Whether text waits until the run has accepted it."""
     released: ModelResponse | None = field(default=None, init=False)
@@ -92,13 +92,13 @@ class StepRecorder(AbstractCapability[Any]):
     _watcher: DepsWatcher | None = field(default=None, init=False)
     _has_requested: bool = field(default=False, init=False)
     _undecided: set[asyncio.Future[None]] = field(default_factory=set, init=False)
-    """One for each tool call that has neither begun to run nor been replayed."""
+    """A future for each tool call that has neither begun to run nor been replayed."""
     _has_failed: dict[str, bool] = field(default_factory=dict, init=False)
-    """For each tool step that has ended, by its name."""
+    """Whether each tool step that has ended has failed, by its name."""
     _threads: ThreadedCalls = field(default_factory=ThreadedCalls, init=False)
 
     def capabilities(self) -> list[AbstractCapability[Any]]:
-        """What to add to the run."""
+        """Return the capabilities to add to the run."""
         added: list[AbstractCapability[Any]] = [self, _ModelRecorder(self)] if _HAS_WRAPPER_HOOK else [self]
         return [*added, StepsBelowHooks()] if self.hooks.are_replayed else added
 
@@ -108,11 +108,14 @@ class StepRecorder(AbstractCapability[Any]):
         return [path[1] for path in paths if path[0] == "deps" and len(path) > 1]
 
     def get_ordering(self) -> CapabilityOrdering:
-        """Inside all others."""
+        """Place this capability innermost."""
         return CapabilityOrdering(position="innermost")
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
-        """Text that accompanies tool calls is no output, so it waits only for the hooks of its request."""
+        """Stream held text that accompanies tool calls, or withdraw rejected text.
+
+        Text that accompanies tool calls is no output, so it waits only for the hooks of its request.
+        """
         self._set_context(ctx)
         if self._watcher is not None:
             self._watcher.uncertain.clear()
@@ -152,7 +155,7 @@ class StepRecorder(AbstractCapability[Any]):
         return request_context
 
     def recorded(self, model: Model) -> Model:
-        """The model, with each request as a step."""
+        """Return the model, with each request as a step."""
         ctx = self.ctx
         if ctx is None:
             raise RuntimeError("Pydantic AI has requested a model before it has run a node")
@@ -201,7 +204,7 @@ class StepRecorder(AbstractCapability[Any]):
             self._decide(decided)
 
     async def on_tool_execute_error(self, ctx: RunContext[Any], *, error: Exception, **_: Any) -> Any:
-        """As the innermost, this precedes the application's error hooks, which count only for a failed call."""
+        """Record that a replay skips the application's error hooks. They follow this one, and only after a failure."""
         note_loss(ctx, *self.hooks.warnings(ctx, "on_tool_execute_error"))
         raise error
 
@@ -283,7 +286,10 @@ class StepRecorder(AbstractCapability[Any]):
             await self.turn.emit(replace(result, result="The result is too large to be streamed."))
 
     async def _after_replays(self, own: asyncio.Future[None]) -> None:
-        """A tool that runs must find the effects of the replayed ones beside it, which had finished before it."""
+        """Wait until the calls beside this one have begun or been replayed.
+
+        A tool that runs must find the effects of the replayed ones beside it, which had finished before it.
+        """
         self._decide(own)
         await asyncio.sleep(0)  # the calls of one response begin together
         if self._undecided:
@@ -359,7 +365,7 @@ class StepRecorder(AbstractCapability[Any]):
         return outcome
 
     def _conclude(self, outcome: ToolOutcome) -> ToolOutcome:
-        """Within its step."""
+        """Decline the running step if its outcome must not be replayed, and return the outcome."""
         if outcome.is_refused:  # the call has not finished, so the retry asks the model again
             self.turn.decline()
         elif outcome.obstacle is not None:
@@ -383,7 +389,7 @@ class StepRecorder(AbstractCapability[Any]):
         self, ctx: Any, requests: DeferredToolRequests, handle: Callable[[], Awaitable[Any]], *, has_handlers: bool
     ) -> Any:
         """Record what the agent's own handlers decide. A run that can't end with the other requests asks for them."""
-        guarded = [one.tool_name for one in requests.approvals if one.tool_name in self.turn.approvers]
+        guarded = [call.tool_name for call in requests.approvals if call.tool_name in self.turn.approvers]
         # ``host`` sees neither the capabilities in a turn's options, nor a delegate that a tool creates.
         if guarded and (has_handlers or (self.is_delegate and can_defer(self.output_type))):
             raise ConfigError(f"approvers= can't be enforced for the tool {guarded[0]!r}: this run could approve it")
@@ -398,7 +404,7 @@ class StepRecorder(AbstractCapability[Any]):
 
 @dataclass
 class _ModelRecorder(AbstractCapability[Any]):
-    """Outside the other wrappers of the model, one of which may send requests by itself."""
+    """Records requests outside the model's other wrappers, one of which may send requests by itself."""
 
     recorder: StepRecorder
 
@@ -435,13 +441,13 @@ def _result_of(call: ToolCallPart, outcome: ToolOutcome) -> ToolResult:
 
 
 def _has_used_up_retries(ctx: RunContext[Any], error: Exception | None) -> bool:
-    """Whether the model's arguments were refused once too often."""
+    """Return whether the model's arguments were refused once too often."""
     refusal = error.__cause__ if isinstance(error, UnexpectedModelBehavior) else error
     return isinstance(refusal, ModelRetry | ToolRetryError) and ctx.retry >= ctx.max_retries
 
 
 def _key_of(ctx: RunContext[Any], messages: list[ModelMessage], settings: Any, parameters: Any) -> list[Any]:
-    """What tells concurrent delegates apart, and is equal in a replay."""
+    """Return a key that tells concurrent delegates apart, and is equal in a replay."""
     key: list[Any] = [ctx.model.model_name, (settings or {}).get("temperature"), sorted(parameters.tool_defs)]
     deps = ctx.deps if isinstance(ctx.deps, dict) else fields_of(ctx.deps)
     key += [value for value in (ctx.deps, *deps.values()) if isinstance(value, str | int)]
@@ -458,7 +464,7 @@ def _key_of(ctx: RunContext[Any], messages: list[ModelMessage], settings: Any, p
 
 
 def recording_delegates(hooks: ToolHooks) -> AbstractContextManager[None]:
-    """Every run that begins in the block is recorded."""
+    """Record every run that begins in the block."""
     _wrap_classes()
     return setting(_hosted, hooks)
 
@@ -472,7 +478,7 @@ def _wrap_classes() -> None:
         hooks = _hosted.get()
         if hooks is not None and hooks.turn is current_context():
             given = options.get("capabilities") or ()
-            if not any(isinstance(one, StepRecorder) for one in given):
+            if not any(isinstance(capability, StepRecorder) for capability in given):
                 recorder = StepRecorder(
                     hooks.turn, hooks, options.get("output_type") or self.output_type, is_delegate=True
                 )
@@ -485,7 +491,9 @@ def _wrap_classes() -> None:
         capabilities = [] if _hosted.get() is None else capabilities_of(self.root_capability)
         for capability in capabilities:
             if isinstance(capability, StepRecorder):
-                requests = next(one for one in (*arguments, *options.values()) if isinstance(one, DeferredToolRequests))
+                requests = next(
+                    value for value in (*arguments, *options.values()) if isinstance(value, DeferredToolRequests)
+                )
                 has_handlers = any(map(handles_deferred_calls, capabilities))
                 return capability.resolve(self.ctx, requests, handle, has_handlers=has_handlers)
         return handle()

@@ -29,7 +29,7 @@ class ThreadedCalls:
 
     @contextmanager
     def around(self, ctx: RunContext[Any], tool_name: str) -> Iterator[None]:
-        """Surrounds any call of a tool, and the storing of its step."""
+        """Track a tool call of any kind. The block must include the storing of its step."""
         loop = self._loop = asyncio.get_running_loop()
         # A delegate that ``run_sync`` has started has another event loop. Its thread is that of an enclosing call.
         runs = [run for run in (*_enclosing.get(), self) if run._loop is loop]  # noqa: SLF001
@@ -47,7 +47,7 @@ class ThreadedCalls:
             ending.cancel()
 
     async def settle(self, failed: str) -> None:
-        """Wait until none is left, as a delegate may begin another meanwhile. ``failed`` names a step."""
+        """Wait until no call is left, including those that delegates begin meanwhile. ``failed`` names a step."""
         now_s = asyncio.get_running_loop().time
         deadline_s = now_s() + MAX_SETTLE_S
         while self._endings and now_s() < deadline_s:

@@ -20,16 +20,19 @@ T = TypeVar("T")
 
 @dataclass
 class WaitableCall:
-    """One call of such a function."""
+    """One call of an output function or a handler of deferred calls."""
 
     turn: TurnContext
     name: str
-    """Of its step. It is unique in the turn."""
+    """The name of its step, which is unique in the turn."""
     may_run: bool
-    """False while a stopped turn is replayed, in which nothing new begins."""
+    """Whether the function may begin. It may not while a stopped turn is replayed."""
 
     async def result(self, function: Callable[[], Awaitable[T]], conclude: Callable[[T], T], **options: Any) -> T:
-        """``conclude`` gets the function's result within the step. The options are those of ``TurnContext.step``."""
+        """Run or replay the function, and return its result.
+
+        ``conclude`` gets the function's result within the step. The options are those of ``TurnContext.step``.
+        """
         entry = {"without_waits": self.name}
         if entry in (await self.turn.read_log() or ()):
             return await self.turn.step(self.name, lambda: _concluded(function, conclude), **options)
@@ -52,7 +55,7 @@ async def _concluded(function: Callable[[], Awaitable[T]], conclude: Callable[[T
 
 
 async def _watched(function: Callable[[], Awaitable[T]]) -> tuple[T, bool]:
-    """Also returns whether it has taken a step, a wait or an ``ask``, each of which reads the prefix."""
+    """Return the function's result, and whether it took a step, a wait or an ``ask``, which all read the prefix."""
     prefix, has_steps = step_prefix.get(), False
 
     def read_prefix() -> str:

@@ -1,4 +1,4 @@
-"""Keeps an object that a run's data has in two places one object, although a replay rebuilds each place on its own.
+"""Preserves the identity of an object that a run's data has in two places, which a replay rebuilds separately.
 
 Otherwise a later tool would change a line of a cart through ``deps.selected``, and the cart would not show it.
 """
@@ -24,7 +24,7 @@ Place: TypeAlias = tuple[Any, ...]
 
 
 def aliases_in(roots: dict[str, Any], changed: Collection[Place]) -> list[tuple[Place, Place]]:
-    """Each place within the changed ones whose object is also elsewhere, and that other place."""
+    """Return each place within the changed ones whose object is also elsewhere, paired with that other place."""
     aliases: list[tuple[Place, Place]] = []
     first_places: dict[int, Place] = {}
     unchanged: deque[tuple[Place, Any]] = deque()
@@ -46,7 +46,10 @@ def aliases_in(roots: dict[str, Any], changed: Collection[Place]) -> list[tuple[
 
 
 def restore_alias(roots: dict[str, Any], place: Place, first: Place) -> None:
-    """Does nothing if the values differ: then a change was lost, which has its own warning."""
+    """Make ``place`` refer to the object at ``first``.
+
+    Does nothing if their values differ: then a change was lost, which has its own warning.
+    """
     with suppress(LookupError, AttributeError, TypeError):
         owner, original = _at(roots, place[:-1]), _at(roots, first)
         copy = _at(owner, place[-1:])

@@ -47,9 +47,9 @@ class _Snapshot:
     value: Any
     members: dict[str, _Snapshot] | None
     packed: Packed | None
-    """For a value whose members are not compared one by one."""
+    """The packed value, if its members are not compared one by one."""
     attributes: Packed | None = None
-    """The public ones of the opaque objects in ``packed``."""
+    """The public attributes of the opaque objects in ``packed``."""
 
     @classmethod
     def of(cls, value: Any, level: int = 0, earlier: _Snapshot | None = None, *, extended: bool = True) -> _Snapshot:
@@ -59,16 +59,18 @@ class _Snapshot:
         if members is not None:
             known = (earlier and earlier.members) or {}
             snapshots = {
-                name: cls.of(one, level + 1, known.get(name), extended=extended) for name, one in members.items()
+                name: cls.of(member, level + 1, known.get(name), extended=extended) for name, member in members.items()
             }
             return cls(value, snapshots, None)
         packed = Packed(value, extended=extended)
-        attributes = Packed([_public_attributes(one) for one in packed.opaque if _is_plain_object(one)], extended=True)
+        attributes = Packed(
+            [_public_attributes(opaque) for opaque in packed.opaque if _is_plain_object(opaque)], extended=True
+        )
         return cls(value, None, packed, attributes)
 
     @property
     def is_too_large(self) -> bool:
-        return any(one is not None and one.is_too_large for one in (self.packed, self.attributes))
+        return any(packed is not None and packed.is_too_large for packed in (self.packed, self.attributes))
 
     def is_known_to_equal(self, other: _Snapshot) -> bool:
         if self.packed is None or other.packed is None or self.is_too_large:
@@ -107,7 +109,7 @@ class DepsWatcher:
         """The paths of all data that tools have changed, whether they ran or were replayed."""
 
     def begin(self) -> None:
-        """A tool begins. What has changed while none ran was changed by code that a replay runs again."""
+        """Start watching a tool. Changes made while no tool ran are ignored, since a replay runs that code again."""
         if self.uncertain:
             paths = ", ".join(self.uncertain)
             warn_of_tool_change(
@@ -118,17 +120,17 @@ class DepsWatcher:
         self._running += 1
 
     def end(self) -> None:
-        """A tool has ended in any way."""
+        """Stop watching a tool, however it has ended."""
         self._running -= 1
 
     def has_own_changes(self) -> bool:
-        """Whether there are changes that no tool but the calling one could take."""
+        """Return whether there are changes that no tool but the calling one could take."""
         return self._running == 1 and any(_differences(self._last, _Snapshot.of(self._roots, earlier=self._last), []))
 
     def take_changes(self) -> list[dict[str, Any]]:
-        """Those since the last call, as JSON data."""
+        """Return the changes since the last call, as JSON data."""
         before, self._last = self._last, _Snapshot.of(self._roots, earlier=self._last)
-        changes = [_record_of(one, self._survivors) for one in _differences(before, self._last, [])]
+        changes = [_record_of(difference, self._survivors) for difference in _differences(before, self._last, [])]
         self._note(changes)
         if changes and (aliases := aliases_in(self._roots, {tuple(change["path"]) for change in changes})):
             changes[-1]["aliases"] = [list(map(list, places)) for places in aliases]
@@ -175,12 +177,12 @@ def _public_attributes(value: object) -> dict[str, Any]:
 
 
 def _is_cache(cls: type, name: str) -> bool:
-    """A tool that is first to use a lazily created client has not changed the data."""
+    """Return whether an attribute is private or cached. Creating a client lazily doesn't change the data."""
     return name.startswith("_") or isinstance(getattr(cls, name, None), cached_property)
 
 
 def _differences(before: _Snapshot, after: _Snapshot, path: list[str]) -> Iterator[_Difference]:
-    """Both are snapshots of one object with members."""
+    """Yield the differences between two snapshots of one object with members."""
     old_members, new_members = before.members or {}, after.members or {}
     for name in old_members | new_members:
         old, new = old_members.get(name), new_members.get(name)
@@ -213,7 +215,7 @@ def _record_of(difference: _Difference, survivors: Survivors) -> dict[str, Any]:
 
 
 def _apply(roots: dict[str, Any], change: dict[str, Any], survivors: Survivors) -> None:
-    """Raises LookupError or ValueError if it can't."""
+    """Apply a recorded change to ``roots``. Raises LookupError or ValueError if it can't."""
     *outer, name = change["path"]
     owner: Any = roots
     for part in outer:
@@ -250,7 +252,7 @@ def _set_item(items: dict[str, Any], name: str, change: dict[str, Any]) -> None:
 
 
 def _digests_of(value: Any, level: int) -> list[str | None]:
-    """Also the one that release 0.4.0 would have stored."""
+    """Return the value's digest, and the one that release 0.4.0 would have stored."""
     if value is _ABSENT:
         return [None]
     return [_Snapshot.of(value, level, extended=extended).digest() for extended in (True, False)]

@@ -16,7 +16,7 @@ StoreStep = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 
 
 def is_overtaken(revision: int) -> bool:
-    """Whether the running job has finished tools at another revision."""
+    """Return whether the running job has finished tools at another revision."""
     return any(
         isinstance(note, dict) and "has_tools" in note and note["revision"] != revision for note in current_job.notes()
     )
@@ -26,7 +26,7 @@ class TurnJournal:
     """The journal of the running job.
 
     Args:
-        revision: That of the conversation. It is part of each step's name: if a call has overtaken a retry, the stored
+        revision: The conversation's revision, part of each step's name: if a call has overtaken a retry, the stored
             steps were made for another history.
         answered: The dumped input of a turn that answers. Its message may have only some of the answers.
     """
@@ -36,13 +36,13 @@ class TurnJournal:
         self.answered = answered
 
     def stored_name(self, name: str) -> str:
-        """The name of a turn's step in the journal."""
+        """Return the name of a turn's step in the journal."""
         if len(name) > MAX_NAME_CHARS // 2 or not name.isprintable():
             name = f"{name[:32]!a:.80} {digest_of(name)}"
         return f"{name} @{self.revision}"
 
     def stored_path(self, path: Path) -> tuple[str, ...]:
-        """The names of a step and of the enclosing ones in the journal, where the prefix is part of the first."""
+        """Return the journal's names for a step and the enclosing ones. The prefix is part of the first name."""
         first, *inner = map(self.stored_name, path[1:])
         return (path[0] + first, *inner)
 
@@ -63,11 +63,11 @@ class TurnJournal:
         current_job.add_note(note)
 
     async def notes(self) -> list[Any]:
-        """The notes of earlier attempts."""
+        """Return the notes of earlier attempts."""
         return current_job.notes()
 
     async def may_be_legacy(self) -> bool:
-        """Whether a host of release 0.3.0 may continue the job, or may have stored its steps."""
+        """Return whether a host of release 0.3.0 may continue the job, or may have stored its steps."""
         return not current_job.all_hosts_read_notes() or (current_job.has_stored_steps() and not current_job.notes())
 
 

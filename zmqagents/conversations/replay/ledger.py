@@ -27,24 +27,24 @@ Unsettled = set[Path]
 Kind = Literal["model", "tool", "other"]
 
 _OUTAGES = (OSError, asyncio.TimeoutError, StoreError, PeerLost)
-"""No answer of a model causes these."""
+"""The errors that no answer of a model causes."""
 
 
 class Ledger:
-    """That of one attempt. Without a journal it only adds up usage."""
+    """The ledger of one attempt. Without a journal it only adds up usage."""
 
     def __init__(self, journal: TurnJournal | None, on_usage: Callable[[Usage], None] | None) -> None:
         self._journal = journal
         self._on_usage = on_usage
         self.usage = Usage()
         self.keys: list[Any] = []
-        """For ``StepNames``."""
+        """The entries for ``StepNames``."""
         self.entries: list[Any] = []
         """The adapter's log."""
         self.unrecorded: dict[str, dict[str, Any]] = {}
-        """As in ``TurnNotes``."""
+        """The tools that have finished without a record, as in ``TurnNotes``."""
         self.read_refusals: list[str] = []
-        """Likewise."""
+        """The questions whose answer False has been returned to the code that asked."""
         self.is_legacy = False
         """Whether release 0.3.0, which has no notes, has begun the turn or may continue it."""
         self.fatal: set[Path] = set()
@@ -55,12 +55,12 @@ class Ledger:
         self._answers: list[Path] = []
         """The model calls that no tool has acted on."""
         self._error_results: list[Path] = []
-        """Those that no step has acted on."""
+        """The steps that have returned an error which no step has acted on."""
         self._has_begun = False
         self.has_tools = False
         """Whether a tool has finished, other than in the paused turn that this one continues."""
         self._failures: list[tuple[BaseException, Path, Kind]] = []
-        """Inner steps come first."""
+        """The failed steps with their exceptions, inner steps first."""
 
     async def load(self) -> None:
         """Read the notes of earlier attempts."""
@@ -95,7 +95,7 @@ class Ledger:
             self.fatal.add(tuple(note["fatal"]))
 
     def begin(self) -> None:
-        """A step is about to be stored. Later attempts can't tell by the steps which release has stored them."""
+        """Write the first note before a step is stored. Steps alone don't show which release has stored them."""
         if not self._has_begun:
             self._note()
 
@@ -144,45 +144,45 @@ class Ledger:
             self._note(step=list(path), kind=kind)
 
     def add_tool(self) -> None:
-        """A tool has finished. Replacing the turn then needs ``force``, and its answers can no longer change."""
+        """Record that a tool has finished. Replacing the turn then needs ``force``, and its answers are final."""
         if not self.has_tools:
             self.has_tools = True
             self._note(has_tools=True, answered=self._journal and self._journal.answered)
 
     def kind_of(self, path: Path) -> Kind:
-        """That of a replayed step. One without a note may have had any effect."""
+        """Return the kind of a replayed step. One without a note may have had any effect."""
         return self._kinds.get(path, "tool")
 
     def add_answer(self, path: Path) -> None:
-        """A model call has finished."""
+        """Record that a model call has finished."""
         self._answers.append(path)
 
     def add_error_result(self, path: Path) -> None:
-        """A step has returned an error, as for the model to see."""
+        """Record that a step has returned an error, such as one for the model to see."""
         self._error_results.append(path)
 
     def unsettled(self) -> Unsettled:
-        """The finished steps that a retry would run again if the attempt failed now."""
+        """Return the finished steps that a retry would run again if the attempt failed now."""
         return {*self._answers, *self._error_results}
 
     def settle(self, earlier: Unsettled, path: Path | None, kind: Kind) -> None:
-        """A step has finished. It may have acted on the ``earlier`` ones, and on those inside it."""
+        """Settle the steps that a finished step may have acted on: the ``earlier`` ones, and those inside it."""
 
         def remaining(paths: list[Path]) -> list[Path]:
-            return [one for one in paths if one not in earlier and (path is None or not is_in(one, path))]
+            return [step for step in paths if step not in earlier and (path is None or not is_in(step, path))]
 
         self._error_results = remaining(self._error_results)
         if kind == "tool":
             self._answers = remaining(self._answers)
 
     def add_failure(self, path: Path, kind: Kind, error: BaseException) -> None:
-        """A step has raised."""
+        """Record that a step has raised."""
         self._failures.append((error, path, kind))
 
     async def end_with(self, error: Exception) -> None:
-        """The attempt fails. Prepare the next one."""
-        chain = list(_chain_of(error, lambda one: one.__cause__ or one.__context__))
-        failed = [path for raised, path, _ in self._failures if any(raised is one for one in chain)]
+        """Record the attempt's failure, and release the steps that the next attempt must run again."""
+        chain = list(_chain_of(error, lambda raised: raised.__cause__ or raised.__context__))
+        failed = [path for raised, path, _ in self._failures if any(raised is cause for cause in chain)]
         self.fatal.update(failed)
         if self._journal is None:
             return
@@ -190,7 +190,7 @@ class Ledger:
         for path in failed:
             self._note(fatal=list(path))
         released = list(self._error_results)
-        if not any(isinstance(one, _OUTAGES) for one in chain):
+        if not any(isinstance(cause, _OUTAGES) for cause in chain):
             released += self._suspects_in(failed[0] if failed else ())
         if released:
             await self._journal.release(released)
@@ -202,7 +202,10 @@ class Ledger:
         return suspects + [path for path in answers if any(is_in(path, outer) for outer in suspects)]
 
     def _wrapped_by(self, error: BaseException) -> Iterator[BaseException]:
-        """The exceptions that frameworks have wrapped in this one. A tool's own ``raise ... from`` is no wrapper."""
+        """Return the exceptions that frameworks have wrapped in this one.
+
+        A tool's own ``raise ... from`` is no wrapper.
+        """
 
         def cause_of(wrapper: BaseException) -> BaseException | None:
             origin = next((kind for raised, _, kind in self._failures if raised is wrapper), None)
@@ -214,13 +217,13 @@ class Ledger:
 def _chain_of(
     error: BaseException, cause_of: Callable[[BaseException], BaseException | None]
 ) -> Iterator[BaseException]:
-    """The exception, its causes, and the members of exception groups."""
+    """Yield the exception, its causes, and the members of exception groups."""
     seen: set[int] = set()
     pending: list[object] = [error]
     while pending:
-        one = pending.pop()
-        if isinstance(one, BaseException) and id(one) not in seen:
-            seen.add(id(one))
-            yield one
-            members = getattr(one, "exceptions", ())
-            pending += [cause_of(one), *(members if isinstance(members, tuple) else ())]
+        current = pending.pop()
+        if isinstance(current, BaseException) and id(current) not in seen:
+            seen.add(id(current))
+            yield current
+            members = getattr(current, "exceptions", ())
+            pending += [cause_of(current), *(members if isinstance(members, tuple) else ())]

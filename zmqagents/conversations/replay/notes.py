@@ -21,7 +21,7 @@ CANCELLED_S = 1.0  # added to the time after which a step was cancelled; if that
 
 
 def warn_of_unread_refusal(place: str) -> None:
-    """Code has run again for the answer False, and has finished without asking for it."""
+    """Warn that code has run again for the answer False, and has finished without asking for it."""
     warn_of_tool_change(
         f"the request of {place!r:.100} was declined, but its code no longer asks, and may have acted all the same:"
         " use a tool or node that always asks"
@@ -35,14 +35,14 @@ class TurnNotes(RecordedSteps):
     steps: dict[str, Any] = field(default_factory=dict)
     answers: dict[str, Any] = field(default_factory=dict)
     sent: list[str] = field(default_factory=list)
-    """Names the tool calls, results and whole messages that were streamed."""
+    """The names of the tool calls, results and whole messages that were streamed."""
     failures: dict[str, Any] = field(default_factory=dict)
     cancelled: dict[str, float] = field(default_factory=dict)
-    """After how many seconds."""
+    """The seconds after which each cancelled step was cancelled."""
     order: list[str] = field(default_factory=list)
-    """Of the results and failures."""
+    """The order of the results and failures."""
     keys: list[Any] = field(default_factory=list)
-    """For ``StepNames``."""
+    """The entries for ``StepNames``."""
     has_tools: bool = False
     log: list[Any] = field(default_factory=list)
     is_legacy: bool = False
@@ -60,11 +60,11 @@ class TurnNotes(RecordedSteps):
         self._unhandled: dict[str, Exception | float] = {}
         self.newest_answers: frozenset[str] = frozenset()
         self.messages: list[dict[str, Any]] = []
-        """Those of a failed call that this turn continues. A paused turn has its own in the history."""
+        """The messages of a failed call that this turn continues. A paused turn has its own in the history."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any], answers: Mapping[str, Any]) -> TurnNotes:
-        """The inverse of ``stored``, with the next answers. Release 0.3.0 stored only the first three."""
+        """Load stored notes, and add the next answers. Release 0.3.0 stored only the first three fields."""
         notes = cls(
             dict(stored["steps"]),
             {**stored["answers"], **answers},
@@ -84,7 +84,7 @@ class TurnNotes(RecordedSteps):
         return notes
 
     def stored(self) -> dict[str, Any]:
-        """What to persist of a paused turn."""
+        """Return what to persist of a paused turn."""
         stored = {name: getattr(self, name) for name in self.__dataclass_fields__}
         ended = (*self.failures, *self.cancelled)  # a replay never asks for the steps inside these
         stored["order"] = [
@@ -95,7 +95,7 @@ class TurnNotes(RecordedSteps):
         return stored
 
     def warn_of_unread_refusals(self) -> None:
-        """The turn has run to its end. A later question in the same place has superseded an earlier one."""
+        """Warn of each refusal that the finished turn never read. Only the latest question in each place counts."""
         latest = {path.rpartition(" ")[0]: path for path in self.answers}  # a path ends with the request's digest
         for place, path in latest.items():
             if self.answers[path] is False and path not in self.read_refusals:
@@ -104,7 +104,7 @@ class TurnNotes(RecordedSteps):
     # -- recording ---------------------------------------------------------------------------------------------
 
     def add_result(self, path: Path, record: Any, *, is_ordered: bool) -> None:
-        """The result replaces the notes of the steps inside."""
+        """Record a step's result, which replaces the notes of the steps inside it."""
         key = text_of(path)
         for notes in (self.steps, self.failures, self.cancelled, self._unhandled):
             for inner in [known for known in notes if known.startswith(key)]:
@@ -114,7 +114,10 @@ class TurnNotes(RecordedSteps):
             self._add_to_order(key)
 
     def add_failure(self, path: Path, failure: Exception | float) -> None:
-        """A step has raised, or was cancelled after so many seconds. It runs again unless the turn ``moves_on``."""
+        """Record a step's exception, or the seconds until its cancellation.
+
+        The step runs again unless the turn ``moves_on``.
+        """
         key = text_of(path)
         self._unhandled[key] = failure
         self._add_to_order(key)
@@ -125,7 +128,7 @@ class TurnNotes(RecordedSteps):
         self.order.append(key)
 
     def moves_on(self) -> None:
-        """A step or a question begins, and may depend on the failures so far."""
+        """Make the failures so far final, since a step or question begins that may depend on them."""
         for key, failure in self._unhandled.items():
             if isinstance(failure, Exception):
                 self.failures[key] = dump_failure(failure)
@@ -136,12 +139,12 @@ class TurnNotes(RecordedSteps):
     # -- replaying ---------------------------------------------------------------------------------------------
 
     def has_steps_in(self, path: Path) -> bool:
-        """See RecordedSteps."""
+        """Return whether there are results inside this step."""
         key = text_of(path)
         return any(known.startswith(key) for known in self.steps)
 
     def has_outcome(self, path: Path) -> bool:
-        """See RecordedSteps."""
+        """Return whether the step has a result or a final failure."""
         return self._has(text_of(path))
 
     def _has(self, key: str) -> bool:
@@ -171,7 +174,7 @@ class TurnNotes(RecordedSteps):
                 self._pass(skipped)
 
     def forget_failure(self, path: Path) -> None:
-        """The failure has ended an attempt, so its step runs again."""
+        """Forget a failure that has ended an attempt, so that its step runs again."""
         self.failures.pop(text_of(path), None)
         self._due.pop(text_of(path), None)
 

@@ -1,4 +1,4 @@
-"""What a replay asks of the steps that an earlier turn or attempt has recorded."""
+"""The interface through which a replay reads the steps of an earlier turn or attempt."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ Path = tuple[str, ...]
 
 
 def text_of(path: Path) -> str:
-    """A path as a key of JSON. That of a step begins with that of the enclosing one."""
+    """Return a path as a JSON key. A step's key begins with that of the enclosing step."""
     return "".join([*path[:1], *(f"{name}/" for name in path[1:])])
 
 
 def is_in(path: Path, outer: Path) -> bool:
-    """Whether it is that step, or one inside it."""
+    """Return whether ``path`` is the step ``outer``, or one inside it."""
     return path[: len(outer)] == outer
 
 
@@ -24,11 +24,11 @@ class RecordedSteps(ABC):
 
     @abstractmethod
     def has_outcome(self, path: Path) -> bool:
-        """Whether ``replay`` can answer for this step."""
+        """Return whether ``replay`` can answer for this step."""
 
     @abstractmethod
     def has_steps_in(self, path: Path) -> bool:
-        """Whether there are results inside this step."""
+        """Return whether there are results inside this step."""
 
     @abstractmethod
     async def replay(self, path: Path) -> Any:

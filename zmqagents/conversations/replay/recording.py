@@ -41,7 +41,7 @@ class StepScope:
     """A turn, or a running step."""
 
     attempt: object
-    """Stands for its ``Recording``. A reference to that would leave each finished turn to the garbage collector."""
+    """A token for its ``Recording``. A direct reference would leave each finished turn to the garbage collector."""
     outer: StepScope | None = None
     names: Path = ()
     kind: Kind = "other"
@@ -58,29 +58,29 @@ class StepScope:
 
     @property
     def path(self) -> str:
-        """Its key in the notes."""
+        """The step's key in the notes."""
         return text_of(self.names)
 
     def decline(self, why: str | None, *, is_repeatable: bool = False) -> None:
-        """See ``TurnContext.decline``."""
+        """Mark the step as not to be recorded. See ``TurnContext.decline``."""
         self.is_declined = True
         self.why_declined = why
         self.is_repeatable = is_repeatable
 
     def lose_result(self, call: StepArguments[Any], why: str) -> None:
-        """The call has returned, but its record can't be stored."""
+        """Decline a step whose call has returned a result that can't be stored."""
         self.decline(f"its result can't be stored: {why}")
         has_failed = call.is_failure is not None and call.is_failure(call.results[0])
         self.has_placeholder = call.placeholder is not None and not has_failed
 
     def add_content(self, kind: Kind) -> None:
-        """A call has finished inside it."""
+        """Record that a call of this kind has finished inside this step and the enclosing ones."""
         self.contains.add(kind)
         if self.outer is not None:
             self.outer.add_content(kind)
 
     def final_kind(self) -> Kind:
-        """A step that is neither a model call nor a tool counts as what it contains."""
+        """Return the step's kind. A step that is neither a model call nor a tool counts as what it contains."""
         if self.kind != "other":
             return self.kind
         if "tool" in self.contains:
@@ -106,11 +106,11 @@ class StepArguments(Generic[T]):
     is_ordered: bool
     placeholder: Callable[[str], T] | None = None
     results: list[T] = field(default_factory=list)
-    """Empty unless the function has run and returned."""
+    """The function's result, if it has run and returned; otherwise empty."""
 
     @property
     def kind(self) -> Kind:
-        """As the adapter has declared it."""
+        """The kind that the adapter has declared."""
         if self.usage is not None:
             return "model"
         return "tool" if self.is_tool else "other"
@@ -163,7 +163,7 @@ class Recording:
     # -- the caller's place --------------------------------------------------------------------------------------
 
     def scope(self) -> StepScope:
-        """The step that the caller runs in, or the turn."""
+        """Return the step that the caller runs in, or the turn."""
         current = _scope.get()
         return current if current is not None and current.attempt is self._root.attempt else self._root
 
@@ -171,22 +171,24 @@ class Recording:
         return self.scope().names or (step_prefix.get()(),)
 
     def number(self, name: str) -> Path:
-        """The path, within the caller's step, of something that has no key."""
+        """Return the path, within the caller's step, of something that has no key."""
         outer = self._outer_names()
         return (*outer, self._names.next(text_of(outer), name))
 
     def own_source(self, source: str) -> str:
-        """Concurrent steps stream under different sources, so that a client can tell their texts apart."""
+        """Return a source that no concurrent step streams under, so that a client can tell their texts apart."""
         scope = self.scope()
         if source not in scope.sources:
-            beside = (one for one in self.running if not scope.path.startswith(one.path))
-            taken = {used for one in beside if not one.path.startswith(scope.path) for used in one.sources.values()}
+            beside = (other for other in self.running if not scope.path.startswith(other.path))
+            taken = {
+                used for other in beside if not other.path.startswith(scope.path) for used in other.sources.values()
+            }
             numbered = (source if number == 1 else f"{source} #{number}".lstrip() for number in count(1))
-            scope.sources[source] = next(one for one in numbered if one not in taken)
+            scope.sources[source] = next(candidate for candidate in numbered if candidate not in taken)
         return scope.sources[source]
 
     def add_tool(self, *, is_repeat: bool) -> None:
-        """A tool has finished, which may not be a step. It is a repeat if a paused turn has reported it."""
+        """Record a finished tool, which need not be a step. It is a repeat if a paused turn has reported it."""
         scope = self.scope()
         if scope.kind == "other":
             scope.add_content("tool")
@@ -196,12 +198,12 @@ class Recording:
                 self._ledger.add_tool()
 
     def release_notes(self) -> None:
-        """The turn has failed. Remove the outcomes that may have caused that, and that no tool has acted on."""
+        """Forget the outcomes that may have made the turn fail, and that no tool has acted on."""
         for names in self._ledger.unsettled() | self._ledger.fatal:
             self._notes.forget(names)
 
     def repeated(self) -> list[str]:
-        """See ``StepNames.repeated``."""
+        """Return the names under which a step ran while an earlier record stayed unused."""
         return self._names.repeated()
 
     # -- steps ---------------------------------------------------------------------------------------------------
@@ -240,7 +242,7 @@ class Recording:
         return placeholder
 
     async def _record_of(self, scope: StepScope, call: StepArguments[Any], *, is_noted: bool) -> Any:
-        """From the notes, the journal or the function."""
+        """Return the step's record from the notes or the journal, or by running its function."""
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         self._notes.moves_on()
@@ -272,7 +274,7 @@ class Recording:
     def _account_for(
         self, scope: StepScope, call: StepArguments[T], result: T, earlier: Unsettled, *, is_noted: bool
     ) -> None:
-        """A step has finished, after the ``earlier`` ones."""
+        """Update the ledger for a step that has finished after the ``earlier`` ones."""
         kind = scope.final_kind()
         if scope.kind == "other" and not call.results:  # a replay hides what it contained
             kind = "other" if is_noted else self._ledger.kind_of(scope.names)

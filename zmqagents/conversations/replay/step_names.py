@@ -55,7 +55,7 @@ class StepNames:
     def __init__(self, remember: Callable[[Any], None]) -> None:
         self._remember = remember
         self._names: defaultdict[tuple[str, str], _Name] = defaultdict(_Name)
-        """By the path of the enclosing step, and the name."""
+        """The use of each name, by the path of the enclosing step and the name."""
 
     def restore(self, entries: Iterable[Any]) -> None:
         """Learn the keys of earlier attempts, before the first step."""
@@ -65,7 +65,7 @@ class StepNames:
             use.is_concurrent |= is_concurrent
 
     def next(self, path: str, name: str) -> str:
-        """The numbered name of something that has no key."""
+        """Return the numbered name of something that has no key."""
         use = self._names[path, name]
         return use.take(name, use.next_count)
 
@@ -87,6 +87,6 @@ class StepNames:
             use.running -= 1
 
     def repeated(self) -> list[str]:
-        """At the end of a turn: the names under which a step ran while an earlier record stayed unused."""
+        """Return the names under which a step ran while an earlier record stayed unused. Call it when the turn ends."""
         unmatched = ((name, use) for (_, name), use in self._names.items() if use.is_unmatched)
         return sorted({name for name, use in unmatched if not all(map(use.is_claimed, use.earlier))})

@@ -14,7 +14,7 @@ _REVISION = re.compile(r" @(\d+)$")
 
 
 class StoredSteps(TurnJournal, RecordedSteps):
-    """Stands in for a journal, but stores nothing: a stored step ends as it did, and any other runs."""
+    """A read-only journal: a stored step ends as it did, and any other runs."""
 
     # ruff: noqa: ARG002, D102
 
@@ -58,7 +58,7 @@ class StoredSteps(TurnJournal, RecordedSteps):
         return self._stored.replay(self._steps[stored_path])
 
     def _pass(self, path: Path) -> None:
-        """The replay won't enter this step."""
+        """Mark a step and those inside it as passed, since the replay won't enter it."""
         outer = self.stored_path(path)
         self._unasked = {other for other in self._unasked if not is_in(other, outer)}
 
@@ -68,13 +68,13 @@ class StoredSteps(TurnJournal, RecordedSteps):
         return await (self.replay(path) if self.has_outcome(path) else function())
 
     def discard(self) -> None:
-        """Nothing is stored anyway."""
+        """Do nothing, since no step is stored."""
 
     async def release(self, paths: Iterable[Path]) -> None:
-        """There is no next attempt."""
+        """Do nothing, since there is no next attempt."""
 
     def add_note(self, note: Any) -> None:
-        """Nothing is stored."""
+        """Drop the note."""
 
     async def notes(self) -> list[Any]:
         return self._notes

@@ -21,19 +21,19 @@ _by_token: WeakValueDictionary[str, object] = WeakValueDictionary()
 
 @dataclass
 class _Box:
-    """A weak reference can point to this."""
+    """A weakly referenceable holder for an object that supports no weak references."""
 
     contents: list[object]
 
 
 class Survivors:
-    """Those of one attempt."""
+    """The objects that the tools of one attempt have changed."""
 
     def __init__(self) -> None:
         self._boxes: list[_Box] = []
 
     def token_of(self, changed: object) -> str:
-        """What to store with the change."""
+        """Register a changed object, and return the token to store with its change."""
         token = environment.current.token_hex(16)
         try:
             _by_token[token] = changed
@@ -43,7 +43,7 @@ class Survivors:
         return token
 
     def has_survived(self, token: str, candidate: object) -> bool:
-        """Whether this is the object that got the token."""
+        """Return whether this is the object that got the token."""
         known = _by_token.get(token)
         if not isinstance(known, _Box):
             return known is not None and known is candidate
@@ -51,12 +51,12 @@ class Survivors:
         return any(one is candidate for one in known.contents)
 
     def release(self) -> None:
-        """The turn has ended."""
+        """Release the held objects at the end of the turn."""
         for box in self._boxes:
             box.contents.clear()
 
     def hold_for_replay(self) -> None:
-        """The attempt has ended, and another one may follow."""
+        """Hold the objects for ``HOLD_S``, in case another attempt follows."""
         if self._boxes:  # a copy of the current context would retain the whole turn
             asyncio.get_running_loop().call_later(HOLD_S, self._boxes.clear, context=Context())
 
@@ -65,5 +65,5 @@ attempts_survivors: ContextVar[Survivors] = ContextVar("zmqagents_survivors")
 
 
 def current_survivors() -> Survivors:
-    """Those of the running attempt. Outside one, the caller owns the result."""
+    """Return the running attempt's changed objects. Outside an attempt, the caller owns the result."""
     return attempts_survivors.get(None) or Survivors()

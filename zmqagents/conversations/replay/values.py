@@ -56,7 +56,7 @@ class Packed:
 
     def __init__(self, value: Any, *, extended: bool = False) -> None:
         self.opaque: list[object] = []
-        """What the data only names."""
+        """The objects that ``data`` only names."""
         self.is_too_large = False
         self._is_extended = extended
         self._items_left = MAX_ITEMS if extended else MAX_BASIC_ITEMS
@@ -68,7 +68,7 @@ class Packed:
             self.data = self._name(value)
 
     def differs_from(self, other: Packed) -> bool:
-        """Opaque objects are compared by identity."""
+        """Return whether the values differ. Opaque objects are compared by identity."""
         return self.data != other.data or list(map(id, self.opaque)) != list(map(id, other.opaque))
 
     def _pack(self, value: Any, depth: int) -> Any:
@@ -125,7 +125,7 @@ class Packed:
 
 
 def in_fixed_order(data: Any) -> Any:
-    """A set's order differs between processes."""
+    """Return packed data with its sets sorted, since their order differs between processes."""
     if isinstance(data, list):
         return list(map(in_fixed_order, data))
     if not isinstance(data, dict):
@@ -137,7 +137,7 @@ def in_fixed_order(data: Any) -> Any:
 
 
 def pack(value: Any) -> Any:
-    """Raises TypeError if ``unpack`` could not rebuild the value."""
+    """Convert a value to JSON data. Raises TypeError if ``unpack`` could not rebuild the value."""
     packed = Packed(value, extended=True)
     if packed.opaque:
         first = packed.opaque[0]
@@ -146,7 +146,7 @@ def pack(value: Any) -> Any:
 
 
 def unpack(data: Any) -> Any:
-    """The inverse of ``pack``. Raises LookupError or ValueError if a class is gone, or has changed."""
+    """Rebuild a packed value. Raises LookupError or ValueError if a class is gone, or has changed."""
     if isinstance(data, list):
         return list(map(unpack, data))
     if not isinstance(data, dict):
@@ -172,7 +172,7 @@ def _unpack_from_state(data: dict[str, Any]) -> Any:
 
 
 def _factory_of(container: Any) -> dict[str, str]:
-    """A state retains the factory of a ``defaultdict`` only if that is a built-in class."""
+    """Return the member that names a ``defaultdict``'s factory. A state retains only built-in classes as factories."""
     factory = getattr(container, "default_factory", None)
     if factory is None:
         return {}
@@ -189,7 +189,7 @@ def _unpack_empty(data: dict[str, Any]) -> Any:
 
 
 def unpack_items(data: Any) -> Any:
-    """As ``unpack``, for a container that still exists."""
+    """Unpack only the items of a container that still exists."""
     return unpack(data["items"] if isinstance(data, dict) and "empty" in data else data)
 
 
@@ -216,24 +216,24 @@ def _unpack_object(data: dict[str, Any]) -> Any:
 
 
 def add_services(*classes: type) -> None:
-    """Make a framework's dataclasses and models opaque that change as they are used, such as its agents."""
+    """Treat these classes as opaque: a framework's dataclasses and models that change in use, such as its agents."""
     _services.extend(classes)
 
 
 def is_service(value: object) -> bool:
-    """See ``add_services``."""
+    """Return whether the value is an instance of a class that was passed to ``add_services``."""
     return isinstance(value, tuple(_services))
 
 
 def is_record(value: object) -> bool:
-    """Whether it is an instance of a dataclass or a Pydantic model that holds data."""
+    """Return whether the value is an instance of a dataclass or a Pydantic model that holds data."""
     if is_service(value):
         return False
     return isinstance(value, BaseModel) or (dataclasses.is_dataclass(value) and not isinstance(value, type))
 
 
 def fields_of(value: object) -> dict[str, Any]:
-    """An object's attributes, also those in slots, and the extra fields of a model."""
+    """Return an object's attributes, also those in slots, and the extra fields of a model."""
     names = _field_names(type(value)) or _slots_of(type(value))
     found = {name: getattr(value, name) for name in names if hasattr(value, name)} | getattr(value, "__dict__", {})
     return found | (value.model_extra or {}) if isinstance(value, BaseModel) else found
@@ -247,7 +247,7 @@ def _slots_of(cls: type) -> list[str]:
 def _field_names(cls: type) -> list[str] | None:
     if issubclass(cls, BaseModel):
         return sorted(cls.model_fields)
-    return sorted(one.name for one in dataclasses.fields(cls)) if dataclasses.is_dataclass(cls) else None
+    return sorted(field.name for field in dataclasses.fields(cls)) if dataclasses.is_dataclass(cls) else None
 
 
 def _is_json_scalar(value: object) -> bool:
