@@ -1,4 +1,4 @@
-"""Whether a conversation can take a request, and where its turn starts. Nothing here does I/O, reads a clock or logs.
+"""Decides whether a conversation can take a request, and where its turn starts, without I/O, clocks or logging.
 
 ``ConversationAgent`` gathers what is recorded outside the transcript, calls ``admit``, and performs the result.
 
@@ -53,9 +53,9 @@ class NativeTurn:
     """The part of a ``RemoteAgent``'s request that is in its framework's own types."""
 
     digest: str
-    """Identifies its messages."""
+    """The digest that identifies the request's messages."""
     run: Callable[[Any, TurnContext], Awaitable[tuple[TurnResult, Any]]]
-    """Replaces ``Adapter.run``. It also returns the framework's own response, as data that a state can hold."""
+    """A replacement for ``Adapter.run`` that also returns the framework's own response, as storable data."""
     answered: Collection[str] = ()
     """The adapter's ids of the requests that its messages answer."""
     is_cached: bool = True
@@ -69,7 +69,7 @@ class TurnRequest:
     input: Mapping[str, Any]
     """A dumped ``TurnInput``, as its caller has sent it."""
     id: str = ""
-    """Empty if it needs no deduplication."""
+    """The turn's id; empty if it needs no deduplication."""
     context: Mapping[str, Any] = field(default_factory=dict)
     replaces: str = ""
     force: bool = False
@@ -82,7 +82,7 @@ class TurnRequest:
 
     @classmethod
     def of(cls, message: ConversationTurn | ExtendedConversationTurn | str) -> TurnRequest:
-        """The request in a message."""
+        """Return the request in a message."""
         if isinstance(message, str):
             return cls(dump(TurnInput(message)))
         request = cls(message.input, message.id, can_wait=True, is_trusted=message.is_trusted)
@@ -101,7 +101,7 @@ class TurnRequest:
 
     @property
     def extras(self) -> dict[str, Any]:
-        """What distinguishes it from another request with the same input."""
+        """The fields that distinguish this request from another with the same input."""
         return {name: value for name, value in (("context", self.context), ("replaces", self.replaces)) if value}
 
 
@@ -117,7 +117,7 @@ class FailedAnswer:
     """The input in a job's message, which may have only the last answers."""
 
     def has_answers_of(self, given: TurnInput) -> bool:
-        """Whether the answers and the edited arguments are equal. The reason and who has decided may differ."""
+        """Return whether the answers and edited arguments are equal. The reason and the decider may differ."""
         return self.given.answers == given.answers and _arguments_in(self.given) == _arguments_in(given)
 
     @property
@@ -145,14 +145,14 @@ class AnswerTally:
 
 @dataclass(frozen=True)
 class EarlierWork:
-    """What earlier turns and attempts have left that bears on a request."""
+    """The results of earlier turns and attempts that affect a request."""
 
     finished: stored_turns.StoredTurn | None = None
-    """The turn with its id, with all contents."""
+    """The finished turn with the request's id, with all contents."""
     cached: tuple[str, Any] | None = None
     """The digest and the response that ``RecentTurns`` has for its id."""
     tally: AnswerTally | None = None
-    """None unless an open request has approvers."""
+    """The answers so far; None unless an open request has approvers."""
     failed: Sequence[FailedAnswer] = ()
     overtaken_id: str = ""
     """The id of its own job, if that has finished tools at another revision, whose steps it can't replay."""
@@ -162,21 +162,21 @@ class EarlierWork:
 
 @dataclass(frozen=True)
 class TurnStart:
-    """Where an admitted turn starts."""
+    """The starting point of an admitted turn."""
 
     given: TurnInput
-    """For the history: it has the callers' request ids, and each approval is True or False."""
+    """The input for the history: it has the callers' request ids, and each approval is True or False."""
     transcript: Transcript
     state: Any
-    """The adapter's. If the turn replaces another, this and ``transcript`` are rolled back."""
+    """The adapter's state. If the turn replaces another, this and ``transcript`` are rolled back."""
     context: Mapping[str, Any]
-    """That of the exchange's message."""
+    """The context of the message that began the exchange."""
     user: User | None = None
-    """Whom the turn works for: after an approver's decision, still the requester."""
+    """The user whom the turn works for: after an approver's decision, still the requester."""
     decided: tuple[Approval, ...] = ()
     """The records of the approvers' decisions."""
     failed_notes: Mapping[str, Any] | None = None
-    """Those of a failed call with the same answers."""
+    """The notes of a failed call with the same answers."""
     failed_job: FailedAnswer | None = None
     """A failed job with the same answers."""
 
@@ -187,7 +187,7 @@ class TurnStart:
 
     @property
     def failed_journal(self) -> StoredJournal | None:
-        """That of ``failed_job``."""
+        """The journal of ``failed_job``."""
         return None if self.failed_job is None else self.failed_job.journal
 
     @property
@@ -196,14 +196,14 @@ class TurnStart:
         return self.failed_job is not None or self.failed_notes is not None
 
     def continuing(self, failed: Iterable[FailedAnswer]) -> TurnStart:
-        """With the records of those that had its answers."""
-        same = [one for one in failed if one.has_answers_of(self.given)]
-        notes = next((one.notes for one in same if one.notes is not None), None)
-        job = next((one for one in same if one.journal is not None), None)
+        """Return a copy that continues the failed turns with the same answers."""
+        same = [answer for answer in failed if answer.has_answers_of(self.given)]
+        notes = next((answer.notes for answer in same if answer.notes is not None), None)
+        job = next((answer for answer in same if answer.journal is not None), None)
         return replace(self, failed_notes=notes, failed_job=job)
 
     def is_trusted(self, request: TurnRequest) -> bool | None:
-        """Whether the adapter's input is trusted. It need not come from the sender of this request."""
+        """Return whether the adapter's input is trusted. That input need not come from this request's sender."""
         phase = self.phase
         if isinstance(phase, Paused):  # its own input runs again
             return phase.paused.get("is_trusted")
@@ -211,7 +211,7 @@ class TurnStart:
         return False if has_earlier_answers else request.is_trusted
 
     def resumed(self) -> tuple[TurnInput, TurnNotes | None]:
-        """The input for the adapter, and the notes of the paused or failed turn that it continues."""
+        """Return the adapter's input, and the notes of the paused or failed turn that this one continues."""
         given = self.given
         phase = self.phase
         if given.answers is None or isinstance(phase, Idle):
@@ -228,7 +228,7 @@ class TurnStart:
 
 @dataclass(frozen=True)
 class RepeatResponse:
-    """The turn has succeeded already. Its caller gets the dumped response, or else the framework's own."""
+    """The decision to repeat a successful turn's dumped response, or else the framework's own."""
 
     response: dict[str, Any]
     native: Any = None
@@ -236,21 +236,21 @@ class RepeatResponse:
 
 @dataclass(frozen=True)
 class RefuseTurn:
-    """The conversation doesn't take the request."""
+    """The decision to refuse the request."""
 
     error: Exception
 
 
 @dataclass(frozen=True)
 class CollectAnswers:
-    """The turn brings only some answers. The agent doesn't run until none is missing."""
+    """The decision to store partial answers. The agent doesn't run until none is missing."""
 
     tally: AnswerTally
 
 
 @dataclass(frozen=True)
 class RunTurn:
-    """The agent takes the turn."""
+    """The decision to run the agent."""
 
     start: TurnStart
     overruled: tuple[str, ...] = ()
@@ -275,7 +275,7 @@ def admit(
         request: The request for a turn.
         earlier: What the transcript doesn't show.
         state: The adapter's state that belongs to ``transcript``.
-        can_edit_arguments: As the adapter has it.
+        can_edit_arguments: Whether the adapter accepts edited tool arguments.
     """
     if (repeat := _repeat(request, earlier)) is not None:
         return repeat
@@ -296,7 +296,7 @@ def admit(
 
 
 def _repeat(request: TurnRequest, earlier: EarlierWork) -> RepeatResponse | RefuseTurn | None:
-    """None if the request's id is new."""
+    """Return the earlier response or a refusal if the request's id is known, and None if it is new."""
     native = request.native
     if native is not None and earlier.cached is not None:
         digest, response = earlier.cached
@@ -314,7 +314,7 @@ def _repeat(request: TurnRequest, earlier: EarlierWork) -> RepeatResponse | Refu
 
 
 def _after_failures(start: TurnStart, earlier: EarlierWork) -> RunTurn | RefuseTurn:
-    """A turn may run unless it would repeat or contradict tools that have finished."""
+    """Admit the turn unless it would repeat or contradict tools that have finished."""
     if earlier.overtaken_id:
         text = (
             f"turn {earlier.overtaken_id!r} has finished tools, and the conversation has changed since, so another"
@@ -331,7 +331,7 @@ def _after_failures(start: TurnStart, earlier: EarlierWork) -> RunTurn | RefuseT
             " dismiss the requests. A longer retention_s lets later answers continue such a turn"
         )
         return RefuseTurn(AlreadyDecidedError(text) if start.decided else InvalidAnswerError(text))
-    others = [one for one in earlier.failed if not one.has_answers_of(start.given)]
+    others = [answer for answer in earlier.failed if not answer.has_answers_of(start.given)]
     for other in others:
         if not (other.has_only_rejected and may_overrule):
             edited = _arguments_in(other.given)
@@ -341,31 +341,31 @@ def _after_failures(start: TurnStart, earlier: EarlierWork) -> RunTurn | RefuseT
                 " answers and arguments to continue it, or call dismiss(), which keeps those tools if the framework can"
             )
             return RefuseTurn(InvalidAnswerError(text))
-    overruled = [one.turn_id for one in others] + ([] if expired is None else [expired["id"]])
+    overruled = [answer.turn_id for answer in others] + ([] if expired is None else [expired["id"]])
     return RunTurn(start.continuing(earlier.failed), tuple(overruled))
 
 
 def _admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arguments: bool) -> TurnInput:
-    """The request's input, if the conversation can take it now. Raises what ``checked_input`` does."""
+    """Return the request's input if the conversation can take it now. Raises what ``checked_input`` does."""
     given = request.given
     open_ids = () if isinstance(transcript.phase, Idle) else transcript.phase.ids.values()
     if request.native is not None and any(request_id in request.native.answered for request_id in open_ids):
         return given  # the framework checks its own answers
-    requests = [load(InputRequest, one) for one in transcript.requests]
+    requests = [load(InputRequest, dumped) for dumped in transcript.requests]
     return checked_input(given, requests, editable_requests(transcript, can_edit_arguments=can_edit_arguments))
 
 
 def editable_requests(transcript: Transcript, *, can_edit_arguments: bool) -> list[str]:
-    """The ids of the open approvals that take other arguments."""
+    """Return the ids of the open approvals that take other arguments."""
     phase = transcript.phase
     if isinstance(phase, Paused):  # a tool's own `ask` returns only True or False, but an adapter's may apply arguments
         return [public for public, path in phase.ids.items() if path in phase.paused.get("editable", ())]
-    approvals = [one for one in transcript.asked if one.get("kind") == "approval" and one.get("tool")]
-    return [one["id"] for one in approvals] if can_edit_arguments else []
+    approvals = [request for request in transcript.asked if request.get("kind") == "approval" and request.get("tool")]
+    return [request["id"] for request in approvals] if can_edit_arguments else []
 
 
 def checked_input(given: TurnInput, requests: Sequence[InputRequest], editable: Collection[str]) -> TurnInput:
-    """The input with each answer to an approval split into True or False and its ``Decision``.
+    """Return the input with each answer to an approval split into True or False and its ``Decision``.
 
     Raises:
         InputRequiredError: It is a message, and requests are open.
@@ -384,7 +384,7 @@ def checked_input(given: TurnInput, requests: Sequence[InputRequest], editable: 
 
 
 def checked_answers(given: TurnInput, requests: Sequence[InputRequest], editable: Collection[str]) -> TurnInput:
-    """As ``checked_input``, for an input that answers these requests."""
+    """Check the answers to these requests, and split each approval as ``checked_input`` does."""
     answers = dict(given.answers or {})
     decisions = {}
     for request in requests:
@@ -400,30 +400,30 @@ def checked_answers(given: TurnInput, requests: Sequence[InputRequest], editable
 
 
 def waits_for_answers(request_ids: Iterable[str]) -> InputRequiredError:
-    """The error for a message while requests are open."""
+    """Return the error for a message while requests are open."""
     ids = ", ".join(map(repr, request_ids))
     return InputRequiredError(f"the conversation waits for answers to {ids}: answer or dismiss them first")
 
 
 def conflict(turn_id: str) -> JobConflictError:
-    """The error for an id that was used for another request."""
+    """Return the error for an id that was used for another request."""
     return JobConflictError(f"turn {turn_id!r} exists with another message: use another turn_id")
 
 
 def needs_upgrade(feature: str, name: str) -> UnsupportedError:
-    """The error for a feature that the agent's worker is too old for."""
+    """Return the error for a feature that the agent's worker is too old for."""
     return UnsupportedError(f"{feature} needs zmqagents 0.4.0 or later in the workers that host {name!r}: upgrade them")
 
 
 def cannot_keep(name: str) -> UnsupportedError:
-    """The error for an adapter without ``stopped``."""
+    """Return the error for an adapter without ``stopped``."""
     return UnsupportedError(f"{name!r} can't keep a stopped turn: keep=True works for Pydantic AI and LangGraph")
 
 
 def fields_after(
     start: TurnStart, turn: TurnContext, response: TurnResponse, packed_state: Mapping[str, Any], *, is_paused: bool
 ) -> dict[str, Any]:
-    """The fields of the phase after a turn that has ended with requests. ``packed_state`` is that of its start."""
+    """Return the phase's fields after a turn that ended with requests. ``packed_state`` is the state at its start."""
     key = turn.identity.idempotency_key
     revision = start.transcript.revision
     members = {

@@ -23,7 +23,7 @@ is_in_factory = ContextVar("zmqagents_in_factory", default=False)
 
 @contextmanager
 def in_factory() -> Iterator[None]:
-    """The block runs the factory of a hosted agent, so an adapter can tell what it constructs from what it reuses."""
+    """Mark the block as a hosted agent's factory, so that an adapter can tell new objects from reused ones."""
     with setting(is_in_factory, value=True), acting_as(None):  # its agent may go on to serve other users
         yield
 
@@ -35,7 +35,7 @@ def call_factory(factory: Callable[[], Any]) -> Any:
 
 
 def copied(value: Any) -> Any:
-    """As ``copy.deepcopy``, which is several times slower for plain data."""
+    """Return a deep copy, several times faster than ``copy.deepcopy`` for plain data."""
     if type(value) is dict:
         return {key: item if type(item) in _IMMUTABLE else copied(item) for key, item in value.items()}
     if type(value) in (list, JsonList):
@@ -44,7 +44,7 @@ def copied(value: Any) -> Any:
 
 
 def referenced_by(function: Any) -> Iterator[Any]:
-    """The objects that a tool's function is bound to, closes over or names as globals."""
+    """Yield the objects that a tool's function is bound to, closes over or names as globals."""
     if isinstance(function, partial):
         yield from function.args
         yield from function.keywords.values()

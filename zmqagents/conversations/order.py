@@ -1,7 +1,7 @@
 """Keeps the turns of a conversation in order across retries.
 
 The runtime starts an agent's jobs in order, but a job that waits for a retry doesn't hold back later ones. So a turn
-first looks for an earlier one that has started and is unfinished. If there is one, a job stands back until that one
+first looks for an earlier one that has started and is unfinished. If there is one, a job is postponed until that one
 signals, and a call returns its id to the caller, which waits for it.
 
 An attempt that doesn't succeed ends its agent's ``TurnOrder``. So once that has seen no such turn, there is none for as
@@ -32,23 +32,23 @@ _MIN_WAIT_S, _MAX_WAIT_S = 0.5, 30.0  # between checks without a signal, as afte
 
 
 def stop_id(turn: JobStatus) -> str:
-    """An id for the job that keeps this turn. It gives that job the turn's place in the order."""
+    """Return an id for the job that keeps this turn. It gives that job the turn's place in the order."""
     return f"{_STOP_PREFIX}{turn.submitted.isoformat(timespec='microseconds')} {environment.current.token_hex(4)}"
 
 
 def is_turn(job: Job) -> bool:
-    """Whether a conversation's job is a turn, rather than the job that keeps a stopped one."""
+    """Return whether a conversation's job is a turn, rather than the job that keeps a stopped one."""
     return _STOP_ID.fullmatch(job.id) is None
 
 
 async def jobs_in_line(runtime: ZmqAgentRuntime, agent: AgentId) -> list[Job]:
-    """The unfinished jobs that later ones wait for, in their order: turns that have had an attempt, and stops."""
+    """Return the unfinished jobs that later ones wait for, in order: turns that have had an attempt, and stops."""
     jobs = [job async for job in runtime.jobs(agent, state=UNFINISHED)][::-1]
     return sorted((job for job in jobs if not is_turn(job) or _status(job).started is not None), key=_place)
 
 
 def _place(job: Job) -> tuple[datetime, bool]:
-    """A stop comes just before its turn, which it cancels."""
+    """Return a job's sort key. A stop comes just before the turn that it cancels."""
     stop = _STOP_ID.fullmatch(job.id)
     return (_status(job).submitted, True) if stop is None else (datetime.fromisoformat(stop[1]), False)
 
@@ -58,7 +58,7 @@ def _status(job: Job) -> JobStatus:
 
 
 async def wake(jobs: list[Job]) -> None:
-    """Let the first of these check whether it is next. If a turn is running, it does so after that."""
+    """Signal the first of these jobs to check whether it is next, once any running turn has ended."""
     for job in jobs[:1]:
         if _status(job).started is not None:  # else it is a stop that is due anyway
             with suppress(JobError):  # it has just been cancelled
@@ -72,7 +72,7 @@ class TurnOrder:
         self._is_clear = False
 
     async def ahead_of_call(self, runtime: ZmqAgentRuntime, agent: AgentId) -> str:
-        """The id of the turn that a call has to wait for; empty if there is none."""
+        """Return the id of the turn that a call has to wait for; empty if there is none."""
         if self._is_clear or runtime.config.state is None:
             return ""
         jobs = await jobs_in_line(runtime, agent)
@@ -80,7 +80,7 @@ class TurnOrder:
         return jobs[-1].id if jobs else ""
 
     async def wait_as_job(self, runtime: ZmqAgentRuntime, agent: AgentId, job_id: str) -> None:
-        """Return when no earlier turn is unfinished. Otherwise the job stands back, and runs again later."""
+        """Postpone the running job if an earlier turn is unfinished."""
         if self._is_clear:
             return
         jobs = await jobs_in_line(runtime, agent)

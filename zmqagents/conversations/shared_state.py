@@ -75,7 +75,7 @@ def check_fields(model: type[BaseModel], values: Mapping[str, Any]) -> None:
     except ValidationError as error:
         # The other fields are missing here, so a validator of the whole model can't judge unless there are none.
         is_whole = len(values) == len(model.model_fields)
-        if own := [one for one in error.errors() if is_whole or (one["loc"] and one["loc"][0] in values)]:
+        if own := [detail for detail in error.errors() if is_whole or (detail["loc"] and detail["loc"][0] in values)]:
             raise refusal(own) from None
 
 

@@ -21,7 +21,7 @@ MIN_DISTINCT_CHARS = 12  # a shorter text, such as "not found" or "7", also occu
 
 
 class ToolErrors:
-    """Those of one attempt at a turn."""
+    """The error texts of the tools in one attempt at a turn."""
 
     def __init__(self) -> None:
         self._texts: set[str] = set()
@@ -32,23 +32,23 @@ class ToolErrors:
             text = block.get("text") if isinstance(block, dict) else block
             if isinstance(text, str) and (text := text.strip()):
                 escaped = (repr(text), json.dumps(text), json.dumps(text, ensure_ascii=False))
-                self._texts.update([text], (one[1:-1] for one in escaped))
+                self._texts.update([text], (quoted[1:-1] for quoted in escaped))
 
     def within(self, data: Any) -> list[str]:
-        """The noted texts that this JSON data contains."""
+        """Return the noted texts that this JSON data contains."""
         if not self._texts:
             return []
         strings = list(_strings(data))
-        return sorted(text for text in self._texts if any(text in one for one in strings))
+        return sorted(text for text in self._texts if any(text in string for string in strings))
 
     def noted(self, response: dict[str, Any]) -> dict[str, Any]:
-        """A dumped response, with a note if it needs one."""
+        """Return a dumped response with a note of the error texts that it contains, if any."""
         found = self.within([response.get("text"), response.get("output"), response.get("messages")])
         return {**response, NOTE: found} if found else response
 
 
 def masked(data: Any, texts: Sequence[str]) -> Any:
-    """JSON data without these texts."""
+    """Return JSON data with these texts replaced by ``MASK``."""
     if not texts:
         return data
     if isinstance(data, dict):

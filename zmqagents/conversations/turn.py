@@ -37,11 +37,11 @@ class Turn:
     id: str
     """The caller's ``turn_id``, or else the id of the message."""
     origin: str = field(default="", repr=False)
-    """In a turn that answers requests, it stands for them. Answering again after a failure takes another id."""
+    """The key of the requests that the turn answers, if any. Answering again after a failure takes another id."""
     context: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
     """The JSON data that the caller passed as ``context``. The model doesn't see it."""
     user: User | None = field(default_factory=current_user, repr=False, compare=False)
-    """Whom the turn works for, as ``current_user()``; None if nobody was named."""
+    """The user whom the turn works for, as ``current_user()``; None if nobody was named."""
 
     @property
     def idempotency_key(self) -> str:
@@ -68,17 +68,17 @@ def current_turn() -> Turn:
 
 
 def agent_type(name: str) -> str:
-    """The agent type of a name, which may have characters that AutoGen's types can't have: Research_Agent."""
+    """Return a name as an agent type, with an underscore for each character that AutoGen forbids."""
     return re.sub(r"[^\w.-]", "_", name)
 
 
 def conversation_type(name: str) -> str:
-    """The agent type of the conversations of an Agent Framework agent, whose own type serves callers' sessions."""
+    """Return the type of an Agent Framework agent's conversations. The agent's own type serves callers' sessions."""
     return f"{agent_type(name)}.conversations"
 
 
 def check_turn_id(turn_id: object) -> str:
-    """Raises TypeError or ValueError unless it is a non-empty string."""
+    """Return the turn id. Raises TypeError or ValueError unless it is a non-empty string."""
     if not isinstance(turn_id, str):
         raise TypeError(f"turn_id={turn_id!r:.80}: write a string, such as the id of the user's message")
     if not turn_id:
@@ -87,7 +87,7 @@ def check_turn_id(turn_id: object) -> str:
 
 
 def digest_of(value: Any) -> str:
-    """A hash of plain data."""
+    """Return a hash of plain data."""
     return hashlib.blake2b(json.dumps(value, default=repr).encode(), digest_size=16).hexdigest()
 
 
@@ -98,11 +98,11 @@ class TurnToken(CancellationToken):
         super().__init__()
         self._turn = _turn.get()
         self._tasks: list[asyncio.Task[Any]] = []
-        """The newest first."""
+        """The tasks that work on the turn, newest first."""
         self._shared: dict[ContextVar[Any], Any] = {}
         self._outcome: asyncio.Future[Any] | None = None
         self.user: User | None = None
-        """The turn's, while it runs: a task that it leaves behind may go on to serve others."""
+        """The turn's user, only while it runs: a task that it leaves behind may go on to serve others."""
 
     @property
     def is_running(self) -> bool:
@@ -121,7 +121,7 @@ class TurnToken(CancellationToken):
         return self._outcome is not None and self._outcome.cancel()
 
     def add_callback(self, callback: Callable[[], None]) -> None:
-        """A callback that raises neither keeps the others from running, nor replaces the turn's own error."""
+        """Add a cancellation callback. If it raises, the others still run, and the turn keeps its own error."""
 
         def guarded() -> None:
             try:
@@ -132,13 +132,16 @@ class TurnToken(CancellationToken):
         super().add_callback(guarded)
 
     def link_future(self, future: asyncio.Future[Any]) -> asyncio.Future[Any]:
-        """AutoGen's MCP tools pass a coroutine here, which has no ``cancel``; it ends with the task that awaits it."""
+        """Cancel a future together with the turn.
+
+        AutoGen's MCP tools pass a coroutine, which has no ``cancel``; it ends with the task that awaits it.
+        """
         if hasattr(future, "cancel"):
             self.add_callback(future.cancel)  # type: ignore[arg-type]
         return future
 
     def cause_of(self, error: Exception) -> Exception:
-        """The exception that the framework has wrapped in this one; else ``error``."""
+        """Return the exception that the framework has wrapped in this one; else ``error``."""
         return error
 
     @contextmanager
@@ -152,7 +155,7 @@ class TurnToken(CancellationToken):
 
     @contextmanager
     def including_this_task(self) -> Iterator[None]:
-        """The current task works on the turn during the block."""
+        """Count the current task as part of the turn during the block."""
         if self.is_cancelled():
             raise asyncio.CancelledError
         has_own_context = _turn.get() is not self._turn  # a runtime has started this task

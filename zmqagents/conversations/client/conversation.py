@@ -66,7 +66,7 @@ class Conversation:
     """
 
     _is_trusted: ClassVar[bool] = True
-    """False where the turns come from HTTP clients."""
+    """Whether the turns' input is trusted; False if it comes from HTTP clients."""
 
     def __init__(self, runtime: ZmqAgentRuntime, name: str, id: str) -> None:  # noqa: A002
         if not hasattr(runtime, "send_message"):
@@ -146,7 +146,7 @@ class Conversation:
         timeout_s: float | None = None,
         user: User | str | None = None,
     ) -> AsyncIterator[TurnPart | TurnResponse]:
-        """As ``send``, but yield the turn's parts, and finally its response. Closing the iterator cancels the turn."""
+        """Take a turn like ``send``, yielding its parts and then its response. Closing the iterator cancels it."""
         message = self._message(_input(text, files, data, answers), turn_id, context, replaces, force=force)
         while True:
             with self._explaining_refusal(message):
@@ -166,7 +166,7 @@ class Conversation:
 
     @contextmanager
     def _explaining_refusal(self, message: Message) -> Iterator[None]:
-        """A worker of release 0.3.0 says only that it doesn't know the message's class."""
+        """Raise UnsupportedError instead of the unknown-class error from a worker of release 0.3.0."""
         try:
             yield
         except SerializationError as error:
@@ -404,7 +404,10 @@ class Conversation:
         return await query(self._runtime, await self.agent_id(), asked)
 
     async def _find_job(self, turn_id: str) -> Job:
-        """A turn for Agent Framework is under the agent's own type if it was submitted before any host was known."""
+        """Return a turn's job, whichever of the two agent types has it.
+
+        A turn for Agent Framework is under the agent's own type if it was submitted before any host was known.
+        """
         agent = await self.agent_id()
         job = self._runtime.job(agent, turn_id)
         if agent.type == agent_type(self.name) and self._agent is not None:
@@ -436,7 +439,7 @@ class SubmittedTurn(TurnHandle[TurnResponse]):
         self.listed_status = None if job is None else job.listed_status
         """The status when ``Conversation.turns`` listed the turn; None for other handles."""
         self.cursor = None if job is None else job.cursor
-        """Pass it to ``Conversation.turns`` as ``after`` to continue that listing."""
+        """The position in that listing. Pass it to ``Conversation.turns`` as ``after`` to continue."""
 
     def __repr__(self) -> str:
         return f"SubmittedTurn({self.conversation!r}, {self.id!r})"
@@ -494,13 +497,13 @@ def _check_against(view: ConversationView, request: TurnRequest, name: str, agen
     if request.replaces:  # which drops the open requests
         return
     given = load(TurnInput, request.input)
-    requests = [load(InputRequest, one) for one in view.requests]
-    if given.answers and any(one.approvers is not None for one in requests):
-        requests = [one for one in requests if one.id in given.answers] or requests
+    requests = [load(InputRequest, dumped) for dumped in view.requests]
+    if given.answers and any(asked.approvers is not None for asked in requests):
+        requests = [asked for asked in requests if asked.id in given.answers] or requests
         requester = None if view.requester is None else User(view.requester)
-        for one in requests:
-            if one.approvers is not None and one.id in given.answers:
-                Guard(one.id, one.approvers, requester, str(agent)).check(user)
+        for asked in requests:
+            if asked.approvers is not None and asked.id in given.answers:
+                Guard(asked.id, asked.approvers, requester, str(agent)).check(user)
     checked = checked_input(given, requests, view.editable)
     if view.can_keep is None and checked.answers != given.answers:
         raise needs_upgrade("an approval with a reason", name)

@@ -37,7 +37,7 @@ KEEP_RETENTION_S = 60.0  # for its submitter to read the result
 
 
 def check_runtime(runtime: object) -> None:
-    """Raises TypeError unless it is a runtime, or a wrapper of one."""
+    """Raise TypeError unless the argument is a runtime, or a wrapper of one."""
     if not hasattr(runtime, "send_message"):
         raise TypeError(
             f"RemoteAgent needs a ZmqAgentRuntime, not {type(runtime).__name__}. With a BlockingClient, use its method"
@@ -46,7 +46,7 @@ def check_runtime(runtime: object) -> None:
 
 
 async def is_hosted(runtime: ZmqAgentRuntime, type_name: str) -> bool:
-    """Whether a host of the type is known now."""
+    """Return whether a host of the type is known now."""
     try:
         await runtime.wait_for_agents(type_name, timeout_s=0)
     except TimeoutError:
@@ -66,7 +66,7 @@ async def query(runtime: ZmqAgentRuntime, agent: AgentId, message: ConversationQ
 
 
 async def answering_job(runtime: ZmqAgentRuntime, agent: AgentId, view: ConversationView) -> Job | None:
-    """The latest job that has begun to answer the open requests, and has not succeeded. It may have run their tools."""
+    """Return the latest job that began to answer the open requests without succeeding. It may have run their tools."""
     ids = {request["id"] for request in view.requests}
     with suppress(StateError):  # without a store there is none
         async for job in runtime.jobs(agent, state=(*order.UNFINISHED, "failed", "cancelled")):
@@ -81,7 +81,7 @@ async def answering_job(runtime: ZmqAgentRuntime, agent: AgentId, view: Conversa
 
 
 def check_can_keep(view: ConversationView, name: str) -> None:
-    """Raises UnsupportedError unless the conversation takes ``keep=True``."""
+    """Raise UnsupportedError unless the conversation supports ``keep=True``."""
     if view.can_keep is None:
         raise needs_upgrade("keep=True", name)
     if not view.can_keep:
@@ -164,7 +164,7 @@ class TurnHandle(Generic[ResponseT]):
 
 
 async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
-    """``cancel(keep=True)``; see ``hosting/stopping.py``."""
+    """Cancel a turn with ``keep=True``; see ``hosting/stopping.py``."""
     status = await job.status()
     agent = job.agent
     view = None
@@ -186,7 +186,7 @@ async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
     )
     is_cancelled = await job.cancel()
     jobs = await order.jobs_in_line(runtime, agent)
-    is_behind = any(one.id == stop_id for one in jobs[1:])
+    is_behind = any(later.id == stop_id for later in jobs[1:])
     is_stopped = is_cancelled or status.state == "failed"
     if view is None or is_behind:
         return is_stopped

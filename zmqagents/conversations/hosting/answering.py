@@ -42,7 +42,7 @@ FAILED: tuple[JobState, ...] = ("failed", "cancelled")
 async def failed_job(
     runtime: AgentRuntime, agent: AgentId, request_ids: Collection[str], states: tuple[JobState, ...] = FAILED
 ) -> FailedAnswer | None:
-    """The latest job in these states that has answered these requests and finished tools."""
+    """Return the latest job in these states that has answered these requests and finished tools."""
     if not request_ids or not isinstance(runtime, ZmqAgentRuntime) or runtime.config.state is None:
         return None
     try:
@@ -69,7 +69,7 @@ async def failed_job(
 async def failed_answers(
     runtime: AgentRuntime, agent: AgentId, phase: ConversationPhase, states: tuple[JobState, ...] = FAILED
 ) -> list[FailedAnswer]:
-    """The latest job in these states, and the latest call, that have answered the open requests and finished tools."""
+    """Return the latest job in these states, and the latest call, that answered the requests and finished tools."""
     if isinstance(phase, Idle):
         return []
     job = await failed_job(runtime, agent, phase.ids, states)
@@ -80,7 +80,7 @@ async def failed_answers(
 
 
 async def expired_job(runtime: AgentRuntime, agent: AgentId, phase: ConversationPhase) -> AnsweringJob | None:
-    """The phase's ``AnsweringJob``, if its steps are no longer stored."""
+    """Return the phase's ``AnsweringJob``, if its steps are no longer stored."""
     job = phase.job
     if job is None or not isinstance(runtime, ZmqAgentRuntime):
         return None
@@ -93,7 +93,7 @@ async def expired_job(runtime: AgentRuntime, agent: AgentId, phase: Conversation
 
 
 def answering_job(start: TurnStart) -> AnsweringJob | None:
-    """The running job, if it answers; None in a call, and for a message."""
+    """Describe the running job if it brings answers. Returns None in a call, and for a message."""
     run = current_job.current_run()
     answers = start.given.answers
     if run is None or answers is None:
@@ -103,7 +103,7 @@ def answering_job(start: TurnStart) -> AnsweringJob | None:
 
 
 def has_finished_tools(turn: TurnContext) -> bool:
-    """Whether a tool has finished in the running job: in this attempt, an earlier one, or a job that it continues."""
+    """Return whether a tool has finished in any attempt of the running job, or in a job that it continues."""
     if turn.notes.is_legacy and current_job.has_stored_steps():  # any step of release 0.3.0 may be a tool
         return True
     is_noted = any(isinstance(note, dict) and "has_tools" in note for note in current_job.notes())
@@ -111,7 +111,7 @@ def has_finished_tools(turn: TurnContext) -> bool:
 
 
 async def journal_for(start: TurnStart, revision: int) -> TurnJournal | None:
-    """The journal of an admitted turn, with the steps of a failed job that it continues. Raises InvalidAnswerError."""
+    """Return a turn's journal, with the steps of a failed job that it continues. Raises InvalidAnswerError."""
     job = start.failed_job
     if not current_job.is_recording():
         return None if job is None else StoredSteps(job.journal)
@@ -125,7 +125,7 @@ async def journal_for(start: TurnStart, revision: int) -> TurnJournal | None:
 
 
 def after_failure(transcript: Transcript, start: TurnStart, turn: TurnContext, *, is_job: bool) -> Transcript:
-    """The transcript with what the next answer needs of this turn, which has failed or was cancelled."""
+    """Return the transcript with what the next answer needs from this failed or cancelled turn."""
     is_idle = isinstance(start.phase, Idle) or isinstance(transcript.phase, Idle)  # a tool may have dismissed them
     notes = None if is_idle else turn.notes_after_failure()
     if notes is None:
@@ -143,6 +143,6 @@ def after_failure(transcript: Transcript, start: TurnStart, turn: TurnContext, *
 
 
 def furthest(failed: Sequence[FailedAnswer], start: TurnStart) -> tuple[FailedAnswer, TurnStart]:
-    """The answer whose tools a stop or a dismissal keeps, and the start that replays it."""
-    answer = min(failed, key=lambda one: one.has_only_rejected)
+    """Return the answer whose tools a stop or a dismissal keeps, and the start that replays it."""
+    answer = min(failed, key=lambda candidate: candidate.has_only_rejected)
     return answer, replace(start, given=answer.given).continuing(failed)

@@ -63,7 +63,7 @@ class Approvers:
     """The argument ``approvers_see_message`` of ``host``."""
 
     def assigned(self, request: InputRequest) -> InputRequest:
-        """With the group that ``host`` names for its tool, unless it has one."""
+        """Return the request with the approvers that ``host`` names for its tool, unless it has its own."""
         return replace(request, approvers=request.approvers or self.by_tool.get(request.tool or ""))
 
     def published(self, request: InputRequest, public_id: str, expires: datetime | None) -> InputRequest:
@@ -75,8 +75,8 @@ class Approvers:
         return approvals.approval_id(self._records.clock.now_ms(), str(self.agent), request_id)
 
     def guarded_in(self, transcript: Transcript) -> list[InputRequest]:
-        """Its requests that have approvers, decided or not. A deploy may have added them since it asked."""
-        requests = (self.assigned(load(InputRequest, one)) for one in transcript.asked)
+        """Return the requests that have approvers, decided or not. A deploy may have added approvers since."""
+        requests = (self.assigned(load(InputRequest, asked)) for asked in transcript.asked)
         return [request for request in requests if request.approvers is not None]
 
     @property
@@ -92,7 +92,7 @@ class Approvers:
     # -- the inbox -----------------------------------------------------------------------------------------------------
 
     def changes(self, old: Transcript, new: Transcript, decided: Sequence[Approval] = ()) -> list[Write]:
-        """What makes the inbox follow a new transcript. Raises StateError or MessageTooLargeError."""
+        """Return the writes that update the inbox for a new transcript. Raises StateError or MessageTooLargeError."""
         before = {request.id for request in self.guarded_in(old)}
         after = {request.id: request for request in self.guarded_in(new)}
         writes = {self._key(gone): Write(self._key(gone), None, None) for gone in before - after.keys()}
@@ -117,20 +117,22 @@ class Approvers:
 
     async def withdraw_stale(self, answered: Collection[str], transcript: Transcript) -> None:
         """Delete the records of requests that the conversation has lost, as when its state was replaced."""
-        strays = [self._key(one) for one in answered if all(one != asked["id"] for asked in transcript.asked)]
+        stale_keys = [self._key(name) for name in answered if all(name != asked["id"] for asked in transcript.asked)]
         run = current_run()
-        if run is not None and strays:
-            found = await self._read(strays)
-            named = [one.approval for one in found if one is not None and _names(one.approval, run.key)]
-            if deletions := [one.deletion() for one in named if one.stage != "closed"]:
+        if run is not None and stale_keys:
+            found = await self._read(stale_keys)
+            named = [
+                request.approval for request in found if request is not None and _is_bound_to(request.approval, run.key)
+            ]
+            if deletions := [approval.deletion() for approval in named if approval.stage != "closed"]:
                 await self._write(deletions)
 
     async def close_expired(self, transcript: Transcript) -> None:
         """Make the records of the open requests refuse decisions, also from a process whose clock is behind."""
         while True:  # until no approver has changed a record in between
             found = await self._read([self._key(request.id) for request in self.guarded_in(transcript)])
-            unclosed = [one.approval for one in found if one is not None and one.approval.deadline_ms]
-            if await self._write([structs.replace(one, deadline_ms=0).write() for one in unclosed]):
+            unclosed = [request.approval for request in found if request is not None and request.approval.deadline_ms]
+            if await self._write([structs.replace(approval, deadline_ms=0).write() for approval in unclosed]):
                 return
 
     async def _read(self, keys: Sequence[str]) -> list[OpenRequest | None]:
@@ -172,48 +174,52 @@ class Approvers:
                 return tally
 
     async def bound_to(self, turn_id: str, given: TurnInput, transcript: Transcript) -> AnswerTally:
-        """As ``bind``, to replay a cancelled turn, in which no tool begins. It changes no record."""
+        """Return the answers bound to a cancelled turn, for a replay that starts no tool. No record changes."""
         self._answers_in(given, transcript)
         job_key = key_of(str(self.agent), Kind.JOB, turn_id)
         stored = await self._stored(transcript)
-        tally = self._tally(given, transcript, [one for one in stored if _names(one.approval, job_key)])
+        tally = self._tally(
+            given, transcript, [request for request in stored if _is_bound_to(request.approval, job_key)]
+        )
         if tally.missing:
             raise InvalidAnswerError(f"turn {turn_id!r} has not had all answers")
         return tally
 
     async def declined(self, transcript: Transcript) -> AnswerTally:
         """Return the answers at the deadline: those that were collected, and a refusal of every other approval."""
-        standing = [one for one in await self._stored(transcript) if one.approval.stage == "collected"]
-        defaults = {one["id"]: deadlines.DECLINE for one in transcript.asked if one.get("kind") == "approval"}
+        standing = [request for request in await self._stored(transcript) if request.approval.stage == "collected"]
+        defaults = {asked["id"]: deadlines.DECLINE for asked in transcript.asked if asked.get("kind") == "approval"}
         return self._tally(TurnInput(), transcript, standing, defaults)
 
     def _answers_in(self, given: TurnInput, transcript: Transcript) -> Mapping[str, Any]:
         answers = given.answers
         if answers is None:
-            raise waits_for_answers(one["id"] for one in transcript.requests)
+            raise waits_for_answers(request["id"] for request in transcript.requests)
         if not answers:
             raise InvalidAnswerError("the answers are empty")
         own = transcript.collected.keys()
-        if unknown := answers.keys() - ({one["id"] for one in transcript.asked} - own):
+        if unknown := answers.keys() - ({request["id"] for request in transcript.asked} - own):
             raise InvalidAnswerError(f"{sorted(unknown)!r:.200} are not among the open requests")
         return answers
 
     async def _stored(self, transcript: Transcript) -> list[OpenRequest]:
-        """The records of its requests. One that was made before its tool had approvers enters the inbox now."""
+        """Return the requests' records, creating any for a request made before its tool had approvers."""
         guarded = self.guarded_in(transcript)
         while True:
             found = await self._read([self._key(request.id) for request in guarded])
-            unfiled = [request for request, one in zip(guarded, found, strict=True) if one is None]
+            unfiled = [request for request, record in zip(guarded, found, strict=True) if record is None]
             if not unfiled:
-                return [one for one in found if one is not None]
+                return [record for record in found if record is not None]
             await self._write([self._filing(request, transcript) for request in unfiled])
 
     async def _standing(
         self, stored: Sequence[OpenRequest], answers: Mapping[str, Any], run: JobRun | None
     ) -> list[OpenRequest]:
-        """The decisions that this turn may act on. One that another job is about to bring is left to that job."""
-        own = [one for one in stored if run is not None and _names(one.approval, run.key, run.created_us)]
-        standing = [one for one in own if one.approval.job == run or one.approval.stage == "collected"]
+        """Return the decisions that this turn may act on, except any that another job is about to bring."""
+        own = [
+            record for record in stored if run is not None and _is_bound_to(record.approval, run.key, run.created_us)
+        ]
+        standing = [record for record in own if record.approval.job == run or record.approval.stage == "collected"]
         if own and not standing:
             raise InvalidAnswerError("retrying a turn voids its decisions: its requests are back with their approvers")
         for request in stored:
@@ -245,12 +251,16 @@ class Approvers:
         guarded = {request.id for request in self.guarded_in(transcript)}
         own = {name: answer for name, answer in (given.answers or {}).items() if name not in guarded}
         collected = {**transcript.collected, **own}
-        answers = {**(defaults or {}), **collected, **{one.approval.name: one.content.answer for one in standing}}
-        requests = [self.assigned(load(InputRequest, one)) for one in transcript.asked]
+        answers = {
+            **(defaults or {}),
+            **collected,
+            **{record.approval.name: record.content.answer for record in standing},
+        }
+        requests = [self.assigned(load(InputRequest, asked)) for asked in transcript.asked]
         answered = [request for request in requests if request.id in answers]
         checked = checked_answers(TurnInput(answers=answers), answered, self._editable(transcript))
         decisions = dict(checked.decisions)
-        for approval in (one.approval for one in standing):
+        for approval in (record.approval for record in standing):
             if approval.verdict is not None:
                 decision = decisions.get(approval.name, Decision())
                 when = time_of(approval.verdict.decided_ms)
@@ -259,18 +269,19 @@ class Approvers:
             given=replace(checked, decisions=decisions),
             missing=tuple(request for request in requests if request.id not in answers),
             collected=collected,
-            decided=tuple(one.approval for one in standing),
+            decided=tuple(record.approval for record in standing),
         )
 
-    # -- precedents ----------------------------------------------------------------------------------------------------
+    # -- used decisions ------------------------------------------------------------------------------------------------
 
     async def used_decisions(self, transcript: Transcript) -> list[UsedDecision]:
-        """The decisions on its open requests under which tools may have finished."""
+        """Return the decisions on the open requests under which tools may have finished."""
         found = await self._read([self._key(request.id) for request in self.guarded_in(transcript)])
-        return [one.content.used_decision for one in found if one is not None and one.content.used_decision is not None]
+        decisions = (request.content.used_decision for request in found if request is not None)
+        return [decision for decision in decisions if decision is not None]
 
     async def mark_decisions_used(self, start: TurnStart) -> list[Write]:
-        """The agent is about to act on the turn's decisions. Returns the argument for ``unmark_decisions``.
+        """Mark the turn's decisions as used before the agent acts, and return the writes for ``unmark_decisions``.
 
         Raises:
             AlreadyDecidedError: An earlier turn has acted on them, and its steps are lost.
@@ -288,8 +299,8 @@ class Approvers:
                 earlier = request.content.used_decision
                 if earlier is not None and not start.has_earlier_steps and not await self._has_job(earlier):
                     raise approvals.steps_are_lost(earlier)
-                precedent = earlier or UsedDecision(request.approval.verdict, request.content.answer, run)
-                content = structs.replace(request.content, used_decision=structs.replace(precedent, job=run))
+                used = earlier or UsedDecision(request.approval.verdict, request.content.answer, run)
+                content = structs.replace(request.content, used_decision=structs.replace(used, job=run))
                 write = request.approval.write(content)
                 writes.append(write)
                 if earlier is None and write.record is not None:
@@ -299,15 +310,15 @@ class Approvers:
                 return revocations
 
     async def unmark_decisions(self, revocations: Sequence[Write]) -> None:
-        """The turn has failed before any tool had finished, so its requests take any decision again."""
+        """Let the requests take any decision again, after a turn that failed before any tool had finished."""
         try:
             await self._write(revocations)
         except StateError as error:  # it must not replace the turn's own exception
             logger.warning("the requests of %s take only the same decisions again: %s", self.agent, error)
 
-    async def _has_job(self, precedent: UsedDecision) -> bool:
+    async def _has_job(self, decision: UsedDecision) -> bool:
         try:
-            return await approvals.job_of(self._records.store, precedent.job) is not None
+            return await approvals.job_of(self._records.store, decision.job) is not None
         except StoreError as error:
             raise StateStoreError(f"could not read the approvals of {self.agent}: {error}") from error
 
@@ -319,7 +330,7 @@ def _message_of(transcript: Transcript) -> str:
     return shown.encode(errors="replace").decode()  # the record can't hold a lone surrogate
 
 
-def _names(approval: Approval, job_key: str, created_us: int | None = None) -> bool:
-    """Whether its decision is bound to this job, in any run."""
+def _is_bound_to(approval: Approval, job_key: str, created_us: int | None = None) -> bool:
+    """Return whether the approval's decision is bound to this job, in any run."""
     job = approval.job
     return job is not None and job.key == job_key and created_us in (None, job.created_us)

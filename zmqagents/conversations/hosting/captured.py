@@ -67,17 +67,17 @@ class Captures:
     def __init__(self, agent: object, first: Captures | None = None) -> None:
         self._shared: Mapping[int, object] = {} if first is None else first._objects  # noqa: SLF001
         self._objects: dict[int, object] = {}
-        """By id. It retains them, so that no id comes to stand for another object."""
+        """The visited objects by id, retained so that no id is reused."""
         self.state = ""
-        """Describes something that the agent would lose; empty if there is nothing."""
+        """A description of some state that the agent would lose; empty if there is none."""
         self.readers: dict[str, list[Callable[[], object]]] = {}
         """Functions that return the application's own state, by its description."""
         self.varying = ""
-        """Describes a captured immutable value that the first result lacks; empty if there is none."""
+        """A description of a captured immutable value that the first result lacks; empty if there is none."""
         self._constants: set[object] = set()
         self._first_constants = None if first is None else first._constants  # noqa: SLF001
         self._pending: list[tuple[object, str]] = [(agent, "the factory")]
-        """Each object with the application's code that has captured it; empty if a framework's object has it."""
+        """The objects to visit, each with the application code that captured it; empty if a framework holds it."""
         self._agent = agent
         self._walk()
 
@@ -150,7 +150,7 @@ class Captures:
         cls: Any = type(value)  # mypy takes no class for Hashable
         bases = _framework_bases(cls)
         if not bases:
-            # What else a framework's object has is its own, such as a lock or an HTTP client.
+            # Anything else that a framework's object holds is internal, such as a lock or an HTTP client.
             if captor or (callable(value) and _application_methods(cls)):
                 self._found(f"a {cls.__name__}" + (f" that {captor} uses" if captor else ""), lambda: value)
             return
@@ -177,7 +177,7 @@ class Captures:
                 for attribute in sorted(assigned):
                     self._found(f"the attribute {attribute!r} of {owner}", partial(attributes.get, attribute))
             # A method can also change what a constructor or a field has stored.
-            self._add((attributes[one] for one in method.__code__.co_names if one in attributes), owner)
+            self._add((attributes[used] for used in method.__code__.co_names if used in attributes), owner)
 
 
 def _contents_of(cell: CellType) -> object:
@@ -187,7 +187,10 @@ def _contents_of(cell: CellType) -> object:
 
 
 def _is_frameworks(function: FunctionType) -> bool:
-    """By its globals, since a decorator copies ``__module__``. Our own wrappers hold nothing of a conversation."""
+    """Return whether a function belongs to a framework or to this library, whose wrappers hold no conversation state.
+
+    The check reads its globals, since a decorator copies ``__module__``.
+    """
     return str(function.__globals__.get("__name__")).startswith((*_FRAMEWORKS, "zmqagents."))
 
 
@@ -198,12 +201,14 @@ def _framework_bases(cls: type[Any]) -> frozenset[str]:
 
 @lru_cache(maxsize=1_024)
 def _application_methods(cls: type[Any]) -> tuple[tuple[str, FunctionType], ...]:
-    """The methods that the application has written, in the class and in its bases below any of a framework."""
+    """Return the methods that the application has defined in the class and its bases, below any framework class."""
     return tuple((name, method) for base in _application_classes(cls) for name, method in _methods(base))
 
 
 def _application_classes(cls: type[Any]) -> Iterator[type[Any]]:
-    library = {one for base in cls.__mro__ if str(base.__module__).startswith(_FRAMEWORKS) for one in base.__mro__}
+    library = {
+        ancestor for base in cls.__mro__ if str(base.__module__).startswith(_FRAMEWORKS) for ancestor in base.__mro__
+    }
     for base in cls.__mro__:
         if base not in library and str(base.__module__).partition(".")[0] not in ("zmqagents", "typing", "pydantic"):
             yield base
@@ -219,6 +224,8 @@ def _methods(cls: type[Any]) -> Iterator[tuple[str, FunctionType]]:
 
 @lru_cache(maxsize=1_024)
 def _assigned(code: CodeType, operation: str) -> frozenset[str]:
-    """The names that this code, or a function in it, assigns with this operation."""
-    names = {one.argval for one in dis.get_instructions(code) if one.opname == operation}
-    return frozenset(names.union(*(_assigned(one, operation) for one in code.co_consts if isinstance(one, CodeType))))
+    """Return the names that this code, or a function in it, assigns with this operation."""
+    names = {instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == operation}
+    return frozenset(
+        names.union(*(_assigned(inner, operation) for inner in code.co_consts if isinstance(inner, CodeType)))
+    )

@@ -47,7 +47,7 @@ REPEAT_MS = 5_000  # for so long, a user can't write after the declining turn ha
 
 
 class Deadline(NamedTuple):
-    """When some requests expire, and the id of the first."""
+    """The time at which some requests expire, and the id of the first request."""
 
     due_ms: int
     request_id: str
@@ -81,7 +81,8 @@ def may_decline(transcript: Transcript, adapter: Adapter[Any]) -> bool:
     if isinstance(phase, Idle) or phase.expiry is not None:
         return False
     return all(
-        one.get("kind") == "approval" and adapter.can_decline(phase.ids[one["id"]]) for one in transcript.requests
+        request.get("kind") == "approval" and adapter.can_decline(phase.ids[request["id"]])
+        for request in transcript.requests
     )
 
 

@@ -34,7 +34,7 @@ class LoadedConversation(HostedAgent, Evictable):
     state_key: ClassVar[str] = "agent"
     """The member of the stored state that the application's ``migrate`` converts."""
     _summarize = staticmethod(summary_of)
-    """For ``summarizer_of``."""
+    """The function that ``summarizer_of`` finds for this class."""
 
     def __init__(self, source: AgentSource, name: str) -> None:
         super().__init__(source.first.description or f"The agent {name}")
@@ -42,11 +42,11 @@ class LoadedConversation(HostedAgent, Evictable):
         self._name = name
         self._adapter: Adapter[Any] | None = None
         self._creating = asyncio.Lock()
-        """An interleaved handler may need the adapter while a turn waits for an asynchronous factory."""
+        """The lock for creating the adapter: an interleaved handler may need it while a turn awaits the factory."""
         self._was_aborted = False
         """Whether the adapter may be at another point than the snapshot, and has to recover first."""
         self._abandoned: TurnToken | None = None
-        """That of an aborted turn that has ignored its cancellation."""
+        """The token of an aborted turn that has ignored its cancellation."""
         self._is_spent = False
         """Whether the adapter has not recovered, so that the next turn needs another."""
         self._has_begun_turn = False
@@ -62,7 +62,7 @@ class LoadedConversation(HostedAgent, Evictable):
     # -- the adapter ---------------------------------------------------------------------------------------------------
 
     async def _ready_adapter(self, state: Any) -> Any:  # noqa: ARG002 - subclasses restore it
-        """The adapter for a turn that starts from this state."""
+        """Return the adapter for a turn that starts from this state."""
         if self._adapter is not None and self._was_aborted:
             await self._recover(self._adapter)
         if self._is_spent:
@@ -81,7 +81,10 @@ class LoadedConversation(HostedAgent, Evictable):
             return self._adapter
 
     async def _after_abort(self, adapter: Adapter[Any], token: TurnToken) -> None:
-        """A turn has ended early. Recovering now releases its objects, but must not delay or replace its error."""
+        """Recover the adapter after a turn has ended early.
+
+        Recovering now releases the turn's objects, but must not delay or replace its error.
+        """
         self._was_aborted = self._has_begun_turn = True
         if token.is_running:
             self._abandoned = token
@@ -98,7 +101,7 @@ class LoadedConversation(HostedAgent, Evictable):
         self._abandoned = None
 
     async def close(self) -> None:
-        """The conversation leaves memory, and what was created for it is closed."""
+        """Drop the adapter, and close what was created for this conversation."""
         async with self._creating:
             adapter = self._adapter
             self._adapter = None
@@ -119,7 +122,7 @@ class LoadedConversation(HostedAgent, Evictable):
         return response
 
     async def _commit_snapshot(self, state: Any, transcript: Transcript) -> None:
-        """Replace it in the middle of a job, whatever becomes of that. Raises StateError."""
+        """Commit a new snapshot in the middle of a job, whatever the job's outcome. Raises StateError."""
 
         def change() -> None:
             self._state = state
@@ -129,7 +132,7 @@ class LoadedConversation(HostedAgent, Evictable):
         await commit_change(change)
 
     def outlives_attempt(self) -> bool:
-        """See Evictable."""
+        """Return whether to keep this instance after an attempt: it has its own agent, and no uncommitted change."""
         self._order = TurnOrder()  # later turns may have to wait for this job's retry
         committed = self._committed
         is_unchanged = committed is not None and committed[0] is self._state and committed[1] is self._transcript
@@ -140,23 +143,23 @@ class LoadedConversation(HostedAgent, Evictable):
 
     @property
     def _max_state_bytes(self) -> int:
-        """AutoGen's own runtime, which can host an agent for ``RemoteAgent``, has no limit."""
+        """The state's size limit. AutoGen's own runtime, which can host an agent for ``RemoteAgent``, has none."""
         return self.runtime.config.max_message_bytes if isinstance(self.runtime, ZmqAgentRuntime) else sys.maxsize
 
     def _pack(self, state: Any) -> dict[str, Any]:
-        """The members of the stored state that hold the adapter's."""
+        """Return the members of the stored state that hold the adapter's state."""
         return {self.state_key: state}
 
     def _unpack(self, stored: Mapping[str, Any]) -> Any:
-        """The inverse of ``_pack``."""
+        """Return the adapter's state from the members that ``_pack`` has made."""
         return stored[self.state_key]
 
     async def _stored_members(self) -> dict[str, Any]:
-        """The members of the stored state that hold the adapter's, also before the first turn."""
+        """Return the members of the stored state that hold the adapter's state, also before the first turn."""
         return self._pack(self._state)
 
     async def save_state(self) -> Mapping[str, Any]:
-        """The conversation as of its last successful turn. Queries leave it unchanged, and cost no encoding."""
+        """Return the conversation as of its last successful turn. It is cached, so queries cost no encoding."""
         state = self._state
         transcript = self._transcript
         if self._saved is not None and self._saved[0] is state and self._saved[1] is transcript:
@@ -178,14 +181,14 @@ class LoadedConversation(HostedAgent, Evictable):
     # -- unloading -----------------------------------------------------------------------------------------------------
 
     def is_restorable(self) -> bool:
-        """See Evictable."""
+        """Return whether the conversation can be unloaded without losing state."""
         return self._is_all_saved() and (self._adapter is None or self._source.can_replace(self._adapter, self._name))
 
     def _is_all_saved(self) -> bool:
-        """Whether the stored state has all of the adapter's."""
+        """Return whether the stored state includes all of the adapter's state."""
         return True
 
     def before_eviction(self) -> None:
-        """See Evictable."""
+        """Report that the conversation is about to lose its factory's agent."""
         if self._adapter is not None:
             self._source.report(Loss.UNLOADED if self.idle_s is None else Loss.IDLE, self._adapter, self._name)

@@ -96,7 +96,7 @@ def _check_seconds(name: str, given_s: float | None, most_s: float) -> None:
 def _are_media_types(values: object) -> bool:
     if not isinstance(values, list | tuple) or not values:
         return False
-    return all(isinstance(one, str) and re.fullmatch(r"[a-z*]+/[a-z0-9.+*-]+", one) for one in values)
+    return all(isinstance(value, str) and re.fullmatch(r"[a-z*]+/[a-z0-9.+*-]+", value) for value in values)
 
 
 def _is_topic_type(value: object) -> bool:
@@ -104,7 +104,7 @@ def _is_topic_type(value: object) -> bool:
 
 
 def _are_keys(values: object) -> bool:
-    return isinstance(values, list | tuple | set | frozenset) and all(isinstance(one, str) for one in values)
+    return isinstance(values, list | tuple | set | frozenset) and all(isinstance(value, str) for value in values)
 
 
 def _has_only_names(groups: object) -> bool:

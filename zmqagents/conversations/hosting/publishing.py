@@ -43,7 +43,7 @@ class TurnPublisher(RoutedAgent):
         """Publish the event. After a crash it has the same id, so persisted subscribers handle it once."""
         runtime = self._cluster
         agent = AgentId.from_str(message.agent)
-        requests = tuple(load(InputRequest, one) for one in message.details)
+        requests = tuple(load(InputRequest, request) for request in message.details)
         if message.outcome != "succeeded":
             job = runtime.job(agent, message.id)
             if not is_turn(job):
@@ -87,7 +87,7 @@ async def _left_open_by(job: Job, runtime: ZmqAgentRuntime) -> tuple[InputReques
     with suppress(JobNotFoundError):  # it has expired, or was deleted with its conversation
         if answers := getattr(await job.message(), "input", {}).get("answers"):
             view = await runtime.send_message(ConversationQuery(), job.agent)
-            left = (load(InputRequest, one) for one in view.requests if one["id"] in answers)
+            left = (load(InputRequest, request) for request in view.requests if request["id"] in answers)
             now = time_of(internals_of(runtime).clock().now_ms())
-            return tuple(one for one in left if one.expires is None or one.expires > now)
+            return tuple(request for request in left if request.expires is None or request.expires > now)
     return ()

@@ -58,7 +58,7 @@ _REGISTRATIONS = {
     "zmqagents.agent_framework.adapter": "zmqagents.agent_framework.agents:register_agents",
     "zmqagents.agentchat.adapter": "zmqagents.agentchat.chat:register_chats",
 }
-"""For adapters whose hosts also serve a ``RemoteAgent``, by their module."""
+"""The registration functions of adapters whose hosts also serve a ``RemoteAgent``, by the adapter's module."""
 _NEED_STORE = ("approvers", "publish_to", "on_turn_ended", "answer_timeout_s")
 
 
@@ -113,7 +113,7 @@ async def host(
         version: The version of the agent's state, as in ``@persistent``.
         migrate: Takes the agent's state from an earlier version, and that version; returns the present shape.
         max_history: How many finished turns ``Conversation.history`` retains. It doesn't limit the model's context.
-        media_types: Those of the files that the agent's model takes, for its A2A card; by default the adapter's.
+        media_types: The types of the files that the agent's model takes, for its A2A card; by default the adapter's.
         stream: If False, ``stream`` and ``submit`` don't make the model stream, as ``send`` never does.
         options: A sync or async function that takes the ``TurnContext``, and returns further arguments for the
             framework's run, such as ``deps``. It is called in each attempt.
@@ -218,7 +218,7 @@ def _log_if_untested(distribution: str) -> None:
 
 
 def lenient(adapter: type[Adapter[Any]]) -> type[Adapter[Any]]:
-    """A subclass that only logs what is unsupported: the ``host`` functions of earlier releases took such agents."""
+    """Return a subclass that only logs what is unsupported, since earlier releases hosted such agents."""
 
     def unsupported(self: Adapter[Any]) -> Iterable[str]:
         for reason in adapter.unsupported(self):
@@ -229,7 +229,7 @@ def lenient(adapter: type[Adapter[Any]]) -> type[Adapter[Any]]:
 
 
 async def source_of(agent: Any, adapter: Any, **switches: bool | None) -> AgentSource:
-    """Raises TypeError unless it is an agent or a factory of them."""
+    """Return the source of adapters for an agent or a factory. Raises TypeError for anything else."""
     if adapter is not None and not (isinstance(adapter, type) and issubclass(adapter, Adapter)):
         raise TypeError(f"adapter={adapter!r:.80}: write a subclass of zmqagents.conversations.Adapter")
     first = agent
@@ -279,7 +279,7 @@ def _check_takes_no_arguments(factory: Callable[..., object]) -> None:
 
 def _adapter_for(agent: object, given: type[Adapter[Any]] | None) -> type[Adapter[Any]] | None:
     candidates = _built_in_adapters(agent) if given is None else [given]
-    return next((one for one in candidates if not isinstance(agent, type) and one.accepts(agent)), None)
+    return next((adapter for adapter in candidates if not isinstance(agent, type) and adapter.accepts(agent)), None)
 
 
 def _built_in_adapters(agent: object) -> Iterator[type[Adapter[Any]]]:
@@ -339,13 +339,13 @@ async def register(
 
 
 def limited(base: AgentClassT, limits: Concurrency) -> AgentClassT:
-    """A subclass with these limits."""
+    """Return a subclass with these limits."""
     cls = cast("AgentClassT", type(base.__name__, (base,), {"__module__": base.__module__, "__doc__": base.__doc__}))
-    return concurrency(**{one.name: getattr(limits, one.name) for one in fields(limits)})(cls)
+    return concurrency(**{limit.name: getattr(limits, limit.name) for limit in fields(limits)})(cls)
 
 
 def _migration(adapter: Adapter[Any], state_key: str, migrate: Migrate) -> Migrate:
-    """Applies the application's ``migrate`` to the agent's states within a stored conversation."""
+    """Return a function that applies the application's ``migrate`` to the agent's states in a conversation."""
 
     async def apply(state: Any, version: int) -> Any:
         state = migrate(state, version)
@@ -378,6 +378,6 @@ def _migration(adapter: Adapter[Any], state_key: str, migrate: Migrate) -> Migra
 
 
 def check_per_agent(per_agent: int | None) -> None:
-    """Raises ConfigError unless it is 1 or None."""
+    """Raise ConfigError unless ``per_agent`` is 1 or None."""
     if per_agent not in (None, 1):
         raise ConfigError(f"per_agent={per_agent!r}: a conversation takes one turn at a time; write 1, or leave it out")

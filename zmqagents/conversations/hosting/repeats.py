@@ -18,13 +18,16 @@ MAX_LEVELS = 3  # an object, its dictionary of lists, and their items
 
 
 class WatchedTurn(TurnContext):
-    """Without a call of ``watch``, it is an ordinary turn."""
+    """A turn that, after a call of ``watch``, reports the state that its replay changes."""
 
     _on_caught_up: Callable[[], None] | None = None
     _has_replayed = False
 
     def watch(self, state: Mapping[str, list[Callable[[], object]]], warn: Callable[[str], None]) -> None:
-        """``state`` has functions that read it, by the description that ``warn`` gets."""
+        """Call ``warn`` with the description of each state that the replay changes.
+
+        ``state`` maps each description to the functions that read that state.
+        """
 
         def outlines() -> dict[str, object]:
             return {name: [_outline_of(read(), MAX_LEVELS) for read in readers] for name, readers in state.items()}
@@ -38,7 +41,7 @@ class WatchedTurn(TurnContext):
         self._on_caught_up = compare
 
     async def step(self, name: str, function: Callable[[], Awaitable[T]], **options: Any) -> T:
-        """See TurnContext."""
+        """Run or replay a step, comparing the watched state before the first step that runs."""
 
         def run() -> Awaitable[T]:
             compare = self._on_caught_up
@@ -53,7 +56,7 @@ class WatchedTurn(TurnContext):
 
 
 def _outline_of(value: object, levels: int) -> object:
-    """A copy for comparison, which calls none of the application's ``__eq__`` methods."""
+    """Return a copy that can be compared without calling the application's ``__eq__`` methods."""
     if type(value) in (str, bytes, int):
         return type(value), value
     if type(value) is float:  # NaN is not equal to itself

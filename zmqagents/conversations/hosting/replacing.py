@@ -1,4 +1,4 @@
-"""Whether ``replaces=`` may undo a turn: only the last one, and only with ``force`` if tools have finished in it."""
+"""Checks that ``replaces=`` undoes only the last turn, and only with ``force`` if tools have finished in it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 async def check_replaceable(
     runtime: ZmqAgentRuntime, approvers: Approvers, transcript: Transcript, turn_id: str, *, force: bool
 ) -> bool:
-    """Whether replacing this turn rolls the conversation back. Raises ReplaceRefusedError."""
+    """Return whether replacing this turn rolls the conversation back. Raises ReplaceRefusedError."""
     agent = approvers.agent
     turns = transcript.turns
     if any(turn["id"] == turn_id for turn in turns):
@@ -43,7 +43,7 @@ async def check_replaceable(
 
 
 def _check_finished_turn(transcript: Transcript, turn_id: str, *, force: bool) -> bool:
-    """Whether replacing this turn of the history rolls back ``transcript.exchange``. Raises ReplaceRefusedError."""
+    """Return whether replacing this finished turn rolls back ``transcript.exchange``. Raises ReplaceRefusedError."""
     for turns in (transcript.exchange, transcript.dismissed_turns):
         if any(turn["id"] == turn_id for turn in turns):
             # Release 0.3.0 noted neither a turn's size nor its tools.
@@ -59,12 +59,12 @@ def _check_finished_turn(transcript: Transcript, turn_id: str, *, force: bool) -
 
 
 def _needs_force(turn_id: str) -> ReplaceRefusedError:
-    """The error for replacing a turn in which tools have finished."""
+    """Return the error for replacing a turn in which tools have finished."""
     return ReplaceRefusedError(
         f"tools have finished in turn {turn_id!r}, and the model would forget and might repeat them: pass force=True"
     )
 
 
 def _not_the_last(turn_id: str) -> ReplaceRefusedError:
-    """The error for replacing an earlier or unknown turn."""
+    """Return the error for replacing an earlier or unknown turn."""
     return ReplaceRefusedError(f"only the last turn can be replaced, and that is not {turn_id!r}")

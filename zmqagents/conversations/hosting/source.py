@@ -48,7 +48,7 @@ async def result_of(factory: Callable[[], object]) -> object:
 
 
 class AgentSource:
-    """``first`` is the hosted object, or the first result of ``factory``."""
+    """The source of one hosted agent's adapters. ``first`` is the hosted object, or the first result of ``factory``."""
 
     def __init__(self, adapter_class: type[Adapter[Any]], first: object, factory: Callable[[], object] | None) -> None:
         self._adapter_class = adapter_class
@@ -57,9 +57,9 @@ class AgentSource:
         self._created = 0
         self._first_captures: Captures | None = None
         self._unsaved: dict[int, Captures] = {}
-        """What an agent from the factory has outside its conversation's state, by the ``id`` of its open adapter."""
+        """The state that each factory-made agent has outside its snapshot, by the ``id`` of its open adapter."""
         self._varying = ""
-        """Names an immutable value that differs between the factory's results."""
+        """A description of an immutable value that differs between the factory's results."""
         self._has_warned = False
         self._has_doubted = False
         self._reported: set[Loss] = set()
@@ -72,7 +72,7 @@ class AgentSource:
         return self._factory is None
 
     async def create(self) -> Adapter[Any]:
-        """The adapter for a conversation. Raises what the factory raises."""
+        """Return the adapter for a conversation. Raises what the factory raises."""
         if self._factory is None:
             return self._adapter_class._create(self._agent, is_shared=True)  # noqa: SLF001
         return self._unused.pop() if self._unused else self._adapt(await result_of(self._factory))
@@ -102,7 +102,7 @@ class AgentSource:
         return "" if captures is None else captures.state
 
     def watch_for_repeats(self, adapter: Adapter[Any], turn: WatchedTurn) -> None:
-        """The turn may replay one that this adapter's agent has begun."""
+        """Warn if the turn changes unsaved state again while replaying a turn that this adapter's agent began."""
 
         def warn(state: str) -> None:
             text = f"a replay has changed {state} again, outside a step: change it in a tool, or make that idempotent"
@@ -116,7 +116,7 @@ class AgentSource:
             turn.watch(captures.readers, warn)
 
     def can_replace(self, adapter: Adapter[Any], name: str) -> bool:
-        """Whether a new adapter would lack nothing that this one's agent has. Logs once why not."""
+        """Return whether a new adapter could replace this one without losing state. Logs once why not."""
         if self.is_shared:
             return True
         unsaved = self._unsaved_in(adapter)

@@ -45,7 +45,7 @@ class WatchedJournal(TurnJournal):
     has_run_step = False
 
     async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: Any) -> Any:
-        """See TurnJournal."""
+        """Run or replay a step, and note if it runs."""
 
         def run() -> Awaitable[Any]:
             self.has_run_step = True
@@ -56,7 +56,7 @@ class WatchedJournal(TurnJournal):
 
 @dataclass(frozen=True)
 class StoppedTurn:
-    """What is kept of a turn."""
+    """The state, usage and messages that are kept of a stopped turn."""
 
     state: Any
     usage: Usage
@@ -67,7 +67,7 @@ class StoppedTurn:
 
     @classmethod
     async def of(cls, adapter: Adapter[Any], turn: TurnContext, *, may_lag: bool = False) -> StoppedTurn:
-        """Ask the adapter, whose run has ended."""
+        """Take the turn's state from an adapter whose run has ended."""
         return cls(await adapter.stopped(turn), turn.usage, turn.has_finished_tools, turn.messages, may_lag)
 
 
@@ -81,7 +81,7 @@ class StoppedTurns:
         self._turns: OrderedDict[tuple[str, str, int], StoppedTurn] = OrderedDict()
 
     async def add(self, adapter: Adapter[Any], turn: TurnContext, revision: int, journal: TurnJournal | None) -> None:
-        """A turn has just been cancelled."""
+        """Remember the state of a turn that has just been cancelled."""
         has_run_step = isinstance(journal, WatchedJournal) and journal.has_run_step
         try:
             stopped = await StoppedTurn.of(adapter, turn, may_lag=not has_run_step)
@@ -107,10 +107,12 @@ class StoppedReplay(StoredSteps):
         self._is_blocked = False
 
     async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
-        """See TurnJournal."""
+        """Replay a stored step, and block forever in any other."""
         self._changed.set()
         # A step that only groups calls is entered for the sake of its finished ones. An unfinished tool never is.
-        if self.has_outcome(path) or (not options["is_tool"] and any(one.has_steps_in(path) for one in self._records)):
+        if self.has_outcome(path) or (
+            not options["is_tool"] and any(record.has_steps_in(path) for record in self._records)
+        ):
             return await super().step(path, function, **options)
         self._pass(path)
         self._is_blocked = True
