@@ -1,8 +1,4 @@
-"""Checks that a graph can enforce the option ``host(..., approvers=)``.
-
-The option says who may approve the calls of certain tools. So every call of those tools must ask for approval,
-including calls that subagents make.
-"""
+"""Checks that every call of a tool in ``host(..., approvers=)`` asks for approval, also in subagents."""
 
 from __future__ import annotations
 
@@ -22,10 +18,7 @@ _DEPTH = 3  # of the closures and containers between a tool and its subagent
 
 
 def why_unguarded(root: Graph, tool: str) -> str | None:
-    """Explain why the named tool might run without a person's approval.
-
-    The check covers the graph ``root`` and its subagents. Returns None if every call of the tool asks for approval.
-    """
+    """Return why the tool might run without approval in the graph or a subagent, or None if every call asks."""
     is_found = False
     for graph in _agents_in(root):
         reviews = _reviews_of(graph)
@@ -35,18 +28,14 @@ def why_unguarded(root: Graph, tool: str) -> str | None:
         if tool not in reviews:
             return f"in {where}, no {_MIDDLEWARE} has it in interrupt_on"
         # One tool that lacks either decision turns its whole batch into a question, which names no tool.
-        if not all({"approve", "reject"} <= set(one["allowed_decisions"]) for one in reviews.values()):
+        if not all({"approve", "reject"} <= set(review["allowed_decisions"]) for review in reviews.values()):
             return f"in {where}, each tool in interrupt_on has to allow both 'approve' and 'reject'"
         is_found = is_found or tool in _tools_of(graph)
     return None if is_found else "neither the graph nor a subagent that its tools refer to has such a tool"
 
 
 def check_reviews(requests: list[InputRequest], approvers: Mapping[str, str]) -> None:
-    """Raise ConfigError if one of ``requests`` would bypass ``host(..., approvers=)``.
-
-    The keys of ``approvers`` name the tools that only designated people may approve. That rule is enforced only on
-    yes-or-no approval requests. So a free-form question must not ask for the review of such a tool.
-    """
+    """Raise ConfigError if a question reviews a tool in ``approvers``, which are enforced only on approvals."""
     # ``host()`` checks the graph for this at startup, but can't find every subagent.
     for request in requests:
         value = request.arguments if request.tool is None and isinstance(request.arguments, dict) else {}
@@ -62,10 +51,7 @@ def check_reviews(requests: list[InputRequest], approvers: Mapping[str, str]) ->
 
 
 def _agents_in(root: Graph) -> list[Graph]:
-    """Return ``root``, its subgraphs and its subagents, recursively.
-
-    A subagent is a graph that a tool's function refers to, for example through a closure.
-    """
+    """Return ``root``, its subgraphs and its subagents (graphs that a tool's function refers to), recursively."""
     found: dict[int, Graph] = {}
     pending = [root]
     while pending:
@@ -78,10 +64,7 @@ def _agents_in(root: Graph) -> list[Graph]:
 
 
 def _graphs_behind(value: Any, depth: int) -> Iterator[Graph]:
-    """Yield the graphs that are reachable from ``value`` through closures and containers.
-
-    ``depth`` limits how many levels are searched.
-    """
+    """Yield the graphs that ``value`` reaches through at most ``depth`` closures and containers."""
     # A subagent may be hidden in a RunnableBinding, as ``bind`` returns it.
     value = getattr(value, "bound", value) if type(value).__name__ == "RunnableBinding" else value
     if isinstance(value, Pregel):

@@ -29,37 +29,24 @@ MAX_SEARCHES = 16  # per value; a superstep can have thousands of writes
 
 @dataclass(eq=False)
 class Blob:
-    """A serialized graph value, consisting of a format name (``kind``) and bytes (``content``)."""
+    """A serialized graph value. ``kind`` names its format."""
 
     kind: str
     content: bytes = field(repr=False)
     key: str = ""
-    """The id of this blob, or an empty string until an id is assigned.
-
-    Other stored blobs can use the id instead of repeating this blob's bytes.
-    """
+    """The id by which other stored blobs refer to these bytes; empty until it is assigned."""
     error: Exception | None = None
-    """The exception that the serializer raised for this value, or None. ``stored()`` re-raises the exception."""
+    """The serializer's exception for this value, which ``stored`` re-raises."""
     value: Any = field(default=None, repr=False)
     """The value that could not be serialized, or a file's Base64 text."""
     blocks: lists.Blocks = field(default=(), repr=False)
-    """The value split into slices, each with its serialized bytes. Empty unless the value is a long list.
-
-    When the list is serialized again, the bytes of unchanged slices are reused.
-    """
+    """A long list's blocks, whose bytes are reused while they are unchanged. Empty for any other value."""
     spare_blocks: lists.Blocks = field(default=(), repr=False)
-    """The slices of this blob's list that the previous turn has cached.
-
-    ``load_channel`` reuses the slices instead of deserializing the whole list. Empty unless the value is a long list.
-    """
+    """A long list's blocks as the previous turn has cached them, for ``load_channel``."""
 
     @classmethod
     def of_channel(cls, value: Any, serde: SerializerProtocol, earlier: Blob | None) -> Blob:
-        """Serialize a graph channel's value into a blob.
-
-        ``earlier`` is the blob of the channel's previous value. If the value is a long list, the bytes of unchanged
-        slices are copied from ``earlier``.
-        """
+        """Serialize a channel's value. A long list reuses the unchanged blocks of its previous value, ``earlier``."""
         if lists.is_long_list(value, serde):
             with suppress(Exception):  # fall back to serializing the whole list
                 blocks = lists.packed(value, () if earlier is None else earlier.blocks, serde)
@@ -76,10 +63,7 @@ class Blob:
 
     @classmethod
     def of_file(cls, encoded: str, key: str = "") -> Blob:
-        """Create a blob from an attached file's Base64 text.
-
-        The key is by default a hash of the text. A stored message can use that key instead of repeating the file.
-        """
+        """Create a blob from an attached file's Base64 text. The default key is a hash of the text."""
         return cls("file", b"", key or hashlib.sha256(encoded.encode()).hexdigest()[:32], value=encoded)
 
     @property
@@ -94,10 +78,7 @@ class Blob:
 
     @classmethod
     def restored(cls, stored: Stored, known: Mapping[str, Blob]) -> Blob:
-        """Rebuild a blob from its JSON form, ``stored``.
-
-        The JSON form may refer to other blobs by key. ``known`` maps those keys to the blobs.
-        """
+        """Rebuild a blob from its JSON form, which may refer to the ``known`` blobs."""
         kind, *pieces = pieces_of(stored)
         contents = [
             base64.b64decode(piece) if isinstance(piece, str) else known[piece[0]].whole_content()[piece[1] :]
@@ -106,17 +87,13 @@ class Blob:
         return cls(kind, b"".join(contents))
 
     def load(self, serde: SerializerProtocol) -> Any:
-        """Deserialize the blob and return the value.
-
-        If serialization had failed, the blob holds the original object, and that object is returned.
-        """
+        """Return the deserialized value, or the original object if it could not be serialized."""
         return self.value if self.error is not None else serde.loads_typed((self.kind, self.content))
 
     def load_channel(self, serde: SerializerProtocol) -> Any:
-        """Deserialize this blob as the value of a graph channel.
+        """Deserialize a channel's value, reusing the unchanged items of a long list from the previous turn.
 
-        For a long list, the first call reuses the unchanged items that the previous turn cached. Later calls
-        deserialize the whole list, because two callers must not share the same objects.
+        Only the first call reuses them, because two callers must not share objects.
         """
         spare = self.spare_blocks
         self.spare_blocks = ()
@@ -129,10 +106,9 @@ class Blob:
         return value
 
     def stored(self, known: Iterable[Blob] = ()) -> Stored:
-        """Convert the blob to JSON data for storage.
+        """Return the blob as JSON data, with references in place of the bytes of ``known`` blobs.
 
-        If this blob contains the bytes of a blob in ``known``, a reference replaces those bytes. Raises the
-        serializer's error if the value could not be serialized.
+        Raises the serializer's error if the value could not be serialized.
         """
         if self.error is not None:
             raise self.error
@@ -149,16 +125,12 @@ class Blob:
 
 
 def keys_in(stored: Stored) -> list[str]:
-    """Return the keys of the other blobs that ``stored`` refers to. ``stored`` is a blob in its JSON form."""
+    """Return the keys of the blobs that a stored blob refers to."""
     return [] if isinstance(stored, str) else [piece[0] for piece in stored if isinstance(piece, list)]
 
 
 def _with_references(pieces: list[bytes | list[Any]], blob: Blob) -> list[bytes | list[Any]]:
-    """Return a copy of ``pieces`` that refers to ``blob`` instead of repeating the blob's bytes.
-
-    Each piece is either bytes or a reference. The reference ``[key, offset]`` stands for ``content[offset:]`` of the
-    blob with that key.
-    """
+    """Return ``pieces`` with the blob's bytes replaced by references, as ``Stored`` describes them."""
     offset = 0 if blob.kind == "file" else HEADER_BYTES
     shared = blob.whole_content()[offset:]
     result: list[bytes | list[Any]] = []

@@ -33,11 +33,7 @@ class RunTree:
         self._siblings: dict[tuple[Hashable, UUID | None], set[_Run]] = {}
 
     def start(self, run_id: UUID, parent_id: UUID | None, scope: Hashable) -> None:
-        """Add a LangChain run to the tree as the run starts.
-
-        ``scope`` is the graph task that contains the run. If other active runs have the same ``parent_id`` and
-        ``scope``, those runs and the new run are marked as concurrent.
-        """
+        """Add a starting run. Active runs with the same parent and ``scope`` (graph task) are marked as concurrent."""
         siblings = self._siblings.setdefault((scope, parent_id), set())
         run = self._runs[run_id] = _Run(parent_id, siblings, is_spawned_by_application())
         siblings.add(run)
@@ -46,16 +42,12 @@ class RunTree:
                 sibling.is_branch = True
 
     def end(self, run_id: UUID) -> None:
-        """Remove a LangChain run from the tree, after the run has finished or failed."""
+        """Remove a run that has finished or failed."""
         if (run := self._runs.pop(run_id, None)) is not None:
             run.siblings.discard(run)
 
     def is_on_main_path(self, run_id: UUID | None, root_id: UUID | None) -> bool:
-        """Return True if the calling code runs sequentially within the LangChain run ``root_id``.
-
-        Returns False if the code is inside a concurrent branch of that run, such as a coroutine passed to
-        ``asyncio.gather``. ``run_id`` identifies the innermost LangChain run that contains the calling code.
-        """
+        """Return whether the caller, whose innermost run is ``run_id``, is in no concurrent branch of ``root_id``."""
         while run_id != root_id:
             run = None if run_id is None else self._runs.get(run_id)
             if run is None or run.is_branch:
@@ -65,11 +57,7 @@ class RunTree:
 
 
 def is_spawned_by_application() -> bool:
-    """Return True if the entry point of the current asyncio task or thread is application code.
-
-    An example is a coroutine that a node defines and passes to ``asyncio.gather``. Returns False if the entry point is
-    in LangChain, LangGraph, LangSmith or zmqagents.
-    """
+    """Return whether the current asyncio task or thread began in application code, as with ``asyncio.gather``."""
     frame: FrameType | None = sys._getframe()  # noqa: SLF001
     entry = ""
     while frame is not None and not (module := f"{frame.f_globals.get('__name__')}.").startswith(_SCHEDULERS):

@@ -31,16 +31,9 @@ add_run_contexts(Runtime, ToolRuntime)
 
 @contextmanager
 def context_for(graph: Graph, options: Mapping[str, Any], turn: TurnContext) -> Iterator[Any]:
-    """Yield the object to use as ``runtime.context`` in a graph run.
+    """Yield the run's ``runtime.context``: that in ``options``, else the context schema's defaults, else None.
 
-    The object is the first of these that is available:
-
-    1. ``options["context"]``.
-    2. An instance of the graph's context schema, with default values.
-    3. None.
-
-    A graph that has a context schema may fail on None, with an error that mentions ``'NoneType'``. This context manager
-    adds advice on passing a context to that error's message.
+    If a graph with a context schema fails on None, advice on passing a context is added to its error.
     """
     schema = graph.context_schema
     if schema is None or "context" in options:
@@ -70,10 +63,7 @@ def _is_record(schema: Any) -> bool:
 
 
 def _defaults_of(schema: Any) -> Any:
-    """Create an instance of a context schema, using the schema's default values.
-
-    Raises an exception if the schema has required fields.
-    """
+    """Create an instance of a context schema from its defaults. Raises an exception if it has required fields."""
     if _is_record(schema):
         return schema()
     if not is_typeddict(schema):
@@ -84,17 +74,14 @@ def _defaults_of(schema: Any) -> Any:
 
 
 def paths_in(logged: Mapping[str, Any]) -> str:
-    """Return the changed fields of ``runtime.context`` as text, such as ``"context.user, context.count"``.
-
-    ``logged`` is the ``"context"`` item of a graph task's entry in the turn's progress log.
-    """
+    """Return the changed fields in a log entry's ``"context"`` as text, such as ``"context.user, context.count"``."""
     return ", ".join(".".join(change["path"]) for change in logged["changes"])
 
 
 class ContextLog:
-    """Tracks how graph tasks change ``runtime.context``, and reapplies the changes in a retry.
+    """Tracks how one attempt's graph tasks change ``runtime.context``, and reapplies the changes in a retry.
 
-    Each attempt at a turn has its own instance. ``task_started`` and ``task_ended`` are thread-safe.
+    ``task_started`` and ``task_ended`` are thread-safe.
     """
 
     def __init__(self, context: Any) -> None:
@@ -102,15 +89,12 @@ class ContextLog:
         self._lock = threading.Lock()
         self._running: set[Task] = set()
         self._suspects: set[Task] = set()
-        """The graph tasks that have been running since ``runtime.context`` was last checked for changes.
-
-        Any of these tasks may have made a change that the next check finds.
-        """
+        """The tasks that have run since the last check for changes, any of which may have made the next one found."""
         self.replayed: set[str] = set()
         """The names of the graph tasks that finished in earlier attempts at this turn."""
 
     def task_started(self, task: Task) -> None:
-        """Start watching ``runtime.context`` for changes. Call this method just before the graph task runs."""
+        """Start watching for changes, just before the task runs."""
         with self._lock:
             if not self._running:
                 self._suspects.clear()
@@ -119,11 +103,7 @@ class ContextLog:
             self._watcher.begin()
 
     def task_ended(self, task: Task, *, is_logged: bool) -> dict[str, Any]:
-        """Return the changes that a graph task has made to ``runtime.context``, and stop tracking the task.
-
-        The caller merges the result into the task's entry in the turn's progress log. Pass ``is_logged=False`` if the
-        task gets no entry. The result is then empty, as it is when nothing has changed.
-        """
+        """Stop tracking a task, and return its changes as members for its log entry; none unless it ``is_logged``."""
         with self._lock:
             try:
                 return self._take_changes(task) if is_logged else {}
@@ -132,20 +112,17 @@ class ContextLog:
                 self._watcher.end()
 
     def _take_changes(self, task: Task) -> dict[str, Any]:
-        others = sorted(one.name for one in self._suspects - {task})
+        others = sorted(suspect.name for suspect in self._suspects - {task})
         self._suspects = self._running - {task}
         changes = self._watcher.take_changes()
         return {"context": {"changes": changes, "or_by": others}} if changes else {}
 
     def replay(self, entries: Iterable[Entry]) -> None:
-        """Reapply the ``runtime.context`` changes from earlier attempts at this turn.
-
-        ``entries`` come from the turn's progress log. Only the changes of finished graph tasks are applied.
-        """
+        """Reapply the changes of the tasks that finished in earlier attempts."""
         # The changes can't be recreated by rerunning those tasks, since LangGraph would then rerun all later tasks too.
         finished = [entry for entry in entries if "task_id" in entry and "task" in entry]
         self.replayed = {entry["task"] for entry in finished}
-        for entry in (one for one in finished if "context" in one):
+        for entry in (candidate for candidate in finished if "context" in candidate):
             logged = entry["context"]
             if "lost" in logged:  # as release 0.4.0 logged it
                 warn_of_tool_change(

@@ -82,8 +82,8 @@ class GainedMessages:
 
     def stored(self, *, shows_reasoning: bool) -> Iterator[StoredMessage]:
         """Yield the texts and the reasoning, and the ids of the tool calls between them."""
-        recorded = {key for one in self.resumed for key in _by_identity(messages_at(self._saver, one.now))}
-        for message in (as_message(one) for key, one in self._gained.items() if key not in recorded):
+        recorded = {key for subgraph in self.resumed for key in _by_identity(messages_at(self._saver, subgraph.now))}
+        for message in (as_message(given) for key, given in self._gained.items() if key not in recorded):
             if shows_reasoning and (reasoning := reasoning_of(message)):
                 yield {"kind": "reasoning", "source": "", "text": reasoning}
             if (text := speech_of(message)).strip():
@@ -110,9 +110,9 @@ def record_texts(
     """
     text = "" if response is None else response.text
     has_ended = response is not None and not response.requests
-    streamed = [one for one in turn.messages.within() if not one.get("internal")]
+    streamed = [message for message in turn.messages.within() if not message.get("internal")]
     if gained is None:
-        final = [one for one in streamed if one["kind"] == "reasoning"]
+        final = [message for message in streamed if message["kind"] == "reasoning"]
     else:
         final = [*gained.stored(shows_reasoning=turn.shows_reasoning), *unfinished]
     # A graph may also respond with the result of a ``return_direct`` tool, or with a draft that was just approved.
@@ -130,7 +130,7 @@ def record_texts(
 
 
 def _has_text(messages: Iterable[StoredMessage]) -> bool:
-    return any(one["kind"] == "text" for one in messages)
+    return any(message["kind"] == "text" for message in messages)
 
 
 def _by_identity(messages: Iterable[Any]) -> dict[object, Any]:

@@ -37,35 +37,28 @@ from zmqagents.langgraph.tool_calls import ToolCalls
 
 @dataclass(frozen=True)
 class Hooks:
-    """The helper objects that the patched LangGraph functions call.
-
-    Each attempt at a turn has its own instance.
-    """
+    """One attempt's objects that the patched LangGraph functions call."""
 
     tracker: TaskTracker
     questions: Questions
     refusals: Refusals
     subgraphs: Subgraphs
     tool_calls: ToolCalls | None
-    """The object that runs each ``ToolNode`` call as a separate durable step.
+    """The runner of each ``ToolNode`` call as its own step.
 
-    None if zmqagents 0.4.0 began the turn. That release uses one step per node, and a retry must use the same steps.
+    None if release 0.4.0 began the turn: that uses one step per node, and a retry must use the same steps.
     """
 
 
 current_hooks: ContextVar[Hooks | None] = ContextVar("zmqagents_langgraph_hooks", default=None)
 is_in_turn: ContextVar[bool] = ContextVar("zmqagents_langgraph_turn", default=False)
-"""Whether the current code runs in a turn of a hosted conversation.
-
-While the value is False, the patched LangGraph functions behave like the originals.
-"""
+"""Whether the current code runs in a hosted turn. Outside one, the patches do nothing."""
 
 
 def _wrapping(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
-    """Return a decorator that installs a function as a wrapper around ``getattr(owner, name)``.
+    """Return a decorator that wraps ``getattr(owner, name)`` during hosted turns.
 
-    During a hosted turn, the wrapper is called as ``wrapper(proceed, *args, **kwargs)``. ``proceed()`` calls the
-    original function with the same arguments. Outside a turn, the wrapper is bypassed.
+    The wrapper gets ``proceed`` and then the call's arguments. ``proceed()`` calls the original with those.
     """
 
     def install(wrapper: Callable[..., Any]) -> None:
@@ -85,10 +78,9 @@ def _wrapping(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
 
 
 def _hosted_task() -> tuple[Hooks, Task] | None:
-    """Return the current turn's ``Hooks`` and the running graph task; None if either is missing.
+    """Return the current turn's hooks and the running graph task, or None if either is missing.
 
-    Also returns None inside a graph that the application has called with a separate ``thread_id``, since zmqagents
-    doesn't manage such a graph's checkpoints.
+    Also returns None in a graph with its own ``thread_id``, whose checkpoints zmqagents doesn't manage.
     """
     hooks, task = current_hooks.get(), current_task()
     return None if hooks is None or task is None or task.is_foreign else (hooks, task)
@@ -96,11 +88,7 @@ def _hosted_task() -> tuple[Hooks, Task] | None:
 
 @_wrapping(langgraph.config, "get_config")
 def _get_config(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Wrap LangGraph's ``get_config`` to supply ``interrupt`` with the right answer.
-
-    If the caller is ``interrupt(question)``, the returned config carries the person's answer to that question, if any.
-    Other callers get the original config, which ``proceed()`` returns.
-    """
+    """Return the config. If the caller is ``interrupt``, the config carries the answer to its question, if any."""
     # LangGraph has no hook into ``interrupt``. But ``interrupt`` always calls ``get_config`` before it looks up the
     # answer, so the question can be read from its stack frame here.
     config = proceed()
@@ -123,12 +111,7 @@ def _get_config(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
 
 @_wrapping(internals.PregelLoop, "__init__")
 def _start_graph(proceed: partial[None], loop: Any, /, input: Any, *args: Any, config: Any, **kwargs: Any) -> None:
-    """Prepare a starting graph run to resume its earlier work.
-
-    This function wraps ``PregelLoop.__init__``, and ``proceed`` calls the original method. For the root graph, the
-    function passes any answers in ``input`` to ``Questions``. For a subgraph, the function selects the checkpoints to
-    resume from.
-    """
+    """Prepare a starting run to resume: take the root graph's answers, or select a subgraph's checkpoints."""
     configurable, hooks = config["configurable"], current_hooks.get()
     if hooks is not None and not hooks.questions.has_answers:  # the first graph is the hosted one
         hooks.questions.take_answers(input.resume if isinstance(input, Command) and input.resume else {})
@@ -147,11 +130,7 @@ def _start_graph(proceed: partial[None], loop: Any, /, input: Any, *args: Any, c
 def _start_task(
     proceed: partial[Any], loop: Any, /, task: Any, write_idx: int, call: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
-    """Schedule a ``@task`` call, reusing the call's sequence number from an earlier run if there is one.
-
-    LangGraph looks up a call's stored result by that number, ``write_idx``. This function wraps
-    ``PregelLoop.accept_push``, and ``proceed`` calls the original method.
-    """
+    """Schedule a ``@task`` call under its earlier ``write_idx``, if any, by which LangGraph finds its result."""
     if call is None or (hosted := _hosted_task()) is None:
         return proceed()
 
@@ -199,10 +178,7 @@ async def _run_call_async(
 
 
 def _refusal_of(request: Any) -> Any:
-    """Return an error ``ToolMessage`` if the tool call in ``request`` is blocked, or None if the call may run.
-
-    A call is blocked if a person has rejected it. If the person has edited a call, the unedited version is blocked.
-    """
+    """Return an error ``ToolMessage`` if a person has rejected or edited this tool call, or None if it may run."""
     # This runs after the tool's middleware, which may ask the reviewer again and thereby unblock the call.
     hosted = _hosted_task()
     return None if hosted is None else hosted[0].refusals.result_of(request.tool_call)
@@ -227,11 +203,7 @@ def _serde_of(runtime: Any) -> Any:
 async def _pass_config(
     proceed: partial[Any], runnable: Any, /, input: Any, config: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
-    """Run an async node, and make ``config`` available to the node's ``interrupt`` calls.
-
-    ``interrupt`` reads the config from a context variable. Before Python 3.11, LangGraph doesn't set that variable for
-    async nodes, so this wrapper does. ``proceed`` runs the node.
-    """
+    """Run an async node with the context variable that ``interrupt`` reads, which LangGraph omits on Python 3.10."""
     if config is None:
         return await proceed()
     with setting(var_child_runnable_config, config):

@@ -23,20 +23,16 @@ from zmqagents.langgraph.tasks import Graph
 
 
 def input_keys_of(graph: Graph) -> set[str]:
-    """Return the keys of a ``StateGraph``'s input schema.
-
-    For any other kind of graph, return ``{"messages"}`` if the graph has a channel of that name, or else an empty set.
-    """
+    """Return the keys of a ``StateGraph``'s input schema. Any other graph has at most ``messages``."""
     if isinstance(graph, CompiledStateGraph):
         return set(graph.builder.schemas[graph.builder.input_schema])
     return graph.channels.keys() & {"messages"}
 
 
 def data_schema_of(graph: Graph, allowed_keys: Collection[str] | None) -> dict[str, Any] | None:
-    """Return the JSON Schema of the graph's input, with every key optional.
+    """Return the JSON Schema of the graph's input, with every key optional, limited to ``allowed_keys`` if given.
 
-    If ``allowed_keys`` is given, the schema includes only those keys. Returns None if the input has a ``messages`` key.
-    Also returns None if the input has no named keys.
+    Returns None if the input has a ``messages`` key, or no named keys.
     """
     keys = input_keys_of(graph)
     if not isinstance(graph, CompiledStateGraph) or keys & {"messages", ROOT}:
@@ -85,10 +81,9 @@ def graph_input(graph: Graph, turn: TurnContext) -> Any:
 
 
 def _chat_input(turn: TurnContext, keys: set[str]) -> dict[str, Any]:
-    """Convert the turn's text, data and files into the input of a chat graph.
+    """Convert the turn's text, data and files into the input of a graph whose ``keys`` include ``messages``.
 
-    A chat graph has ``messages`` among its input keys, ``keys``. A data item is passed under its own key if that key is
-    in ``keys`` and the sender may set that key. Everything else goes into one ``HumanMessage``.
+    A data item keeps its key if the graph has it and the sender may set it. The rest becomes one ``HumanMessage``.
     """
     given = turn.input
     values = {}

@@ -88,7 +88,4 @@ ERROR_HANDLER = "node_error_handler"  # in the path of its task
 NO_TASK = _constants.NULL_TASK_ID  # its pending writes are applied when their checkpoint is loaded
 
 with_state_types = Pregel._apply_checkpointer_allowlist  # noqa: SLF001
-"""A function that allows a checkpointer to deserialize the classes in a graph's state.
-
-``with_state_types(graph, saver)`` returns a checkpointer like ``saver``, with those classes on its allowlist.
-"""
+"""A function of a graph and a checkpointer that returns the latter with the state's classes on its allowlist."""

@@ -38,10 +38,7 @@ _TASK_ID = re.compile(r":[^|]*")  # in a namespace, such as "outer:<id>|1|inner:
 
 @dataclass(frozen=True)
 class NodeScope:
-    """The objects that a running node needs: the turn, the checkpointer and a queue for streamed output.
-
-    The root graph has a scope too, for code that runs outside any node.
-    """
+    """The turn, checkpointer and output queue of a running node, or of the root graph for code outside any node."""
 
     turn: TurnContext
     saver: TurnSaver
@@ -50,16 +47,13 @@ class NodeScope:
     parts: asyncio.Queue[EmittedPart | None] = field(default_factory=asyncio.Queue)
 
     async def emit_parts(self) -> None:
-        """Stream the response parts from the queue ``self.parts``. A None in the queue ends the stream."""
+        """Stream the queued parts, up to a None."""
         # LangChain's callbacks can't stream parts themselves, since they are synchronous and may run in any thread.
         while (part := await self.parts.get()) is not None:
             await self.turn.emit(part)
 
     def put(self, part: EmittedPart | None) -> None:
-        """Queue a response part for streaming. Pass None to end the stream.
-
-        Safe to call from any thread.
-        """
+        """Queue a part for streaming, or None to end the stream. Safe to call from any thread."""
         self.loop.call_soon_threadsafe(self.parts.put_nowait, part)
 
 
@@ -68,10 +62,9 @@ current_scope: ContextVar[NodeScope | None] = ContextVar("zmqagents_langgraph_no
 
 @contextmanager
 def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> Iterator[None]:
-    """Make each graph node run as a durable step of ``turn``, for the duration of the ``with`` block.
+    """Make each node of ``root`` and its subgraphs run as a step of ``turn`` during the block.
 
-    The nodes of ``root`` and its subgraphs are wrapped in place. The wrappers remain after the block, but have no
-    effect outside a turn.
+    The nodes are wrapped in place. The wrappers remain, but have no effect outside a turn.
     """
     # Wrapping copies would not work, since a node's code refers directly to the subgraph that it calls.
     for graph in graphs_in(root):
@@ -83,10 +76,7 @@ def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> Iterator[None
 
 
 def put(part: EmittedPart, _model_call: object = None) -> None:
-    """Add ``part`` to the running node's queue of output to stream.
-
-    ``_model_call`` is ignored. The parameter exists only to match the ``PutPart`` protocol.
-    """
+    """Queue a part in the running node's scope. The signature is that of ``PutPart``."""
     if (scope := current_scope.get()) is not None:
         scope.put(part)
 
@@ -98,18 +88,11 @@ class _Outcome:
     writes: list[tuple[str, Any]] = field(default_factory=list)
     result: Any = None
     error: Exception | None = None
-    """The exception that the node raised, or None.
-
-    The node's durable step completes despite an exception in two cases. The first is a ``ParentCommand``, which jumps
-    to the parent graph. The second is a failure in a node that has a retry policy.
-    """
+    """The node's exception. Its step completes all the same for a ``ParentCommand``, or under a retry policy."""
 
 
 class _RecordedNode(Runnable[Any, Any]):
-    """A wrapper that runs a graph node as a durable step.
-
-    The step includes the evaluation of the node's outgoing edges. Outside a turn, the wrapper just calls the node.
-    """
+    """Runs a node and its outgoing edges as one step. Outside a turn, it just calls the node."""
 
     # ruff: noqa: A002
 
@@ -180,12 +163,10 @@ class _RecordedNode(Runnable[Any, Any]):
 
 
 def _step_name(outer: NodeScope, given: Any, config: RunnableConfig) -> str | None:
-    """Return the name of the durable step for this run of a node.
+    """Return the step name for this run of a node, which is the same in every attempt.
 
-    The name is the same in every attempt. ``outer`` describes the enclosing node, and ``given`` is this node's input.
-
-    Returns None if no stable name exists. That happens in a graph called from a ``@task``, and in a graph that is
-    independent of the hosted graph (for example, with its own ``thread_id``).
+    Returns None if no name is stable: in a graph that a ``@task`` calls, or an independent one, as with its own
+    ``thread_id``.
     """
     namespace, metadata = config["configurable"]["checkpoint_ns"], config["metadata"]
     if not namespace.startswith(outer.namespace) or config["configurable"].get("thread_id") != _thread_of(outer):
@@ -203,11 +184,7 @@ def _thread_of(scope: NodeScope) -> str:
 
 
 def _with_ids(value: Any, holds_messages: bool) -> Any:  # noqa: FBT001
-    """Assign an id to each message in ``value`` that lacks one, and return the result.
-
-    ``value`` is what a node writes to a channel. Pass ``holds_messages=True`` if that channel is a message list.
-    Dictionaries, tuples and strings are then converted to messages first.
-    """
+    """Return a node's write with an id on each message. If the channel ``holds_messages``, convert its items first."""
     # The ids must be stored with the node's writes, or each replay would generate different ones.
     items = value if isinstance(value, list) else [value]
     # The reducer would convert dictionaries, tuples and strings to messages later, with ids that aren't recorded.
@@ -223,20 +200,19 @@ def _with_ids(value: Any, holds_messages: bool) -> Any:  # noqa: FBT001
 
 
 def _dump(scope: NodeScope, outcome: _Outcome | None) -> dict[str, Any] | None:
-    """Convert a node's outcome to JSON data, to be stored as the result of the node's durable step.
-
-    Returns None if the node has failed.
-    """
+    """Return a node's outcome as JSON data for its step, or None if the node has failed."""
     if outcome is None or not isinstance(outcome.error, ParentCommand | None):
         return None
     saver, own = scope.saver, _TASK_ID.sub("", scope.namespace) + "|"
     # A replay skips the node, so the checkpoints of its subgraphs with ``checkpointer=True`` would be lost.
     stateful = [
-        one for one in saver.places(_thread_of(scope)) if one.has_memory and f"{one.namespace}|".startswith(own)
+        place for place in saver.places(_thread_of(scope)) if place.has_memory and f"{place.namespace}|".startswith(own)
     ]
     record = {
         "writes": Blob.of(outcome.writes, saver.serde).stored(),
-        "subgraphs": {one.namespace: [kept.stored(Blob.stored) for kept in saver.needed(one)] for one in stateful},
+        "subgraphs": {
+            place.namespace: [kept.stored(Blob.stored) for kept in saver.needed(place)] for place in stateful
+        },
     }
     if outcome.error is not None:
         record["command"] = Blob.of(outcome.error.args[0], saver.serde).stored()
@@ -244,11 +220,7 @@ def _dump(scope: NodeScope, outcome: _Outcome | None) -> dict[str, Any] | None:
 
 
 def _load(scope: NodeScope, record: dict[str, Any] | None, config: RunnableConfig) -> _Outcome | None:
-    """Replay a node from ``record``, the JSON data that ``_dump`` produced.
-
-    Applies the node's stored writes to the graph's channels, and returns the node's outcome. If ``record`` is None, the
-    node had failed, and the function just returns None.
-    """
+    """Apply a node's stored writes to the graph's channels, and return its outcome; None if it had failed."""
     if record is None:
         return None
     saver = config["configurable"][CHECKPOINTER] or scope.saver  # a copy that knows the types of this graph

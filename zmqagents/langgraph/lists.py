@@ -30,28 +30,20 @@ class PackedItems(NamedTuple):
 
     content: bytes
     is_loaded: bool
-    """True if the list items cached with these bytes were produced by deserializing ``content``.
-
-    False if the items are the original objects, as a node returned them.
-    """
+    """Whether the block's items were deserialized from ``content``, rather than returned by a node."""
 
 
 Blocks: TypeAlias = Sequence[Block[PackedItems]]
 
 
 def is_long_list(value: Any, serde: SerializerProtocol) -> bool:
-    """Return True if ``value`` is a list that is long enough to serialize in cached slices.
-
-    Always False unless ``serde`` is LangGraph's default serializer.
-    """
+    """Return whether ``value`` is a list to serialize in blocks, which needs LangGraph's default serializer."""
     # Another serializer may encrypt or compress the list as a whole.
     return type(value) is list and len(value) >= BLOCK_ITEMS and type(serde) is JsonPlusSerializer
 
 
 def packed(items: list[Any], earlier: Blocks, serde: SerializerProtocol) -> Blocks:
-    """Serialize a list in slices, and return the slices.
-
-    ``earlier`` holds the slices of the list's previous version. Unchanged slices are reused.
+    """Serialize a list in blocks, reusing the unchanged ones of its ``earlier`` version.
 
     Raises ValueError if the serializer's output is not MessagePack. The serializer's own exceptions propagate.
     """
@@ -72,20 +64,12 @@ def content_of(blocks: Blocks) -> bytes:
 
 
 def as_loaded(items: list[Any], content: bytes) -> Block[PackedItems]:
-    """Create a cache block that pairs a freshly deserialized list with its bytes.
-
-    ``items`` is the result of deserializing ``content``. While the items stay unchanged, serialization reuses the
-    bytes.
-    """
+    """Return a block that pairs a freshly deserialized list with its bytes."""
     return Block(list(items), lambda _: PackedItems(content[len(_header(len(items))) :], is_loaded=True))
 
 
 def reloaded(blocks: Iterable[Block[PackedItems]], serde: SerializerProtocol) -> Blocks:
-    """Return the slices of a cached list as if they had just been deserialized.
-
-    A slice is reused if its items came from deserialization and haven't changed since. Every other slice is
-    deserialized from its bytes.
-    """
+    """Return the blocks as if just deserialized. Only unchanged ones that came from deserialization are reused."""
     result = []
     for block in blocks:
         if block.form.is_loaded and block.is_unchanged():

@@ -39,22 +39,13 @@ _WHOLE_OUTPUTS = frozenset([END, internals.ROOT, internals.RETURN])  # a task th
 
 @dataclass
 class _Resumption:
-    """The data that a retry needs, in addition to a checkpoint, to resume a graph.
-
-    The data consists of the last allowed superstep and the values of ``UntrackedValue`` channels.
-    """
+    """The data that a retry needs, in addition to a checkpoint, to resume a graph."""
 
     checkpoint_id: str
     last_step: int | None = None
-    """The number of the last superstep that the recursion limit allows.
-
-    None if the graph resumes from an earlier turn's checkpoint. The count then starts afresh.
-    """
+    """The last superstep that the recursion limit allows. None for an earlier turn's checkpoint: the count restarts."""
     untracked: dict[str, Blob | None] = field(default_factory=dict)
-    """The serialized values of the ``UntrackedValue`` channels, by channel name.
-
-    A channel maps to None if its value could not be serialized.
-    """
+    """The values of the ``UntrackedValue`` channels by name; None for one that could not be serialized."""
     untracked_writes: list[tuple[str, str, Blob | None]] = field(default_factory=list)
 
 
@@ -62,15 +53,15 @@ class SubgraphRun(NamedTuple):
     """Two states of a subgraph, each as the checkpoints that are needed to rebuild it."""
 
     given: list[CheckpointRecord]
-    """Just after it got its input; empty if that was in an earlier turn, which an ``interrupt`` has ended."""
+    """The state just after its input; empty if that was in an earlier turn, which an ``interrupt`` has ended."""
     now: list[CheckpointRecord]
 
 
 class _RecursionLimit(int):
     """A ``recursion_limit`` value that also counts the supersteps of earlier attempts.
 
-    Whenever a run starts or resumes, LangGraph computes the last allowed superstep as ``step + limit``. This ``int``
-    subclass caps that sum at ``last_step``, the last superstep that the original run was allowed.
+    LangGraph computes the last allowed superstep as ``step + limit`` whenever a run starts or resumes. This class caps
+    that sum at the original run's ``last_step``.
     """
 
     # Simply passing a lower limit would also lower the limit of subgraphs.
@@ -82,10 +73,7 @@ class _RecursionLimit(int):
 
 
 class LoggingSaver(TurnSaver):
-    """A checkpointer that adds checkpoints and graph task results to the turn's progress log.
-
-    A retry of the turn resumes from that log. The checkpointer keeps in memory only what the next superstep needs.
-    """
+    """A checkpointer that logs checkpoints and task results for a retry, and retains only what the next step needs."""
 
     def __init__(self, recorder: Recorder, *, serde: SerializerProtocol | None = None) -> None:
         super().__init__(serde=serde, memos=recorder.memos)
@@ -94,28 +82,20 @@ class LoggingSaver(TurnSaver):
         self._replayed: set[str] = set()
         """The ids of the checkpoints that were restored from earlier attempts at this turn."""
         self._unlogged: set[str] = set()
-        """The ids of the checkpoints that could not be written completely to the turn's progress log.
-
-        Anything that depends on one of these checkpoints is left out of the log too.
-        """
+        """The ids of the checkpoints that could not be logged completely. Whatever depends on them is left out too."""
         self._last_steps: dict[Place, int] = {}
         self._given: dict[Place, list[CheckpointRecord]] = {}
-        """For ``SubgraphRun.given``."""
+        """Each subgraph's checkpoints just after it got its input."""
         self._undecided: dict[str, list[tuple[str, Any]]] = {}
-        """The state updates that may contain writes to ``UntrackedValue`` channels.
+        """The (task id, update) pairs that may write to ``UntrackedValue`` channels, by checkpoint id.
 
-        Maps a checkpoint id to (task id, update) pairs. Checkpoints omit untracked channels, so such writes must be
-        saved separately. Each update is kept until the next checkpoint reveals which channels are untracked.
+        Checkpoints omit such writes, so they are logged once the next checkpoint reveals which channels are untracked.
         """
 
     # -- replaying ---------------------------------------------------------------------------------------------
 
     def replay(self, entries: Sequence[Entry]) -> None:
-        """Restore the checkpoints and task writes that earlier attempts at this turn have saved.
-
-        ``entries`` come from the turn's progress log. The caller must first remove obsolete entries by calling
-        ``in_force()``.
-        """
+        """Restore the checkpoints and task writes of earlier attempts. ``entries`` must have passed ``in_force``."""
         for records in self._places.values():
             for record in records.values():
                 _assign_keys(record)
@@ -146,10 +126,7 @@ class LoggingSaver(TurnSaver):
         self._resumptions[place] = _Resumption(record.id, entry["last_step"], {} if is_new_run else untracked)
 
     def has_progress(self, place: Place) -> bool:
-        """Return True if a graph's latest checkpoint was restored from an earlier attempt at this turn.
-
-        ``place`` identifies the graph by thread id and checkpoint namespace.
-        """
+        """Return whether a graph's latest checkpoint was restored from an earlier attempt at this turn."""
         latest = self.latest(place)
         return latest is not None and latest.id in self._replayed
 
@@ -228,10 +205,7 @@ class LoggingSaver(TurnSaver):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        """Store a checkpoint in memory, and add the checkpoint to the turn's progress log.
-
-        Returns a config that identifies the new checkpoint.
-        """
+        """Store a checkpoint in memory, and add the checkpoint to the turn's progress log."""
         place = Place.of(config)
         with self._lock:
             result = super().put(config, checkpoint, metadata, new_versions)
@@ -246,10 +220,7 @@ class LoggingSaver(TurnSaver):
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
-        """Store a graph task's channel writes in memory.
-
-        If the task has finished, the writes are also added to the turn's progress log for use in a retry.
-        """
+        """Store a task's writes in memory, and log them if the task has finished."""
         place, checkpoint_id = Place.of(config), config["configurable"]["checkpoint_id"]
         channels = {channel for channel, _ in writes}
         has_failed = internals.ERROR in channels and internals.HANDLED_ERROR not in channels
@@ -274,12 +245,9 @@ class LoggingSaver(TurnSaver):
     def _entry_of(
         self, config: RunnableConfig, record: CheckpointRecord, needs: Iterable[str | None]
     ) -> dict[str, Any] | None:
-        """Convert ``record`` into an entry for the turn's progress log.
+        """Convert a checkpoint or a task's writes into a log entry.
 
-        ``record`` holds a checkpoint or a graph task's writes. ``needs`` lists the ids of the checkpoints that
-        ``record`` depends on. The parent graphs' checkpoints always count as dependencies too.
-
-        Returns None if a value can't be serialized. Also returns None if a dependency could not be added to the log.
+        Returns None if a value can't be serialized, or if a checkpoint in ``needs`` or of a parent graph is unlogged.
         """
         place, enclosing = Place.of(config), _enclosing(config)
         named = [*record.values.items(), *((write.channel, write.value) for write in record.writes)]
@@ -293,16 +261,16 @@ class LoggingSaver(TurnSaver):
                 return None
         own = record.blobs()
         sources = [blob for blob in self._sources(place, record.parent or record.id, enclosing) if blob not in own]
-        entry = {"place": list(place), "enclosing": enclosing, "record": record.stored(lambda one: one.stored(sources))}
+        entry = {
+            "place": list(place),
+            "enclosing": enclosing,
+            "record": record.stored(lambda value: value.stored(sources)),
+        }
         _assign_keys(record)
         return entry
 
     def _sources(self, place: Place, checkpoint_id: str, enclosing: Mapping[str, str]) -> list[Blob]:
-        """Return the serialized values that an entry in the turn's progress log may refer to by key.
-
-        The result has the attached files, the values of checkpoint ``checkpoint_id``, and the values of the parent
-        graphs' checkpoints. ``enclosing`` maps each parent graph's namespace to that graph's checkpoint id.
-        """
+        """Return the blobs that a log entry may refer to: files, and the values of this and enclosing checkpoints."""
         # References to these values are safe, because a retry restores all of them before it reads the entry.
         blobs = list(self.files.values())
         for namespace, record_id in [(place.namespace, checkpoint_id), *enclosing.items()]:
@@ -311,28 +279,25 @@ class LoggingSaver(TurnSaver):
         return blobs
 
     def _memories_of(self, place: Place, task_id: str) -> list[str]:
-        """Return the latest checkpoint id of each stateful subgraph of a graph task.
-
-        A subgraph is stateful (has "memory") if it was compiled with ``checkpointer=True``. ``place`` identifies the
-        graph that runs the task.
-        """
+        """Return the latest checkpoint id of each of a task's subgraphs that has ``checkpointer=True``."""
         if (task := self._recorder.task_with(task_id)) is None:
             return []
         # The namespace of such a subgraph has only node names, so it would not match one with task ids.
         own = "|".join([*(part.partition(":")[0] for part in place.namespace.split("|") if part), task.node, ""])
-        inner = [one for one in self.places(place.thread_id) if one.has_memory and f"{one.namespace}|".startswith(own)]
+        inner = [
+            other
+            for other in self.places(place.thread_id)
+            if other.has_memory and f"{other.namespace}|".startswith(own)
+        ]
         return [latest.id for latest in map(self.latest, inner) if latest is not None]
 
     # -- untracked values --------------------------------------------------------------------------------------
 
     def _dropped_by(self, record: CheckpointRecord, task_id: str, task_path: str, written: set[str]) -> dict[str, Any]:
-        """Return the items of a graph task's output that LangGraph has not passed to the checkpointer.
+        """Return the items of a task's output that were not ``written``, and so may belong to untracked channels.
 
-        These items may belong to ``UntrackedValue`` channels, which a retry must restore. ``record`` is the checkpoint
-        that the task started from. ``written`` names the channels that the checkpointer did receive.
-
-        Only dictionary outputs are examined at once. Any other output is added to ``self._undecided``, to be examined
-        at the next checkpoint. The graph's input is deferred in the same way.
+        ``record`` is the checkpoint that the task started from. The graph's input, and any output but a dictionary,
+        wait in ``_undecided`` for the next checkpoint.
         """
         task = self._recorder.task_with(task_id)
         if written & _WHOLE_OUTPUTS:
@@ -350,12 +315,7 @@ class LoggingSaver(TurnSaver):
         return dropped
 
     def _log_undecided(self, config: RunnableConfig, record: CheckpointRecord, changed: Iterable[str]) -> None:
-        """Add the ``UntrackedValue`` writes in ``self._undecided`` to the turn's progress log.
-
-        ``self._undecided`` holds state updates from the previous superstep. Only the new checkpoint, ``record``,
-        reveals which of those updates went to untracked channels. ``changed`` names the channels that the superstep
-        updated.
-        """
+        """Log the previous superstep's ``UntrackedValue`` writes, which only the new checkpoint ``record`` reveals."""
         updates = self._undecided.pop(record.parent or "", [])
         if not updates or record.parent is None:
             return
@@ -372,10 +332,7 @@ class LoggingSaver(TurnSaver):
     # -- pruning -----------------------------------------------------------------------------------------------
 
     def _prune(self, place: Place, record: CheckpointRecord) -> None:
-        """Free the memory of the checkpoint that precedes the new checkpoint ``record``.
-
-        The older checkpoint keeps only the values and writes that are needed to rebuild ``DeltaChannel`` channels.
-        """
+        """Reduce the checkpoint before ``record`` to what a ``DeltaChannel`` needs, to free memory."""
         records = self._places[place]
         if record.parent in records:
             if place.namespace and START in records[record.parent].values:
@@ -398,10 +355,9 @@ class LoggingSaver(TurnSaver):
 
 
 def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: CheckpointRecord) -> list[tuple[str, str, Any]]:
-    """Reassign each error handler's writes to the graph task that failed, and return the new list.
+    """Return the writes with those of each finished error handler reassigned to the task that failed.
 
-    Only handlers that have finished are affected. LangGraph then treats the failed task as finished, and reruns neither
-    the task nor its handler. Each write is (task id, channel, value). ``record`` is the checkpoint being resumed.
+    LangGraph then treats that task as finished, and reruns neither it nor its handler.
     """
     failed = {write.path: write.task for write in record.writes if write.channel == internals.HANDLED_ERROR}
     # A handler's path starts with its failed task's. It has finished if it has a regular write: errors and interrupts
@@ -420,15 +376,12 @@ def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: Checkpoint
 
 
 def _enclosing(config: RunnableConfig) -> dict[str, str]:
-    """Return the checkpoint ids of a subgraph's ancestor graphs, by namespace. ``config`` is the subgraph's config."""
+    """Return the checkpoint ids of a subgraph's ancestor graphs, by namespace."""
     return dict(config["configurable"].get(internals.CHECKPOINT_MAP, {}))
 
 
 def _assign_keys(record: CheckpointRecord) -> None:
-    """Set the ``key`` of each serialized value in a checkpoint.
-
-    Later entries in the turn's progress log can then use the key instead of repeating the value.
-    """
+    """Give each value in a checkpoint a key, by which later log entries can refer to it."""
     for channel, blob in record.values.items():
         blob.key = f"{record.id} {channel}"
     for write in record.writes:
@@ -441,10 +394,7 @@ def _stored_values(values: Mapping[str, Any], serde: SerializerProtocol) -> dict
 
 
 def _updates_in(output: Any) -> Iterator[Any]:
-    """Yield each state update in a node's return value.
-
-    Lists, tuples and ``Command`` objects are unwrapped. A ``Command`` that targets another graph is skipped.
-    """
+    """Yield each state update in a node's return value, except that of a ``Command`` for another graph."""
     if isinstance(output, Command):
         if output.graph is None and output.update is not None:
             yield output.update

@@ -34,10 +34,7 @@ from zmqagents.langgraph.timestamps import have_aged, split_times
 Kind: TypeAlias = Literal["questions", "subgraphs", "tasks", "calls", "tools", "refusals"]
 Memo: TypeAlias = dict[str, Any]
 Occurrence: TypeAlias = Memo
-"""A fingerprint of one ``interrupt`` call or subgraph call.
-
-When a graph task runs again, the fingerprint identifies the same call in the new run.
-"""
+"""A fingerprint that identifies an ``interrupt`` call or subgraph call when its graph task runs again."""
 
 REMEDY = "compute what varies in an earlier node or in a @task"
 
@@ -49,36 +46,24 @@ _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
 class Memos:
-    """A thread-safe collection of memos, grouped by graph task.
-
-    A memo describes something that an unfinished task has already done, such as asking a question or calling a tool.
-    """
+    """A thread-safe collection of memos, grouped by graph task."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self._by_task: dict[str, dict[str, list[Memo]]] = {}
 
     def of(self, task: str, kind: Kind) -> list[Memo]:
-        """Return one graph task's memos of the given kind, such as ``"questions"``.
-
-        ``task`` is the task's name. The list is not a copy, so appending to the list adds a memo.
-        """
+        """Return the named task's memos of one kind. The list is not a copy, so appending to it adds a memo."""
         with self.lock:
             return self._by_task.setdefault(task, {}).setdefault(kind, [])
 
     def lists(self, kind: Kind) -> list[list[Memo]]:
-        """Return all memos of one kind, as one list per graph task.
-
-        A memo describes something that an unfinished task has already done, such as asking a question.
-        """
+        """Return all memos of one kind, as one list per graph task."""
         with self.lock:
             return [memos[kind] for memos in self._by_task.values() if kind in memos]
 
     def forget(self, task: str) -> None:
-        """Delete the memos of a finished graph task, including the memos of its nested tasks.
-
-        ``task`` is the task's name.
-        """
+        """Delete the memos of a finished graph task, including the memos of its nested tasks."""
         with self.lock:
             for name in [name for name in self._by_task if name == task or name.startswith(f"{task}/")]:
                 del self._by_task[name]
@@ -112,16 +97,12 @@ def occurrence_of(value: Any, *, scope: str, position: int, is_alone: bool, sinc
 
 
 def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence | None:
-    """Find the earlier call that has the same value as the call ``new``.
-
-    ``new`` is an ``interrupt`` or subgraph call in a graph task that is running again. A call's value is the question
-    or the subgraph's input. ``unused`` lists the unmatched calls from the task's earlier run. Returns None if no call
-    matches.
+    """Return the unused earlier call that has the same question or subgraph input as ``new``, or None.
 
     Two values also match if they differ only in timestamps that have advanced with the clock. The caller must warn
     about such an inexact match.
     """
-    candidates = [one for one in unused if one["scope"] in (new["scope"], None)]
+    candidates = [memo for memo in unused if memo["scope"] in (new["scope"], None)]
     for earlier in candidates:
         if earlier["digest"] == new["digest"]:
             return earlier
@@ -142,13 +123,9 @@ def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence 
 
 
 def predecessor_of(new: Occurrence, unused: Sequence[Occurrence], *, is_placed: bool = False) -> Occurrence | None:
-    """Find the earlier call that has the same position as the call ``new``.
+    """Return the unused earlier call that has the same position as ``new``, or None.
 
-    ``new`` is an ``interrupt`` or subgraph call in a graph task that is running again. ``unused`` lists the unmatched
-    calls from the task's earlier run. For example, the second question matches the earlier run's second question.
-
-    Returns None if no call has that position. Also returns None if either call was made in a concurrent branch, where
-    the order can vary. Pass ``is_placed=True`` to skip that check when the order is known to be reproducible.
+    The order can vary in a concurrent branch, so a call in one matches only if ``is_placed`` vouches for the order.
     """
     for earlier in reversed(unused):
         if (earlier["scope"], earlier["position"]) == (new["scope"], new["position"]):
@@ -165,10 +142,9 @@ def without(memos: Iterable[Memo], used: Iterable[Memo]) -> list[Memo]:
 
 
 def text_of(value: Any, enclosing: tuple[int, ...] = ()) -> str:
-    """Convert a value to a canonical string for hashing.
+    """Return a canonical string for hashing, which is the same in every process and after serialization.
 
-    The string is the same in every process. Serializing and deserializing the value doesn't change the string. Only
-    recursive calls pass ``enclosing``: the ``id()`` of each outer container, used to detect cycles.
+    ``enclosing`` has the ids of the outer containers, to detect cycles.
     """
     if id(value) in enclosing:
         return "..."

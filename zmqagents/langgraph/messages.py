@@ -17,7 +17,7 @@ NOT_A_MESSAGE = (NotImplementedError, ValueError, TypeError, KeyError)
 def messages_in(values: Any) -> list[Any]:
     """Return the ``messages`` of a node's input or output. An output may be a ``Command``, or a list of those."""
     if isinstance(values, list):
-        return [message for one in values if isinstance(one, Command) for message in messages_in(one)]
+        return [message for item in values if isinstance(item, Command) for message in messages_in(item)]
     if isinstance(values, Command):
         values = values.update
     given = values.get("messages", []) if isinstance(values, dict) else getattr(values, "messages", [])

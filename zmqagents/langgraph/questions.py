@@ -48,25 +48,15 @@ class Questions:
         self._since_s = time.time()
         self.has_answers = False
         self._shown: dict[str, Any] = {}
-        """The questions that were pending when this turn's answers arrived.
-
-        Maps each interrupt id to the value that the graph passed to ``interrupt``.
-        """
+        """The values of the interrupts that were pending when this turn's answers arrived, by interrupt id."""
         self._newest: list[Memo] = []
         """The questions that the person has answered in this turn's input."""
         self._taken: list[Memo] = []
         self._changed_scope: str | None = None
-        """The name of a graph task whose question has changed since the person answered.
-
-        None if no such change has been detected.
-        """
+        """The name of a graph task whose question has changed since the person answered, if any."""
 
     def take_answers(self, answers: Mapping[str, Any]) -> None:
-        """Attach this turn's answers to the graph's pending questions, in memory.
-
-        ``answers`` maps interrupt ids to answers. Questions that get no answer are forgotten, since the graph will ask
-        them again.
-        """
+        """Attach answers to the pending questions by interrupt id. Forget the others, which the graph asks again."""
         self.has_answers = True
         self._shown = {interrupt.id: interrupt.value for _, interrupt in self._saver.interrupts()} if answers else {}
         for questions in self._memos.lists("questions"):
@@ -78,16 +68,13 @@ class Questions:
             questions[:] = [question for question in questions if "answer" in question]
 
     def count_misses(self, turn: TurnContext) -> int:
-        """Return the number of consecutive turns that have missed an answer.
-
-        A turn misses an answer if the graph asks a new question instead of using that answer. Call this method after
-        the graph has run.
+        """Return the number of consecutive turns that have missed an answer. Call this after the graph has run.
 
         Raises QuestionChangedError if the count has reached the limit and this turn has missed all of its answers.
         """
         # A task that has finished without asking has no memos left.
-        unfinished = [one for questions in self._memos.lists("questions") for one in questions]
-        missed = [one for one in without(self._newest, self._taken) if one in unfinished]
+        unfinished = [memo for questions in self._memos.lists("questions") for memo in questions]
+        missed = [memo for memo in without(self._newest, self._taken) if memo in unfinished]
         count: int = turn.state.get("misses", 0) + 1 if missed else 0
         # A failure would leave requests open whose answers the graph has acted on.
         has_progress = len(missed) < len(self._newest)
@@ -110,18 +97,9 @@ class Questions:
     def configurable_for(
         self, task: Task, value: Any, given: Mapping[str, Any], *, is_alone: bool, is_placed: bool
     ) -> dict[str, Any]:
-        """Build the ``config["configurable"]`` mapping for one call of ``interrupt(value)``.
+        """Return a copy of the configurable ``given`` that makes ``interrupt(value)`` return its answer, or pause.
 
-        If the person has answered the question, the mapping makes ``interrupt`` return the answer. Otherwise, the
-        mapping makes ``interrupt`` pause the graph.
-
-        Args:
-            task: The graph task that calls ``interrupt``.
-            value: The question.
-            given: LangGraph's original ``configurable`` mapping, which is copied.
-            is_alone: Whether ``interrupt`` is called sequentially, rather than in a concurrent branch.
-            is_placed: Whether the question's position is reproducible even if other ``@task`` calls are running.
-                That holds for sequential code in a ``@task`` that is being rerun with the same arguments.
+        ``is_alone`` and ``is_placed`` are the results of the ``TaskTracker`` methods of those names.
         """
         with self._memos.lock:
             questions, used = self._memos.of(task.owner.name, "questions"), task.owner.used_answers
@@ -130,11 +108,11 @@ class Questions:
             is_sequential = is_alone and task.owner.call_count <= 1
             if not questions:
                 questions += self._inherited(task, given, is_sequential=is_sequential)
-            earlier = [one["digest"] for scope, one in used if scope == task.name]
+            earlier = [memo["digest"] for scope, memo in used if scope == task.name]
             new["follows"] = earlier[-1] if earlier and is_alone else None
-            unused = without((one for one in questions if "answer" in one), (one for _, one in used))
+            unused = without((memo for memo in questions if "answer" in memo), (memo for _, memo in used))
             # "Are you sure?" after one item's question must not get the answer that followed another item's.
-            unused = [one for one in unused if not new["follows"] or one.get("follows") in (None, new["follows"])]
+            unused = [memo for memo in unused if not new["follows"] or memo.get("follows") in (None, new["follows"])]
             count, namespace = len(used), given[internals.NAMESPACE]
             if not is_alone and new["digest"] in earlier:
                 self._recorder.warn(
@@ -145,28 +123,21 @@ class Questions:
                 self._taken.append(answered)
                 used.append((task.name, answered))
                 self._refusals.answered(value)
-                for one in task.and_outer():
-                    one.repeated_parts = len(one.parts.joined())
+                for outer in task.and_outer():
+                    outer.repeated_parts = len(outer.parts.joined())
             else:
                 # LangGraph derives the id from the namespace and the count, which concurrent questions would share.
-                if not is_sequential or any("answer" not in one for one in questions):
+                if not is_sequential or any("answer" not in memo for memo in questions):
                     namespace += f" {len(questions)}"
                 questions.append({**new, "id": internals.interrupt_id(namespace, count)})
-            answers = copy.deepcopy([one["answer"] for _, one in used])
+            answers = copy.deepcopy([memo["answer"] for _, memo in used])
         scratchpad = replace(given[internals.SCRATCHPAD], resume=answers, interrupt_counter=lambda: count)
         # An earlier release would hand out the persisted answers of concurrent questions in any order.
         send = given[internals.SEND] if is_sequential else lambda _: None
         return {**given, internals.SCRATCHPAD: scratchpad, internals.NAMESPACE: namespace, internals.SEND: send}
 
     def _answered(self, task: Task, new: Memo, unused: list[Memo], *, is_placed: bool) -> Memo | None:
-        """Find the already answered question that matches the question ``new``.
-
-        ``unused`` lists the candidates. Returns None if no candidate matches, in which case the person must be asked.
-        Warns if the question has changed since the person answered.
-
-        ``is_placed`` is True if ``task`` is a ``@task`` that asks its questions in a reproducible order. Such questions
-        can be compared by position.
-        """
+        """Return the answered question that matches ``new``, or None. Warn if it has changed since the answer."""
         predecessor = predecessor_of(new, unused, is_placed=is_placed)
         # Without a digest, an earlier release has asked it, and has not kept its value.
         matches_by_position = predecessor is not None and (predecessor["digest"] is None or not self.bind_answers)
@@ -178,7 +149,7 @@ class Questions:
                 f"{task.name!r} has passed another value to interrupt() than was shown, and has got that answer all"
                 f" the same: {REMEDY}"
             )
-        elif found is None and any(one["scope"] == task.name for one in unused):
+        elif found is None and any(memo["scope"] == task.name for memo in unused):
             if predecessor is not None:
                 self._changed_scope = task.name
             logger.warning(
@@ -189,11 +160,9 @@ class Questions:
         return found
 
     def _inherited(self, task: Task, given: Mapping[str, Any], *, is_sequential: bool) -> list[Memo]:
-        """Rebuild the answered questions of a graph task that paused under an older zmqagents release.
+        """Rebuild the answered questions of a task that paused under an earlier release.
 
-        Returns one memo for each usable answer. The answers are read from ``given``, LangGraph's ``configurable``
-        mapping. ``is_sequential`` is True if the task asks its questions in a fixed order. If the order isn't fixed,
-        only the last answer is usable.
+        Unless the task asks in a fixed order (``is_sequential``), only its last answer is usable.
         """
         # Older releases keep no memos. LangGraph stores every answer, but only the last question, so the earlier
         # answers can be matched only by position.
@@ -201,7 +170,11 @@ class Questions:
         inherited = []
         for position, answer in enumerate(answers):
             ids = [internals.interrupt_id(namespace, count) for count in (position, 0)]  # older LangGraph: always 0
-            shown = [self._shown[one] for one in ids if one in self._shown] if position == len(answers) - 1 else []
+            shown = (
+                [self._shown[interrupt_id] for interrupt_id in ids if interrupt_id in self._shown]
+                if position == len(answers) - 1
+                else []
+            )
             value = shown[0] if shown else None
             question = occurrence_of(value, scope=task.name, position=position, is_alone=True, since_s=self._since_s)
             question["times"] = None

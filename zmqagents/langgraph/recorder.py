@@ -45,19 +45,12 @@ MAX_THREAD_WAIT_S = 1.0  # for the event loop, which may itself be waiting for t
 class _OpenStep:
     has_begun: asyncio.Event
     is_logged: asyncio.Future[bool]
-    """A future that resolves when this step's graph task ends.
-
-    The future's value is True if the task's result was added to the turn's progress log.
-    """
+    """Whether the task's result was logged. It resolves when the task ends."""
     holder: asyncio.Task[None]
 
 
 class Recorder:
-    """Saves a running graph's progress for a retry, and streams the graph's output.
-
-    Each graph task runs as a durable step, and the task's result goes into the turn's progress log. Each attempt at a
-    turn has its own recorder.
-    """
+    """Runs one attempt's graph tasks as steps, logs their results for a retry, and streams their output."""
 
     def __init__(self, turn: TurnContext) -> None:
         self._turn = turn
@@ -65,15 +58,12 @@ class Recorder:
         self._queue: asyncio.Queue[Callable[[], Awaitable[None] | None]] = asyncio.Queue()
         self._runner: asyncio.Task[Any] | None = None
         self._has_ended: asyncio.Future[None] = self._loop.create_future()
-        """A future that resolves when the run of the root graph ends.
-
-        A graph that a node has started in the background may still be running at that point.
-        """
+        """A future that resolves when the root graph's run ends. A graph started in the background may outlive it."""
         self._error: BaseException | None = None
         self._namespaces: set[str] = set()
         """The checkpoint namespaces of the graphs and subgraphs whose tasks run as durable steps."""
         self._tasks: dict[str, Task] = {}
-        """The graph tasks in progress, by task id. ``task_started`` adds a task, and ``commit`` removes the task."""
+        """The graph tasks between ``task_started`` and ``commit``, by id."""
         self._steps: dict[Task, _OpenStep] = {}
         self._ending: set[asyncio.Task[None]] = set()
         self._earlier_parts: dict[tuple[str, str | None], list[EmittedPart]] = {}
@@ -81,27 +71,16 @@ class Recorder:
         self._is_log_full = False
         self._is_loop_blocked = False
         self._earlier_tools: Counter[tuple[str, str]] = Counter()
-        """The number of times that each tool call had finished before this attempt.
-
-        A key is (graph task name, hash of the tool's name and arguments). Only unfinished graph tasks are included.
-        ``tool_started`` uses the counts to warn about repeated calls.
-        """
+        """How often each tool call of an unfinished task had finished before this attempt, by task name and digest."""
         self.memos = Memos()
         self.context: ContextLog | None = None
         """The tracker of changes to ``runtime.context``; None if the run has no context."""
         self.finished_tools: dict[str, dict[str, tuple[ToolCall, ToolResult]]] = {}
-        """The tool calls that have finished inside graph tasks that are still unfinished.
-
-        The shape is ``{task name: {call id: (call, result)}}``.
-        """
+        """The finished tool calls of unfinished graph tasks, by task name and call id."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Process the recorder's queue in the background while the ``async with`` block runs.
-
-        The queued actions save the graph's progress and stream its output. Leaving the block waits for the remaining
-        actions, and ends any durable steps that are still open.
-        """
+        """Process the queue during the block. On leaving, finish the queued actions and end any open steps."""
         self._runner = asyncio.current_task()
         worker = create_task(self._work())
         try:
@@ -157,11 +136,7 @@ class Recorder:
         await reached.wait()
 
     async def wait_until_ready(self, task: Task) -> None:
-        """Wait until the graph task ``task`` may start.
-
-        The task may start once its durable step has begun and the results of all finished tasks are persisted. The wait
-        also ends if the graph run ends.
-        """
+        """Wait until the task's step has begun and finished tasks' results are persisted, or until the run ends."""
         ready = create_task(self._until_ready(task))
         try:
             await asyncio.wait([ready, self._has_ended], return_when=asyncio.FIRST_COMPLETED)
@@ -177,11 +152,7 @@ class Recorder:
             await self._steps[task].has_begun.wait()
 
     def _block_until_ready(self, task: Task) -> None:
-        """Block the calling worker thread until the graph task ``task`` may start.
-
-        The task may start once its durable step has begun and the results of finished tasks are persisted. The method
-        returns early if the event loop doesn't respond, because the loop may be waiting for this thread.
-        """
+        """Block this thread for ``wait_until_ready``, unless the loop doesn't respond: it may be waiting for us."""
         for other in list(self._tasks.values()):
             is_finished_sibling = other.outer is task.outer and other.run_id is None
             if is_finished_sibling and other.superstep < task.superstep:
@@ -196,11 +167,7 @@ class Recorder:
             concurrent.futures.wait([ready], MAX_THREAD_WAIT_S)
 
     def note_blocked_loop(self) -> None:
-        """Set a flag to say that a synchronous call is blocking the event loop.
-
-        While the flag is set, graph tasks in worker threads don't wait for the loop, since waiting would deadlock. The
-        flag is cleared when the loop runs again.
-        """
+        """Stop worker threads from waiting for the blocked event loop, which would deadlock, until it runs again."""
         self._is_loop_blocked = True
         self._submit(partial(setattr, self, "_is_loop_blocked", False))
 
@@ -211,27 +178,20 @@ class Recorder:
     # -- steps -------------------------------------------------------------------------------------------------
 
     def graph_started(self, namespace: str) -> None:
-        """Begin to save the progress of a graph or subgraph that is starting.
-
-        ``namespace`` is the graph's checkpoint namespace. In a retry, this method also streams the saved output of the
-        nodes that have already finished.
-        """
+        """Start recording a graph or subgraph. In a retry, stream the saved output of its finished nodes."""
         self._namespaces.add(namespace)
         self._replay_parts(namespace)
 
     def task_started(self, task: Task) -> None:
-        """Open a durable step for a graph task that is about to run.
+        """Open a step for a task that is about to run, or warn if its result can't be saved.
 
-        If the task's result can't be saved, as in a subgraph with ``checkpointer=False``, the method warns instead.
-
-        When called in a worker thread, the method blocks until the step has begun. Raises CancelledError if the turn is
-        cancelled.
+        In a worker thread, this blocks until the step has begun. Raises CancelledError if the turn is cancelled.
         """
         # A graph that a node has started in the background may outlive the turn, and is no longer recorded.
         if self._has_ended.done() and not self._turn.token.is_cancelled():
             return
         if task.outer is not None and not self._is_recorded(task):
-            caller = next((one for one in task.outer.and_outer() if one.id in self._tasks), task.outer)
+            caller = next((outer for outer in task.outer.and_outer() if outer.id in self._tasks), task.outer)
             why = "it has checkpointer=False, durability='exit' or a thread of its own, or didn't get the node's config"
             self.report(f"the graph that {caller.node!r} calls", why)
             return
@@ -253,18 +213,12 @@ class Recorder:
         return task.namespace in self._namespaces and not task.is_foreign
 
     def task_with(self, task_id: str) -> Task | None:
-        """Look up a graph task in progress by its id.
-
-        Returns None if this recorder doesn't track the task, or if ``commit`` has already been called for the task.
-        """
+        """Return the task with this id, or None if it is untracked or already committed."""
         # LangGraph's internal tasks, such as the one that copies the graph's input, fire no callbacks and are absent.
         return self._tasks.get(task_id)
 
     def uncommitted_tasks(self) -> list[Task]:
-        """Return the graph tasks that have started, but have not yet been passed to ``commit``.
-
-        The list includes the tasks of each subgraph whose progress this recorder saves.
-        """
+        """Return the tasks that have started but are not yet committed, also those of recorded subgraphs."""
         return list(self._tasks.values())
 
     @property
@@ -273,12 +227,10 @@ class Recorder:
         return self._has_ended.done()
 
     def commit(self, task_id: str, entry: dict[str, Any] | None, memo: Memo | None = None) -> None:
-        """Add a graph task's result to the turn's progress log, and end the task's durable step.
+        """Log a task's result, and end its step. If ``entry`` is None, a retry runs the task again.
 
-        ``entry`` holds the result. If ``entry`` is None, no result is saved, and a retry runs the task again.
-
-        ``memo`` is given only for a ``ToolNode`` call, and holds the call's output. If the call has changed fields of
-        ``runtime.context``, this method writes their names to ``memo["changed"]``.
+        ``memo`` is that of a ``ToolNode`` call. Its ``"changed"`` is set to the context fields that the call has
+        changed.
         """
         task = self._tasks.pop(task_id, None)
         changes = {}
@@ -299,33 +251,23 @@ class Recorder:
             task.is_committed.set()
 
     def _warn_of_unread_refusal(self, task: Task) -> None:
-        """Warn if a graph task has finished without reading a person's "no" to one of its questions.
-
-        Such a task may have done what the person declined.
-        """
+        """Warn if a task has finished without reading a person's "no", and so may have done what was declined."""
         with self.memos.lock:
-            own = [one for one in self.memos.of(task.owner.name, "questions") if one["scope"] == task.name]
+            own = [memo for memo in self.memos.of(task.owner.name, "questions") if memo["scope"] == task.name]
             # If a question was asked more than once, only the latest answer counts.
-            latest = {one["position"]: one for one in own}
-            unread = without(latest.values(), (one for _, one in task.owner.used_answers))
-        if any(one.get("answer") is False for one in unread):
+            latest = {memo["position"]: memo for memo in own}
+            unread = without(latest.values(), (memo for _, memo in task.owner.used_answers))
+        if any(memo.get("answer") is False for memo in unread):
             self._submit(partial(warn_of_unread_refusal, task.name))
 
     def commit_call(self, call: Task, memo: Memo | None) -> None:
-        """Add a ``ToolNode`` call's output to the turn's progress log, and end the call's durable step.
-
-        ``memo`` holds the output. If ``memo`` is None, no output is saved, and a retry runs the call again.
-        """
+        """Log a ``ToolNode`` call's output, and end its step. If ``memo`` is None, a retry runs the call again."""
         if memo is not None:
             self.memos.of(call.owner.name, "calls").append(memo)
         self.commit(call.id, None if memo is None else {"memo": [call.owner.name, "calls", memo]}, memo)
 
     def skip_call(self, call: Task, memo: Memo) -> None:
-        """Warn if skipping a tool call loses the call's changes to ``runtime.context``.
-
-        The caller skips ``call`` because the call has finished before. ``memo`` holds the data saved from that
-        execution.
-        """
+        """Warn if skipping a finished tool call loses its changes to ``runtime.context``."""
         # Context changes are restored in a retry, but not when the graph resumes after a person's answer.
         is_change_lost = "changed" in memo and not (self.context is not None and call.name in self.context.replayed)
         if is_change_lost:
@@ -335,10 +277,7 @@ class Recorder:
             )
 
     def run_ended(self, run_id: UUID) -> None:
-        """End any durable steps that a finished graph run has left open.
-
-        ``run_id`` is LangChain's id for that run.
-        """
+        """End any durable steps that a finished graph run has left open."""
         # A step normally ends when LangGraph saves the node's writes. LangGraph saves none for a node that is
         # cancelled, or that jumps to the parent graph with a ``Command``.
         for task in list(self._tasks.values()):
@@ -346,10 +285,7 @@ class Recorder:
                 self.commit(task.id, None)
 
     def _begin_step(self, task: Task) -> None:
-        """Open the durable step for a graph task.
-
-        A background asyncio task keeps the step open until the graph task ends.
-        """
+        """Open a graph task's step, which a background asyncio task holds open until the graph task ends."""
         has_begun, is_logged = asyncio.Event(), self._loop.create_future()
 
         async def wait_for_task() -> None:
@@ -387,10 +323,7 @@ class Recorder:
     # -- the log -----------------------------------------------------------------------------------------------
 
     def log(self, entry: dict[str, Any]) -> None:
-        """Append an entry to the turn's progress log, which a retry reads to resume the graph.
-
-        The entry is written to the store when the next durable step ends.
-        """
+        """Append an entry to the progress log. It reaches the store when the next step ends."""
         self._submit(partial(self._log, entry))
 
     def _log(self, entry: dict[str, Any]) -> None:
@@ -403,11 +336,7 @@ class Recorder:
             self.report("the nodes after one with large writes", str(error))
 
     def restore(self, entries: Iterable[Mapping[str, Any]]) -> None:
-        """Rebuild the recorder's state from the progress log entries of earlier attempts.
-
-        The state includes what unfinished graph tasks have already done, and the output that finished tasks have
-        streamed.
-        """
+        """Restore from earlier attempts' entries what unfinished tasks have done, and finished ones have streamed."""
         for entry in entries:
             if "memo" in entry:
                 owner, kind, memo = entry["memo"]
@@ -442,27 +371,16 @@ class Recorder:
                     self._turn.messages.add(part)
 
     def add_memo(self, owner: str, kind: Kind, memo: Memo) -> None:
-        """Add a memo to ``self.memos`` and to the turn's progress log.
-
-        The memo describes something that the graph task named ``owner`` has done, such as calling a subgraph. The memo
-        is read if that task runs again.
-        """
+        """Add a memo of the task named ``owner``, in memory and in the progress log."""
         self.memos.of(owner, kind).append(memo)
         self.log({"memo": [owner, kind, memo]})
 
     def warn(self, text: str) -> None:
-        """Add a warning to the job that runs this turn.
-
-        If the turn doesn't run as a job, the warning goes to the Python logger. Safe to call from any thread.
-        """
+        """Add a warning to the turn's job, or to the Python logger if it has none. Safe to call from any thread."""
         self._submit(partial(warn_of_tool_change, text))
 
     def tool_started(self, task: Task, tool: str, digest: str) -> None:
-        """Handle the start of a tool call, by warning if the call is a repeat.
-
-        A call is a repeat if it had already finished in an earlier run of ``task``. ``digest`` is a hash of the tool's
-        name and arguments.
-        """
+        """Warn if this tool call had already finished in an earlier run of ``task``."""
         if self._earlier_tools[task.name, digest] > 0:
             self._earlier_tools[task.name, digest] -= 1
             self.warn(
@@ -471,11 +389,7 @@ class Recorder:
             )
 
     def tool_finished(self, task: Task, tool: str, digest: str) -> None:
-        """Note that a tool call has finished.
-
-        If ``task`` runs again and repeats the call, the note triggers a warning. ``digest`` is a hash of the tool's
-        name and arguments.
-        """
+        """Record a finished tool call, so that a rerun of ``task`` warns if it repeats the call."""
         memo = {"scope": task.name, "digest": digest}
         self.memos.of(task.owner.name, "tools").append(memo)
         task.finished_calls.append((tool, memo))
@@ -484,11 +398,7 @@ class Recorder:
             self._submit(partial(self._persist_unlogged_tools, task, is_logged=False))
 
     async def _persist_unlogged_tools(self, task: Task, *, is_logged: bool) -> None:
-        """Add the notes about a graph task's finished tool calls to the progress log, if the task's result isn't there.
-
-        A retry reruns such a task, and uses the notes to warn about repeated calls. ``is_logged`` is True if the task's
-        result was added to the turn's progress log.
-        """
+        """Persist the memos of a task's finished tools unless its result is logged, so a retry can warn of repeats."""
         is_persisted = is_logged and not self._is_log_full
         # A worker may stop between a tool's return and the saving of its result, or while the tool's thread runs on.
         # That call is cut off like any other step, and no change to the graph would avoid its repetition.
@@ -500,32 +410,20 @@ class Recorder:
                 await self._persist(task, f"{tool} {memo['digest'][:8]}")
 
     async def _persist(self, task: Task, name: str) -> None:
-        """Write the turn's progress log to the store now.
-
-        The log is written whenever a durable step ends, so this method runs an empty step. The step is called ``name``,
-        and is nested under the step of ``task``.
-        """
+        """Write the progress log to the store now, by running an empty step under that of ``task``."""
         await _within(f"{task.name}/", self._step, name, partial(asyncio.sleep, 0))
 
     def report(self, what: str, why: str) -> None:
-        """Warn that a retry would repeat some work, because the work's result can't be saved.
+        """Report that a retry would repeat ``what``, once, to the Python logger and the job's timeline.
 
-        ``what`` names the work, and ``why`` gives the reason. The warning goes to the Python logger and the job's
-        timeline, once for each ``what``. Does nothing if the turn can't be retried.
+        Does nothing if the turn can't be retried.
         """
         if self._turn.may_be_continued and what not in self._reported:
             self._reported.add(what)
             self._submit(partial(_within, current_prefix() or "graph/", self._turn.unrecorded, what, why))
 
     def calls_overlap(self, task: Task) -> None:
-        """Warn that a retry may repeat the finished model or tool calls of ``task``.
-
-        This method is called when one of the graph task's calls has finished while another is running or starting. The
-        warning goes to the Python logger and the job's timeline.
-
-        The method also persists the task's finished tool calls. If the user stops the turn, the message history can
-        then include those calls.
-        """
+        """Report that a retry may repeat the task's finished calls, and persist its tool results in case of a stop."""
         if task.id not in self._tasks:
             return
         self.report(f"the finished calls of {task.node!r}", "LangGraph persists a node or a task only as a whole")
@@ -542,31 +440,22 @@ class Recorder:
     # -- parts -------------------------------------------------------------------------------------------------
 
     def put(self, part: EmittedPart, model_call: UUID | None = None) -> None:
-        """Stream one part of the response.
-
-        The part is also saved with the current graph task and its parent tasks, because a retry streams their output
-        again. If the part is a model's token, ``model_call`` is LangChain's run id for that model call.
-        """
+        """Stream a part, and save it with the current and enclosing tasks, whose output a retry streams again."""
         for task in running_tasks():
             task.parts.add(part, model_call)
         self._submit(partial(self._turn.emit, part))
 
     def _replay_parts(self, namespace: str | None) -> None:
-        """Stream the saved output of graph tasks that finished in earlier attempts.
+        """Stream the saved output of the nodes in ``namespace`` that finished in earlier attempts.
 
-        ``namespace`` selects the tasks. A checkpoint namespace selects the nodes of that graph. None selects the
-        ``@task`` calls and tool calls that the current graph task made.
+        None selects the current task's ``@task`` calls and tool calls instead.
         """
         # These tasks won't run again, so they can't stream their output themselves.
         for part in self._earlier_parts.pop((_name_of(current_task()), namespace), ()):
             self.put(part)
 
     def _description_of(self, task: Task) -> dict[str, Any]:
-        """Return the fields that describe a finished graph task in the turn's progress log.
-
-        The fields include the task's name, node, parent task and streamed output. The output is moved out of
-        ``task.parts``, which is left empty.
-        """
+        """Return the members that describe a finished task in the progress log. This empties ``task.parts``."""
         parts = _stored_parts(task.parts.joined())
         task.parts = TaskParts()
         where = {"task": task.name, "node": task.node, "outer": _name_of(task.outer), "graph": task.namespace}
@@ -574,11 +463,7 @@ class Recorder:
 
 
 class TaskGate(AsyncCallbackHandler):
-    """A callback handler that delays the start of each async graph task.
-
-    A task may start once its durable step has begun and the results of finished tasks are persisted. This handler must
-    come after the ``TaskTracker`` in the list of handlers.
-    """
+    """A callback handler that delays each async graph task until it may start. It must follow the ``TaskTracker``."""
 
     run_inline = True
 
@@ -587,20 +472,14 @@ class TaskGate(AsyncCallbackHandler):
 
     @property
     def ignore_chain(self) -> bool:
-        """Whether LangChain should skip this handler's ``on_chain_*`` callbacks.
-
-        True if the calling code runs outside the turn's event loop.
-        """
+        """Whether LangChain skips the ``on_chain_*`` callbacks, as it should outside the turn's event loop."""
         # In a worker thread, LangChain would start a new event loop for each call of an async handler.
         return not self._recorder.is_on_loop()
 
     ignore_agent = ignore_chat_model = ignore_custom_event = ignore_llm = ignore_retriever = ignore_retry = True
 
     async def on_chain_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:  # noqa: ARG002
-        """Delay the start of a graph task until the task's durable step has begun.
-
-        The method also waits until the results of finished tasks are persisted.
-        """
+        """Wait until the starting task's step has begun, and the results of finished tasks are persisted."""
         task = current_task()
         if task is None or task.run_id != run_id:
             return
@@ -613,10 +492,7 @@ class TaskGate(AsyncCallbackHandler):
 
 
 async def _within(prefix: str, function: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-    """Await ``function(*arguments)`` with ``prefix`` as the name prefix of its durable steps.
-
-    ``prefix`` is the name of a parent step, followed by a slash. An empty prefix gives top-level steps.
-    """
+    """Await the function with its steps nested under ``prefix``: a step's name and a slash, or empty for none."""
     # A top-level step could deadlock. A worker that is shutting down starts no top-level step until the running steps
     # have ended, and a running step may be waiting for this call.
     with setting(step_prefix, lambda: prefix):
@@ -637,7 +513,9 @@ def _ending_of(task: Task, request_ids: Iterable[str]) -> tuple[str, str]:
     if isinstance(task.error, Exception):
         text = redacted(traceback.format_exception_only(task.error)[0].strip())
         return "failed", printable(abridged(text, MAX_ERROR_CHARS), lines=True)
-    if any(one.startswith(f"{task.name}/") for one in request_ids):  # ``ask`` pauses a turn by cancelling it
+    if any(
+        request_id.startswith(f"{task.name}/") for request_id in request_ids
+    ):  # ``ask`` pauses a turn by cancelling it
         return "paused", ""
     has_returned = task.error is None and task.run_id is None
     return "not recorded" if has_returned else "cut off", ""

@@ -22,10 +22,7 @@ _GRAPH = ""  # in place of a task's name: these memos outlast the node that has 
 
 
 class Refusals:
-    """Tracks the tool calls that a reviewer has rejected or edited, and blocks them, during one attempt at a turn.
-
-    Calls are identified by their tool's name and arguments.
-    """
+    """Blocks the tool calls that a reviewer has rejected or edited, during one attempt at a turn."""
 
     def __init__(self, memos: Memos, recorder: Recorder) -> None:
         self._memos = memos
@@ -34,8 +31,7 @@ class Refusals:
     def take_answers(self, interrupts: Iterable[Interrupt], answers: Mapping[str, Any]) -> None:
         """Block the tool calls that a reviewer has rejected or edited.
 
-        ``answers`` maps interrupt ids to the reviewer's answers. Call this method before restoring the progress of
-        earlier attempts. Otherwise it would block calls that those attempts have already unblocked.
+        Call this before restoring earlier attempts' progress, or it would block calls that those have unblocked.
         """
         for interrupt in interrupts:
             calls, decisions = _calls_in(interrupt.value), _decisions_in(answers.get(interrupt.id))
@@ -44,20 +40,13 @@ class Refusals:
                     self._memos.of(_GRAPH, "refusals").append({"digest": _digest_of(call), "reason": reason})
 
     def answered(self, value: Any) -> None:
-        """Stop blocking the tool calls listed in the interrupt value ``value``.
-
-        Call this when ``HumanInTheLoopMiddleware`` is about to receive the reviewer's decisions on those calls. From
-        then on, the middleware enforces any rejection itself.
-        """
+        """Unblock the calls in an interrupt's value, whose decisions the middleware is about to read and enforce."""
         for call in _calls_in(value):
             if self._refusal_of(call) is not None:
                 self._recorder.add_memo(_GRAPH, "refusals", {"digest": _digest_of(call)})
 
     def result_of(self, call: Mapping[str, Any]) -> ToolMessage | None:
-        """Return an error message to use as a blocked tool call's result, or None if the call may run.
-
-        A call is blocked if a reviewer has rejected or edited it. This method then also issues a warning.
-        """
+        """Return an error result for a blocked tool call, with a warning, or None if the call may run."""
         if (refusal := self._refusal_of(call)) is None:
             return None
         self._recorder.warn(f"a rejected or edited call of {call['name']!r} is no longer reviewed, and has not run")
@@ -90,11 +79,7 @@ def _decisions_in(answer: Any) -> list[Any]:
 
 
 def _why_refused(call: Mapping[str, Any], decision: Any) -> str | None:
-    """Return a text that tells the model why the reviewer rejected or edited a tool call.
-
-    The text is empty if the reviewer gave no reason for a rejection. Returns None if ``decision`` lets the call run
-    unchanged.
-    """
+    """Return the possibly empty text that tells the model why a call was rejected or edited; None if it may run."""
     kind = decision.get("type") if isinstance(decision, Mapping) else None
     if kind in ("reject", "respond"):
         return str(decision.get("message") or "")

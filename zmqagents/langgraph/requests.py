@@ -20,11 +20,7 @@ BREAKPOINT = "breakpoint"  # the id of the request at interrupt_before or interr
 
 
 def requests_of(waiting: StateSnapshot, *, reviews_as_approvals: bool) -> list[InputRequest]:
-    """Return the questions and approval requests that an interrupted graph is waiting on.
-
-    If ``reviews_as_approvals`` is True, each tool call under review by ``HumanInTheLoopMiddleware`` becomes an approval
-    request. Otherwise the middleware's interrupts are treated like any other interrupt.
-    """
+    """Return the requests of an interrupted graph. ``reviews_as_approvals`` makes each reviewed call an approval."""
     requests: list[InputRequest] = []
     for interrupt in waiting.interrupts:
         reviews = list(_reviews_in(interrupt)) if reviews_as_approvals else []
@@ -45,10 +41,7 @@ def _request_of(interrupt: Interrupt) -> InputRequest:
 
 
 def _breakpoint_before(nodes: Sequence[str], values: Any) -> InputRequest:
-    """Build a request that asks a person whether the paused graph may continue with ``nodes``.
-
-    ``values`` is the graph's state. The request lists any tool calls in the state's last message.
-    """
+    """Return the request to continue with ``nodes``. It lists any tool calls in the state's last message."""
     messages = values.get("messages", ()) if isinstance(values, dict) else ()
     calls = [call for last in messages[-1:] for call in getattr(last, "tool_calls", ())]
     arguments = {"tool_calls": [{"name": call["name"], "args": to_json(call["args"])} for call in calls]}
@@ -69,11 +62,7 @@ def _reviews_in(interrupt: Interrupt) -> Iterator[InputRequest]:
 
 
 def _is_review(value: Any) -> bool:
-    """Return whether an interrupt's value is a batch of tool calls for a person to review.
-
-    The value must have the format of ``HumanInTheLoopMiddleware``. Every call must allow both the ``approve`` and the
-    ``reject`` decision.
-    """
+    """Return whether this is a ``HumanInTheLoopMiddleware`` batch whose calls all allow ``approve`` and ``reject``."""
     if not isinstance(value, dict) or not value.get("action_requests"):
         return False
     reviews: Sequence[Any] = value.get("review_configs", ())
@@ -112,8 +101,7 @@ def resumption_of(given: TurnInput, waiting: StateSnapshot) -> Command[Any] | No
 def _review_of(request: Mapping[str, Any], index: str, decision: Decision, *, is_approved: bool) -> dict[str, Any]:
     """Convert a person's decision on one tool call into the format of ``HumanInTheLoopMiddleware``.
 
-    ``request`` is the interrupt's value. If the interrupt covers a batch of calls, ``index`` is the call's position,
-    such as ``"0"``. Otherwise ``index`` is ``"call"``.
+    ``request`` is the interrupt's value. ``index`` is the call's position in a batch, or else ``"call"``.
     """
     if not is_approved:
         return {"type": "reject", "message": decision.reason} if decision.reason else {"type": "reject"}

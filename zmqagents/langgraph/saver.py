@@ -1,7 +1,4 @@
-"""Defines the in-memory LangGraph checkpointer for one turn.
-
-Checkpoints are loaded from the conversation's state before the turn, and exported to that state afterwards.
-"""
+"""The in-memory checkpointer of one turn, loaded from the conversation's state and exported to it afterwards."""
 
 from __future__ import annotations
 
@@ -31,10 +28,7 @@ from zmqagents.langgraph.memos import Memos
 from zmqagents.langgraph_log.entries import Stored
 
 LongLists: TypeAlias = Mapping[tuple[str, str], Blocks]
-"""A cache of the long lists in a graph's state, such as the message history.
-
-Each key is a (checkpoint namespace, channel name) pair. Each value is that channel's list, split into blocks.
-"""
+"""The blocks of the long lists in a graph's state, such as its messages, by checkpoint namespace and channel."""
 
 
 class Place(NamedTuple):
@@ -85,10 +79,7 @@ class CheckpointRecord:
 
     @classmethod
     def restored(cls, stored: Mapping[str, Any], known: Mapping[str, Blob]) -> CheckpointRecord:
-        """Rebuild a ``CheckpointRecord`` from the JSON data ``stored``.
-
-        The data may refer to serialized values by key, such as attached files. ``known`` maps those keys to the values.
-        """
+        """Rebuild a record from JSON data, which may refer to the ``known`` blobs."""
         record = cls(stored["id"], stored.get("parent"))
         if "checkpoint" in stored:
             record.checkpoint = Blob.restored(stored["checkpoint"], known)
@@ -142,10 +133,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
     # -- the conversation's state ------------------------------------------------------------------------------
 
     def detached(self) -> TurnSaver:
-        """Return a view of this checkpointer that writes nothing to the turn's durable log.
-
-        The view shares this checkpointer's checkpoints and attached files.
-        """
+        """Return a view that shares these checkpoints and files, but writes nothing to the progress log."""
         saver = TurnSaver(serde=self.serde)
         saver.files = self.files
         saver._places = self._places
@@ -167,10 +155,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         self.files[blob.key] = blob
 
     def restore(self, thread_id: str, state: Mapping[str, Any]) -> None:
-        """Load the checkpoints, attached files and unfinished tasks' progress from a conversation's stored state.
-
-        Existing checkpoints in the same namespaces are replaced.
-        """
+        """Load the checkpoints, files and memos of a stored state, replacing checkpoints in the same namespaces."""
         self.memos.restore(state.get("memos", {}))
         for key, encoded in state.get("files", {}).items():
             self.files[key] = Blob.of_file(encoded, key)
@@ -179,17 +164,11 @@ class TurnSaver(BaseCheckpointSaver[int]):
             self._places[Place(thread_id, namespace)] = {record.id: record for record in records}
 
     def long_lists(self, thread_id: str) -> LongLists:
-        """Return the long lists in the graph's latest state, such as the message history.
-
-        The next turn can pass the result to ``reuse``, to avoid deserializing the lists again.
-        """
+        """Return the long lists in the graph's latest state, for the next turn to ``reuse``."""
         return {key: blob.blocks for key, blob in self._lasting_values(thread_id) if blob.blocks}
 
     def reuse(self, thread_id: str, long_lists: LongLists) -> None:
-        """Attach the previous turn's cached lists to the restored checkpoints.
-
-        The cache avoids deserializing long lists, such as the message history, in every turn.
-        """
+        """Attach cached lists to the restored checkpoints, so that they needn't be deserialized again."""
         for key, blob in self._lasting_values(thread_id):
             blob.spare_blocks = long_lists.get(key, ())
 
@@ -222,20 +201,20 @@ class TurnSaver(BaseCheckpointSaver[int]):
             for write in latest.writes:
                 if write.channel == internals.INTERRUPT:
                     found = self.loaded(write.value)
-                    yield from ((write.task, one) for one in (found if isinstance(found, list | tuple) else [found]))
+                    yield from (
+                        (write.task, interrupt) for interrupt in (found if isinstance(found, list | tuple) else [found])
+                    )
 
     def latest(self, place: Place) -> CheckpointRecord | None:
         """Return the most recently added checkpoint of a graph or subgraph, or None if it has none."""
         # Use insertion order. Checkpoint ids are timestamps, and the clock of the previous turn's host may be ahead.
         with self._lock:
-            return next((one for one in reversed(self._places.get(place, {}).values()) if one.checkpoint), None)
+            return next(
+                (record for record in reversed(self._places.get(place, {}).values()) if record.checkpoint), None
+            )
 
     def needed(self, place: Place) -> builtins.list[CheckpointRecord]:
-        """Return the checkpoints needed to resume the graph at ``place``, oldest first.
-
-        The list ends with the latest checkpoint. Earlier checkpoints are included only if LangGraph needs them to
-        rebuild the value of a ``DeltaChannel``.
-        """
+        """Return a graph's latest checkpoint, preceded by any that a ``DeltaChannel`` needs, oldest first."""
         if (latest := self.latest(place)) is None:
             return []
         versioned = self.loaded(latest.checkpoint)["channel_versions"].keys()
@@ -254,10 +233,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         return None if blob is None else blob.load(self.serde)
 
     def replace_values(self, record: CheckpointRecord, removed: Iterable[str], added: Mapping[str, Any]) -> None:
-        """Change the channel values of the checkpoint ``record`` in place.
-
-        ``removed`` names the channels to delete. ``added`` maps channel names to their new values.
-        """
+        """Remove and add channel values in a checkpoint, in place."""
         checkpoint, gone = self.loaded(record.checkpoint), set(removed) - added.keys()
         # New channels get a version, because LangGraph saves only the channels that have one.
         versions = dict.fromkeys(added, 1) | checkpoint["channel_versions"]
@@ -269,10 +245,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
     # -- LangGraph's interface ---------------------------------------------------------------------------------
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        """Return the checkpoint that ``config`` names, or None if it doesn't exist.
-
-        A config without a checkpoint id selects the latest checkpoint.
-        """
+        """Return the checkpoint that ``config`` names, by default the latest, or None if it doesn't exist."""
         place, checkpoint_id = Place.of(config), config["configurable"].get("checkpoint_id")
         record = self._places.get(place, {}).get(checkpoint_id) if checkpoint_id else self.latest(place)
         return None if record is None or record.checkpoint is None else self._tuple(place, record)
@@ -310,7 +283,9 @@ class TurnSaver(BaseCheckpointSaver[int]):
             if before is None or record.id < before["configurable"]["checkpoint_id"]
         ]
         wanted = (filter or {}).items()
-        return islice((one for one in found if all(one.metadata.get(key) == value for key, value in wanted)), limit)
+        return islice(
+            (saved for saved in found if all(saved.metadata.get(key) == value for key, value in wanted)), limit
+        )
 
     def put(
         self,
@@ -348,10 +323,9 @@ class TurnSaver(BaseCheckpointSaver[int]):
             self._put_record(Place.of(config), CheckpointRecord(config["configurable"]["checkpoint_id"], writes=added))
 
     def _put_record(self, place: Place, added: CheckpointRecord) -> None:
-        """Add a checkpoint or its pending writes to this checkpointer.
+        """Add a checkpoint or its pending writes, keeping its earlier writes.
 
-        Earlier writes with the same checkpoint id are kept. If a graph task repeats a write, the first value wins. On
-        LangGraph's special channels, such as errors and interrupts, the last value wins instead.
+        If a task repeats a write, the first value wins, except on special channels such as errors and interrupts.
         """
         records = self._places.setdefault(place, {})
         known = records.get(added.id, CheckpointRecord(added.id))
@@ -367,10 +341,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
             del self._places[place]
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        """Return the checkpoint that ``config`` names, or None if it doesn't exist.
-
-        A config without a checkpoint id selects the latest checkpoint.
-        """
+        """Return the checkpoint that ``config`` names, by default the latest, or None if it doesn't exist."""
         return self.get_tuple(config)
 
     async def alist(self, config: RunnableConfig | None, **options: Any) -> AsyncIterator[CheckpointTuple]:

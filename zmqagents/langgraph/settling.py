@@ -53,10 +53,7 @@ class Settler(AsyncCallbackHandler):
         self._recorder = recorder
         self._raising: set[Task] = set()
         self._left: set[str] = set()
-        """The checkpoint namespaces of the graph tasks that have raised an exception.
-
-        Work that starts later inside such a task is not recorded, so a rerun may repeat that work.
-        """
+        """The namespaces of the tasks that have raised. Later work in one is unrecorded, so a rerun may repeat it."""
         self._tools: dict[UUID, tuple[Task, asyncio.Task[Any]]] = {}
         """The running tools by run id, each with its graph task and its asyncio task.
 
@@ -122,33 +119,24 @@ class Settler(AsyncCallbackHandler):
     on_tool_error = on_tool_end
 
     def _is_left_behind(self, metadata: Mapping[str, Any]) -> bool:
-        """Return whether a node or tool is running inside a graph task that has already raised an exception.
-
-        ``metadata`` comes from LangChain's start callback for the node or tool.
-        """
+        """Return whether a node or tool is running inside a graph task that has already raised an exception."""
         namespace = f"{metadata.get(internals.TASK_NAMESPACE)}|"
-        return any(namespace.startswith(f"{one}|") for one in self._left)
+        return any(namespace.startswith(f"{left}|") for left in self._left)
 
     def _open_tasks(self) -> list[Task]:
-        """Return the graph tasks that have started but not yet saved a result.
-
-        A task is left out while this ``Settler`` is delaying the task's exception.
-        """
+        """Return the uncommitted tasks, except those whose exceptions are being delayed."""
         # A failing task waits for the tasks in this list, so two failing tasks would otherwise wait for each other.
-        return [one for one in self._recorder.uncommitted_tasks() if one not in self._raising]
+        return [task for task in self._recorder.uncommitted_tasks() if task not in self._raising]
 
     def _has_branches(self, task: Task) -> bool:
         """Return whether a tool or a nested graph task is still running inside ``task``."""
-        return bool(self._tools_within(task)) or any(task in one.and_outer() for one in self._open_tasks())
+        return bool(self._tools_within(task)) or any(task in other.and_outer() for other in self._open_tasks())
 
     def _tools_within(self, task: Task) -> list[asyncio.Task[Any]]:
         return [runner for owner, runner in self._tools.values() if task in owner.and_outer() and not runner.done()]
 
     def _has_tools_beside(self, task: Task) -> bool:
-        """Return whether a sibling of ``task`` uses a tool and has not yet saved its result.
-
-        A sibling is another task of the same graph in the same LangGraph superstep.
-        """
+        """Return whether another task of the same graph and superstep uses a tool, and has not yet saved its result."""
         place = task.namespace, task.superstep
-        with_tools = (one for one in self._open_tasks() if one.has_call_as_input or "tool" in one.running_calls)
-        return any((outer.namespace, outer.superstep) == place for one in with_tools for outer in one.and_outer())
+        with_tools = (other for other in self._open_tasks() if other.has_call_as_input or "tool" in other.running_calls)
+        return any((outer.namespace, outer.superstep) == place for other in with_tools for outer in other.and_outer())

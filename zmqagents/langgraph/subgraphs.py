@@ -1,7 +1,4 @@
-"""Assigns stable numbers to the subgraph calls and ``@task`` calls of a graph task.
-
-When the task runs again, each call uses its number to find its own checkpoint or stored result.
-"""
+"""Numbers a graph task's subgraph and ``@task`` calls, so that each finds its own checkpoint or result in a rerun."""
 
 from __future__ import annotations
 
@@ -26,10 +23,7 @@ class Start(NamedTuple):
 
 
 class Subgraphs:
-    """Lets a graph task's subgraph calls and ``@task`` calls resume when the task runs again.
-
-    Each call is matched to a call from an earlier run of the task. An instance serves one attempt at a turn.
-    """
+    """Matches one attempt's subgraph and ``@task`` calls to those of their task's earlier runs, so that they resume."""
 
     def __init__(self, saver: TurnSaver, recorder: Recorder, *, is_answer: bool, bind_answers: bool) -> None:
         self._saver = saver
@@ -42,22 +36,15 @@ class Subgraphs:
     def start(self, task: Task, nodes: Iterable[str], given: Any, place: Place, *, is_alone: bool) -> Start:
         """Decide which checkpoint namespace a subgraph call uses, and whether the subgraph may resume.
 
-        If an earlier run of the task called a subgraph with the same nodes and input, this call resumes that subgraph.
-
-        Args:
-            task: The calling graph task.
-            nodes: The names of the subgraph's nodes.
-            given: The subgraph's input.
-            place: The thread id and checkpoint namespace of the first subgraph that the task calls.
-            is_alone: Whether the call is made sequentially, rather than in a concurrent branch. Only then can it be
-                matched to an earlier call by position.
+        It resumes an earlier call with the same ``nodes`` and input. Only a call outside concurrent branches
+        (``is_alone``) can also match by position. ``place`` is that of the first subgraph that the task calls.
         """
         call = [sorted(nodes), None if task.has_input(given) else [_without_step_counts(given)]]
         with self._memos.lock:
             known, used = self._memos.of(task.owner.name, "subgraphs"), task.owner.used_subgraphs
-            position = sum(one["scope"] == task.name for one in used)
+            position = sum(memo["scope"] == task.name for memo in used)
             new = occurrence_of(call, scope=task.name, position=position, is_alone=is_alone, since_s=self._since_s)
-            unused = [one for one in without(known, used) if one["scope"] == task.name]
+            unused = [memo for memo in without(known, used) if memo["scope"] == task.name]
             found, predecessor = counterpart_of(new, unused), predecessor_of(new, unused)
             resumes_despite_change = (
                 found is None
@@ -74,7 +61,7 @@ class Subgraphs:
                     self._warn(task, f"resumes with its earlier input, although that has changed: {REMEDY}")
                 return Start(found["number"])
 
-            start = Start(max((one["number"] + 1 for one in known), default=0))
+            start = Start(max((memo["number"] + 1 for memo in known), default=0))
             if predecessor is not None:
                 new["follows_change"] = self._is_answer  # retries are limited, but answers could restart it forever
                 if place.has_memory:  # a new number would lose its history from earlier turns
@@ -89,11 +76,7 @@ class Subgraphs:
             return start
 
     def _is_inherited(self, first: Place, number: int) -> bool:
-        """Return whether an older zmqagents release has left checkpoints for a subgraph call.
-
-        Use this only for a call that matches no recorded call. ``number`` is the call's index among its graph task's
-        subgraph calls, from 0. ``first`` is the thread id and checkpoint namespace of call 0.
-        """
+        """Return whether an earlier release has left checkpoints for a call without a memo. ``first`` is call 0's."""
         place = Place(first.thread_id, f"{first.namespace}|{number}") if number else first
         return not first.has_memory and self._saver.latest(place) is not None
 
@@ -101,16 +84,15 @@ class Subgraphs:
         self._recorder.warn(f"a graph that {task.name!r} calls {text}")
 
     def start_task(self, caller: Task, function: str, arguments: Any, push: Callable[[int], Any]) -> Any:
-        """Schedule a ``@task`` call by calling ``push(index)``, and return what ``push`` returns.
+        """Schedule a ``@task`` call through ``push(index)``, and return what that returns.
 
-        LangGraph stores the call's result under the index. When ``caller`` runs again, each call is matched to an
-        earlier call of ``function``, preferably one with equal arguments. A matched call gets the earlier index, and so
-        any stored result. No earlier call is matched twice. An unmatched call gets a new index.
+        LangGraph stores the result under the index. In a rerun, a call takes the index of an unused earlier call of
+        ``function``, preferably one with equal arguments, or else a new index.
         """
         new = {"scope": caller.name, "function": function, "digest": digest_of(text_of(arguments))}
         with self._memos.lock:
             if caller.owner.unused_tasks is None:
-                caller.owner.unused_tasks = {one["index"]: one for one in self._memos.of(caller.owner.name, "tasks")}
+                caller.owner.unused_tasks = {memo["index"]: memo for memo in self._memos.of(caller.owner.name, "tasks")}
                 caller.owner.task_count = max(caller.owner.unused_tasks, default=-1) + 1
             unused = caller.owner.unused_tasks
             # Concurrent calls may start in another order than before, and would then get each other's results by
@@ -139,10 +121,7 @@ class Subgraphs:
 
 
 def _without_step_counts(given: Any) -> Any:
-    """Return a graph's input without the keys ``is_last_step`` and ``remaining_steps`` of LangGraph's prebuilt agents.
-
-    Their values change when a graph resumes, which would make an otherwise identical input look different.
-    """
+    """Return a graph's input without the prebuilt agents' step counters, which change whenever a graph resumes."""
     if not isinstance(given, dict):
         return given
     return {key: value for key, value in given.items() if key not in ("is_last_step", "remaining_steps")}

@@ -43,22 +43,14 @@ class _Text(NamedTuple):
 
 
 class TaskParts:
-    """The response parts that a graph task has streamed.
-
-    The parts are collected to be stored with the task's result. Any thread may add parts. A model call's tokens are
-    joined into one text part, even if they arrive interleaved with another call's tokens.
-    """
+    """The parts that a graph task has streamed, to be stored with its result. Any thread may add parts."""
 
     def __init__(self) -> None:
         self._parts: list[EmittedPart | _Text] = []
         self._open: dict[UUID, _Text] = {}
 
     def add(self, part: EmittedPart, model_call: UUID | None) -> None:
-        """Add a streamed part to the collection.
-
-        ``model_call`` is the run id of the model call that produced the part, if any. Text tokens from the same model
-        call are joined into one part.
-        """
+        """Add a part. The tokens of one ``model_call`` are joined, even if another call's arrive between them."""
         if model_call is None or not isinstance(part, TextDelta | ReasoningDelta):
             self._open.clear()  # later tokens must not join text before this part
             self._parts.append(part)
@@ -70,7 +62,9 @@ class TaskParts:
 
     def joined(self) -> list[EmittedPart]:
         """Return the parts so far, with the tokens of each model call joined into one text."""
-        return [replace(one.first, text="".join(one.tokens)) if isinstance(one, _Text) else one for one in self._parts]
+        return [
+            replace(part.first, text="".join(part.tokens)) if isinstance(part, _Text) else part for part in self._parts
+        ]
 
 
 @dataclass(eq=False)
@@ -91,15 +85,9 @@ class Task:
     source: str = ""
     """The label on the response parts that the task streams, such as ``ask_clerk/model``."""
     inner_source: str = ""
-    """The prefix for the ``source`` labels of nested tasks.
-
-    For example, with the prefix ``ask_clerk``, a nested node named ``model`` streams as ``ask_clerk/model``.
-    """
+    """The prefix for the sources of nested tasks, such as ``ask_clerk`` in ``ask_clerk/model``."""
     is_foreign: bool = False
-    """Whether the task runs in an independent graph rather than a subgraph.
-
-    A nested graph is independent if its caller gave it a separate ``thread_id``.
-    """
+    """Whether the task runs in a graph that has its own ``thread_id``, and so is no subgraph."""
     is_call: bool = False
     """Whether this is one tool call of a ``ToolNode``, which LangGraph regards as part of the enclosing task."""
     has_call_as_input: bool = False
@@ -117,22 +105,16 @@ class Task:
     repeated_parts: int = 0
     """How many of its joined parts precede an answered ``interrupt``, and so repeat the turn that has asked."""
     busy_sources: set[str] = field(default_factory=set)
-    """The ``source`` labels that this task's model calls are using for their streamed text.
-
-    A new model call picks a label outside this set, which keeps the texts of concurrent calls apart.
-    """
+    """The sources that this task's model calls are using. A new call picks another, to keep their texts apart."""
     running_calls: Counter[str] = field(default_factory=Counter)
-    """The numbers of model calls (key ``"model"``) and tool calls (key ``"tool"``) now running directly in this task.
+    """The numbers of ``"model"`` and ``"tool"`` calls running directly in this task.
 
-    A key remains when its count drops to 0. So the keys show which kinds of call the task has made.
+    A key remains at 0, so the keys show which kinds of call the task has made.
     """
     has_ended_call: bool = False
     is_committed: threading.Event = field(default_factory=threading.Event)
     is_spawned: bool = False
-    """Whether this tool call's ``ToolNode`` runs in a thread or asyncio task started by application code.
-
-    Always False if this ``Task`` is not a tool call.
-    """
+    """Whether this is a tool call whose ``ToolNode`` runs in a thread or asyncio task that the application started."""
     finished_calls: list[tuple[str, Memo]] = field(default_factory=list)
     """The tool's name and the memo of each call that has finished in this task, and is not in the progress log."""
     call_count: int = 0
@@ -140,25 +122,16 @@ class Task:
     task_count: int = 0
     """The index to assign to this task's next new ``@task`` call. Repeated calls keep their earlier indexes."""
     unused_tasks: dict[int, Memo] | None = None
-    """The ``@task`` calls from this task's earlier runs, keyed by call index.
-
-    A call is removed when the current run repeats it. The attribute is None until the current run calls a ``@task``.
-    """
+    """The ``@task`` calls of earlier runs that this run has not repeated, by index. None until it calls a ``@task``."""
     repeated_tasks: set[str] = field(default_factory=set)
     """The ids of the ``@task`` calls that this task has repeated from an earlier run with equal arguments."""
     used_answers: list[tuple[str, Memo]] = field(default_factory=list)
-    """The questions whose answers this task has read in its current try.
-
-    Each item is a (task name, question) pair. The name identifies this task, or its tool call that asked.
-    """
+    """The questions whose answers the current try has read, each after the name of the task or call that asked."""
     used_subgraphs: list[Memo] = field(default_factory=list)
 
     @property
     def owner(self) -> Task:
-        """The task that LangGraph must rerun in order to rerun this task.
-
-        For a tool call of a ``ToolNode``, the owner is the enclosing node or ``@task``. Any other task owns itself.
-        """
+        """The task that LangGraph reruns to rerun this one: itself, or for a tool call its node or ``@task``."""
         return next(task for task in self.and_outer() if not task.is_call)
 
     @property
@@ -167,10 +140,7 @@ class Task:
         return self.is_call or self.has_call_as_input
 
     def has_input(self, given: Any) -> bool:
-        """Return whether ``given`` is this task's input dictionary, unchanged.
-
-        The dictionary and its values are compared by identity.
-        """
+        """Return whether ``given`` is this task's input dictionary, with the identical values."""
         items = self.input_items
         if given is not self.input or items is None or given.keys() != items.keys():
             return False
@@ -198,10 +168,7 @@ def current_task() -> Task | None:
 
 
 def current_prefix() -> str:
-    """Return the current graph task's name followed by ``/``, or an empty string outside any task.
-
-    The names of the task's durable steps and questions start with this prefix.
-    """
+    """Return the prefix of the current task's steps and questions: its name and a slash, or empty outside a task."""
     task = current_task()
     return "" if task is None else f"{task.name}/"
 
@@ -228,10 +195,7 @@ def running(call: Task) -> AbstractContextManager[None]:
 
 
 def leave_tasks() -> None:
-    """Make ``current_task()`` return None in the current context.
-
-    Call this when a turn starts, since the turn may have inherited another turn's context variables.
-    """
+    """Clear the current task. A starting turn calls this, since it may have inherited another turn's context."""
     _task.set(None)
 
 
@@ -245,11 +209,7 @@ class TaskListener(Protocol):
         """Handle the end of a graph, a task or any other runnable."""
 
     def calls_overlap(self, task: Task) -> None:
-        """Handle a graph task that makes several model or tool calls.
-
-        Called when one call has finished and another is running or starting. A retry of the task could then repeat the
-        finished call.
-        """
+        """Handle a finished model or tool call, which a retry could repeat, while another is running or starting."""
 
     def tool_started(self, task: Task, tool: str, digest: str) -> None:
         """Handle the start of a tool call. ``digest`` is a hash of the tool's name and arguments."""
@@ -287,19 +247,15 @@ class TaskTracker(BaseCallbackHandler):
         self._runs = RunTree()
 
     def is_alone(self, task: Task, run_id: UUID | None) -> bool:
-        """Return whether the calling code runs sequentially in ``task``, rather than in a concurrent branch.
-
-        ``run_id`` identifies the LangChain run (chain or tool) that the calling code is in.
-        """
+        """Return whether the caller, in the LangChain run ``run_id``, is in no concurrent branch of ``task``."""
         # A concurrent @task may take the place of another, so the way from its caller counts too.
-        root = next((one for one in task.and_outer() if one.is_call or one.namespace is not None), task)
+        root = next((outer for outer in task.and_outer() if outer.is_call or outer.namespace is not None), task)
         return not root.is_spawned and self._runs.is_on_main_path(run_id, root.run_id)
 
     def is_placed(self, task: Task, run_id: UUID | None) -> bool:
-        """Return whether an ``interrupt`` call in a ``@task`` can be matched to an earlier call by position.
+        """Return whether an ``interrupt`` in the run ``run_id`` can be matched to an earlier one by position.
 
-        True if ``task`` is a ``@task`` being rerun with the same arguments, and the call is not in a concurrent branch
-        of ``task``. ``run_id`` identifies the LangChain run that calls ``interrupt``.
+        It can in a ``@task`` that is rerun with the same arguments, outside that task's own concurrent branches.
         """
         is_repeated = task.outer is not None and task.id in task.outer.repeated_tasks
         return is_repeated and self._runs.is_on_main_path(run_id, task.run_id)
@@ -391,9 +347,9 @@ class TaskTracker(BaseCallbackHandler):
             return
         self._calls[run_id] = task, kind
         task.running_calls[kind] += 1
-        for one in task.and_outer():
-            if one.has_ended_call:
-                self._listener.calls_overlap(one)
+        for outer in task.and_outer():
+            if outer.has_ended_call:
+                self._listener.calls_overlap(outer)
 
     def _end_call(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
         if run_id not in self._calls:
@@ -408,10 +364,7 @@ class TaskTracker(BaseCallbackHandler):
 
 
 def digest_of_tool(name: str, arguments: Any) -> str:
-    """Return a hash of a tool call's name and arguments.
-
-    If a model requests the same call again, the call's id changes but this hash does not.
-    """
+    """Return a hash of a tool call's name and arguments. Unlike the call's id, it is equal in a repeated call."""
     return digest_of([name, text_of(arguments)])
 
 
@@ -422,10 +375,7 @@ def running_tasks() -> Iterator[Task]:
 
 
 def _new_task(metadata: Mapping[str, Any], given: Any, caller_run_id: UUID | None) -> Task:
-    """Create a ``Task`` from the arguments of LangChain's ``on_chain_start`` callback.
-
-    ``given`` is the task's input. ``caller_run_id`` is the id of the parent LangChain run.
-    """
+    """Create a ``Task`` from the arguments of LangChain's ``on_chain_start`` callback."""
     # In a namespace like "outer:<id>|1|node:<id>", 1 stands for the outer task's second subgraph.
     namespace, _, own = metadata[internals.TASK_NAMESPACE].rpartition("|")
     node, path, outer = metadata[internals.TASK_NODE], metadata[internals.TASK_PATH], current_task()
@@ -441,7 +391,7 @@ def _new_task(metadata: Mapping[str, Any], given: Any, caller_run_id: UUID | Non
     )
     last = namespace.rpartition("|")[2]
     subgraph = int(last) if last.isdigit() and not is_function else 0
-    index = next((one for one in path if type(one) is int), None)  # among the Sends, or among the caller's tasks
+    index = next((item for item in path if type(item) is int), None)  # among the Sends, or among the caller's tasks
     tools = tools_in(given)
 
     position = str(task.superstep) if index is None else f"{task.superstep}.{index}"

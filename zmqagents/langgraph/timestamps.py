@@ -25,10 +25,7 @@ _Reading: TypeAlias = tuple[float, bool]
 
 
 class Times(TypedDict):
-    """The timestamps found in a text (``readings``).
-
-    The text itself was produced between the Unix times ``since_s`` and ``until_s``.
-    """
+    """The timestamps in a text that was produced between the Unix times ``since_s`` and ``until_s``."""
 
     readings: list[_Reading]
     since_s: float
@@ -36,11 +33,7 @@ class Times(TypedDict):
 
 
 def split_times(text: str, since_s: float) -> tuple[str, Times]:
-    """Extract the timestamps from ``text``, and return a (remaining text, timestamps) pair.
-
-    In the remaining text, a placeholder replaces each timestamp. ``since_s`` is the earliest Unix time at which
-    ``text`` may have been produced.
-    """
+    """Return the text with placeholders for its timestamps, and those. It was produced no earlier than ``since_s``."""
     times = Times(readings=[], since_s=since_s, until_s=time.time())
 
     def take(found: re.Match[str]) -> str:
@@ -54,11 +47,7 @@ def split_times(text: str, since_s: float) -> tuple[str, Times]:
 
 
 def have_aged(earlier: Times, later: Times, slack_s: float) -> bool:
-    """Return whether elapsed time explains every difference between the timestamps of two texts.
-
-    Timestamps are compared by position. For example, if the texts were produced a minute apart, each timestamp must be
-    unchanged or a minute later. ``slack_s`` is the tolerance in seconds.
-    """
+    """Return whether each timestamp is unchanged, or has advanced by the time between the texts, within ``slack_s``."""
     least_s = later["since_s"] - earlier["until_s"] - slack_s
     most_s = later["until_s"] - earlier["since_s"] + slack_s
     for (old_s, has_date), (new_s, _) in zip(earlier["readings"], later["readings"], strict=False):
@@ -81,11 +70,7 @@ def _of_timestamp(found: re.Match[str]) -> _Reading | None:
 
 
 def _of_number(number: float) -> _Reading | None:
-    """Parse a number as a timestamp, and return ``(seconds, True)``.
-
-    True means that the timestamp is absolute, not a time of day. Returns None if the number is far from both the
-    current Unix time and the current monotonic time.
-    """
+    """Parse a number as a timestamp. Returns None if it is far from the current Unix and monotonic times."""
     for per_s in (1, 1e3, 1e6, 1e9):
         if abs(number / per_s - time.time()) < UNIX_SPAN_S:
             return number / per_s, True

@@ -39,10 +39,7 @@ class PendingCall:
 
 
 class ToolCalls:
-    """Records the output of each ``ToolNode`` call, and reuses it when the node runs again.
-
-    An instance serves one attempt at a turn.
-    """
+    """Records the output of each ``ToolNode`` call in one attempt, and reuses it when the node runs again."""
 
     def __init__(self, saver: TurnSaver, recorder: Recorder, *, has_memos: bool) -> None:
         self._saver = saver
@@ -52,11 +49,7 @@ class ToolCalls:
         self._announced: dict[tuple[Task, int], PendingCall] = {}
 
     def announce(self, task: Task, requests: Sequence[Mapping[str, Any]]) -> None:
-        """Register the tool calls (``requests``) that a ``ToolNode`` is about to run within ``task``.
-
-        Each call gets a ``PendingCall``, which ``take`` returns later. The calls are numbered now, because their
-        threads may start in any order.
-        """
+        """Register and number the calls that a ``ToolNode`` is about to run, whose threads may start in any order."""
         if task.has_call_as_input or not self._recorder.task_with(task.id):
             return
         if task.id in self._inherited and len(requests) > 1:
@@ -70,17 +63,11 @@ class ToolCalls:
                 )
 
     def take(self, task: Task, request: Mapping[str, Any]) -> PendingCall | None:
-        """Remove and return the ``PendingCall`` that ``announce`` created for the tool call ``request``.
-
-        Returns None if ``announce`` created none, for example because ``task`` consists of this call alone.
-        """
+        """Remove and return an announced call. Returns None for any other, as when ``task`` is this call alone."""
         return self._announced.pop((task, id(request)), None)
 
     def run(self, call: PendingCall, execute: Callable[[], Any], serde: SerializerProtocol) -> Any:
-        """Run a tool call by calling ``execute()``, then record and return the output.
-
-        If the call already has a recorded output, return that output without running the tool.
-        """
+        """Return a call's recorded output, or else call ``execute`` and record its output."""
         if (memo := self._memo_of(call)) is not None:
             return _output_of(memo, serde)
         # A sync ToolNode waits for all its threads, and blocks the event loop if it was called there.
@@ -93,10 +80,7 @@ class ToolCalls:
     async def run_async(
         self, call: PendingCall, execute: Callable[[], Awaitable[Any]], serde: SerializerProtocol
     ) -> Any:
-        """Run a tool call by awaiting ``execute()``, then record and return the output.
-
-        If the call already has a recorded output, return that output without running the tool.
-        """
+        """Return a call's recorded output, or else await ``execute`` and record its output."""
         if (memo := self._memo_of(call)) is not None:
             return _output_of(memo, serde)
         with self._recording(call, serde):
@@ -106,12 +90,11 @@ class ToolCalls:
         return call.outputs[0]
 
     def _memo_of(self, call: PendingCall) -> Memo | None:
-        """Return the memo (a dictionary) with this tool call's recorded output, or None if there is none.
-
-        If a memo exists, also tell the ``Recorder`` that the call is skipped.
-        """
+        """Return the memo with the call's recorded output, if any, and then tell the recorder that it is skipped."""
         memos = self._saver.memos.of(call.task.owner.name, "calls")
-        memo = next((one for one in memos if (one["scope"], one["digest"]) == (call.task.name, call.digest)), None)
+        memo = next(
+            (known for known in memos if (known["scope"], known["digest"]) == (call.task.name, call.digest)), None
+        )
         if memo is not None:
             self._recorder.skip_call(call.task, memo)
         return memo
@@ -150,14 +133,10 @@ def finished_calls(saver: TurnSaver) -> Iterator[tuple[ToolCall, ToolResult]]:
 
 def _output_of(memo: Memo, serde: SerializerProtocol) -> Any:
     output = Blob.restored(memo["output"], {}).load(serde)
-    return [_as_returned(one) for one in output] if isinstance(output, list) else _as_returned(output)
+    return [_as_returned(item) for item in output] if isinstance(output, list) else _as_returned(output)
 
 
 def _as_returned(output: Any) -> Any:
-    """Repair a deserialized tool output if it is a ``Command`` for the parent graph.
-
-    ``ToolNode`` tests ``graph is Command.PARENT``, which fails for a deserialized string. So the result is a copy that
-    uses the constant itself. Any other output is returned unchanged.
-    """
+    """Restore the constant ``Command.PARENT`` in a deserialized output, since ``ToolNode`` compares it by identity."""
     is_for_parent = isinstance(output, Command) and output.graph == Command.PARENT
     return replace(output, graph=Command.PARENT) if is_for_parent else output

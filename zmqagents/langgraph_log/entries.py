@@ -72,33 +72,23 @@ def count_paused(entries: Sequence[Entry], turn_id: str) -> int:
 
 
 def _needs_of(entry: Entry) -> list[str]:
-    """Return the ids of the checkpoints that a progress log entry depends on.
-
-    A retry can apply the entry only if all of those checkpoints are available.
-    """
+    """Return the ids of the checkpoints that a retry needs in order to apply this entry."""
     own = entry["record"]["id"] if "task_id" in entry else entry["record"]["parent"]
     return [own, *entry["enclosing"].values(), *entry.get("memories", ())]
 
 
 def _only_delegates(caller: Entry, inner: Entry) -> bool:
-    """Return True if the task ``caller`` merely delegated its work to the task ``inner``.
-
-    That means that ``caller`` is the parent of ``inner``, and made no model or tool call itself. Both arguments are
-    progress log entries of finished graph tasks.
-    """
+    """Return whether the task ``caller`` is the parent of ``inner``, and made no model or tool call itself."""
     return not caller["calls"] and inner["outer"] == caller["task"]
 
 
 def invalid_answers(
     entries: Sequence[Entry], turn_id: str, error: Exception, parse_errors: tuple[type[Exception], ...]
 ) -> list[Entry]:
-    """Find the graph tasks whose model output appears to have caused ``error``.
+    """Return the entries of the tasks whose model output appears to have caused ``error``, for a retry to rerun.
 
-    Returns those tasks' items from ``entries``, the turn's progress log. A retry reruns the tasks to get new output.
-    Only the most recently finished tasks of turn ``turn_id`` are considered. The result is empty unless ``error`` is
-    one of ``parse_errors`` or quotes the model's output.
-
-    Don't call this function if the failed task made a model or tool call of its own. That call may be the real cause.
+    Only the turn's last finished tasks count, and only if ``error`` is one of ``parse_errors`` or quotes the output.
+    Don't call this if the failed task made a model or tool call of its own, which may be the real cause.
     """
     finished = [entry for entry in reversed(entries) if "task_id" in entry]
     # A person has already seen the output of earlier turns, so it must not be generated again.

@@ -41,8 +41,8 @@ class GraphWrites:
                 case {"entry": {"place": _, "record": {"id": checkpoint, "values": values}}}:
                     self._values |= {f"{checkpoint} {channel}": value for channel, value in values.items()}
                 case {"entry": {"place": _, "record": {"writes": writes}} as entry, "revision": revision}:
-                    self._values |= {f"{one['task']} {one['index']}": one["value"] for one in writes}
-                    self._add(entry.get("task", ""), revision, [(one["channel"], one["value"]) for one in writes])
+                    self._values |= {f"{write['task']} {write['index']}": write["value"] for write in writes}
+                    self._add(entry.get("task", ""), revision, [(write["channel"], write["value"]) for write in writes])
                 case {"entry": {"task": task, "memo": [_, "calls", {"output": output}]}, "revision": revision}:
                     self._add(task, revision, [("__return__", output)])
 
@@ -78,7 +78,7 @@ class GraphWrites:
         return UNREADABLE
 
     def _joined(self, pieces: list[Any]) -> bytes:
-        """Raises KeyError for a reference to a value that the journal lacks."""
+        """Join the pieces into bytes. Raises KeyError for a reference to a value that the journal lacks."""
         return b"".join(
             base64.b64decode(piece)
             if isinstance(piece, str)
@@ -88,7 +88,7 @@ class GraphWrites:
 
 
 def _starts_list(head: str) -> bool:
-    """Whether this is only the header of a list, and the few bytes of its first item that a reference leaves out."""
+    """Return whether this is only a list's header, and the few bytes of its first item that a reference leaves out."""
     content = base64.b64decode(head)
     return content[0] in _ARRAY_HEADERS and len(content) <= 9
 
