@@ -133,6 +133,10 @@ class TurnInput:
     """By request id, for the approvals that came with a reason or with edited arguments, or from an approver."""
 
 
+REFUSAL_TEXT = "Sorry, I can't help with that."
+"""The text of a refusal for callers that take only text. It doesn't name the guardrail."""
+
+
 @dataclass(frozen=True)
 class TurnResponse:
     """How a turn has ended."""
@@ -149,6 +153,8 @@ class TurnResponse:
     """The name of the output's class, which tells the members of a union apart; empty without an output."""
     truncated: bool = False
     """Whether this repeats the response of a turn whose contents the history has dropped, in part or in full."""
+    refusal: str | None = None
+    """The name of the guardrail that has refused the turn, which succeeds with an empty ``text``."""
 
 
 @dataclass(frozen=True)
@@ -205,6 +211,8 @@ class HistoryEntry:
     """Whether contents of the turn were dropped, to bound the history's size."""
     messages: tuple[TurnMessage, ...] = field(default=(), compare=False)
     """All that the agent has said and done in the turn, in order, including ``text``; empty for an input."""
+    refusal: str | None = None
+    """The response's ``refusal``; None for an input."""
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from zmqagents._text import abridged
+from zmqagents.conversations import HistoryEntry, TurnResponse
 from zmqagents.http.problems import ProblemError
 from zmqagents.runtime.api.serialization import content_types, simplified
 
@@ -157,7 +158,10 @@ def _with_all_fields(value: Any) -> Any:
     if isinstance(value, (list, tuple)) and value and _has_fields(value[0]):  # not a long list of plain data
         return list(map(_with_all_fields, value))
     if dataclasses.is_dataclass(value):
-        return {field.name: _with_all_fields(getattr(value, field.name)) for field in dataclasses.fields(value)}
+        members = {field.name: _with_all_fields(getattr(value, field.name)) for field in dataclasses.fields(value)}
+        if isinstance(value, (TurnResponse, HistoryEntry)) and value.refusal is None:
+            del members["refusal"]  # a client that was written for release 0.6.0 may reject unknown members
+        return members
     return value
 
 

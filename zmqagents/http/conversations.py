@@ -279,7 +279,7 @@ async def _turn_document(chat: Conversation, turn_id: str) -> JobDocument:
     if entries:
         last = entries[1]
         response = TurnResponse(
-            last.text, last.data, last.files, last.requests, last.usage, last.output_type, last.truncated
+            last.text, last.data, last.files, last.requests, last.usage, last.output_type, last.truncated, last.refusal
         )
         document = document or JobDocument(turn_id, "succeeded", 1, last.finished, last.finished, [], response)
         if last.stopped or (last.cancelled and last.requests):  # a replaced turn has succeeded all the same

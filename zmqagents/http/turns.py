@@ -21,9 +21,11 @@ from zmqagents.conversations import (
     TextDelta,
     ToolResult,
     TurnInput,
+    TurnMessage,
     TurnResponse,
 )
 from zmqagents.conversations.messages import (
+    REFUSAL_TEXT,
     ConversationPart,
     ConversationQuery,
     ConversationResponse,
@@ -193,6 +195,14 @@ class TextDigest:
 def open_requests(history: Sequence[HistoryEntry]) -> tuple[InputRequest, ...]:
     """As ``Conversation.pending``, but of the same moment as the history."""
     return history[-1].requests if history and not history[-1].cancelled else ()
+
+
+def with_refusal_as_text(entry: HistoryEntry) -> HistoryEntry:
+    """Return an entry for a protocol that has no refusals: a refused turn ends with a fixed text."""
+    if entry.refusal is None:
+        return entry
+    messages = (*entry.messages, TurnMessage("text", REFUSAL_TEXT))
+    return replace(entry, text=REFUSAL_TEXT, messages=messages, refusal=None)
 
 
 def _check_urls(files: Iterable[File]) -> None:

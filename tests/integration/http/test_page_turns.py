@@ -10,12 +10,12 @@ from starlette.routing import Mount
 
 from tests.integration.accessibility import contrast_violations
 from tests.integration.clusters import eventually
-from tests.integration.conversations.plain import PlainAdapter
+from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.http.cashier import Cashier
 from tests.requirements import require_tool
 from tests.timeouts import DEADLINE_S, NEVER_S
 from zmqagents import User
-from zmqagents.conversations import Conversation
+from zmqagents.conversations import Conversation, TurnResponse, host
 from zmqagents.http import chat_page, user_key
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -229,3 +229,15 @@ async def test_approver_learns_that_a_decision_came_too_late(worker, cashier, ch
     await button(page, "Approve").click()
     await expect(page.locator(".request")).to_have_count(0)
     await expect(page.get_by_role("alert")).to_contain_text("Not decided")
+
+
+async def test_refusal_is_shown_without_its_guardrail_also_after_a_reload(worker, visit):
+    async def refuse(turn):
+        return TurnResponse(refusal="no_gifts")
+
+    await host(worker, PlainAgent(refuse, "cashier"), adapter=PlainAdapter)
+    page = await visit()
+    await say(page, "a gift, please")
+    await expect(page.locator(".refusal")).to_have_text("The agent has refused this request.")
+    await page.reload()
+    await expect(page.locator(".refusal")).to_have_text("The agent has refused this request.")

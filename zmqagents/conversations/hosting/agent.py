@@ -148,8 +148,7 @@ class ConversationAgent(LoadedConversation):
     async def on_text(self, message: str, ctx: MessageContext) -> str:
         """Answers a text, and remembers the conversation."""
         outcome = await self._converse(replace(TurnRequest.of(message), send=send_text), ctx)
-        text: str = outcome.response.get("text", "")
-        return text
+        return outcome.text
 
     @interleave
     @rpc

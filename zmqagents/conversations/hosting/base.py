@@ -9,6 +9,7 @@ from autogen_core.exceptions import CantHandleException
 
 from zmqagents.conversations.hosting.options import HostOptions
 from zmqagents.conversations.hosting.stopping import StoppedTurns
+from zmqagents.conversations.messages import REFUSAL_TEXT
 from zmqagents.conversations.persisted_fields import PersistedFields
 from zmqagents.errors import JobFinishedError
 from zmqagents.runtime.api.agents import running_handler
@@ -43,12 +44,17 @@ class TurnOutcome(NamedTuple):
     behind: str = ""
     """If set, the turn did not run: its caller has to wait for the job with this id."""
 
+    @property
+    def text(self) -> str:
+        """The response's text, or the fixed one of a refusal."""
+        return REFUSAL_TEXT if "refusal" in self.response else self.response.get("text", "")
+
     def as_text(self) -> str:
         """What a ``RemoteAgent`` gets in place of a native response."""
-        if self.response.get("truncated") and "text" not in self.response:
+        if self.response.get("truncated") and not self.text:
             raise JobFinishedError("this turn has succeeded already, and the history no longer has its response")
         questions = (request.get("text", "") for request in self.response.get("requests", ()))
-        return self.response.get("text") or "\n".join(questions)
+        return self.text or "\n".join(questions)
 
 
 class HostedAgent(RoutedAgent):

@@ -37,7 +37,7 @@ from zmqagents.http.a2a.tasks import TaskId, TaskView, UnrecordedTurn, read_task
 from zmqagents.http.access import MAX_ID_CHARS, USER, check_id, user_key
 from zmqagents.http.jobs import UNFINISHED, follow
 from zmqagents.http.problems import ProblemError, problem_of
-from zmqagents.http.turns import ConversationService, TextDigest, history_since, input_of, part_of
+from zmqagents.http.turns import ConversationService, TextDigest, history_since, input_of, part_of, with_refusal_as_text
 from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus
 
 logger = get_logger("zmqagents.http")
@@ -284,7 +284,7 @@ class ConversationHandler(RequestHandler):
         if turn.state in UNFINISHED or not (view.entries or turn.response):
             return TaskView(view.id, view.entries, turn)
         if not view.entries and turn.response and not turn.response.requests:  # most tasks, which no answer can follow
-            entries = (await history_since(chat, view.id.turn))[:2]
+            entries = [with_refusal_as_text(entry) for entry in (await history_since(chat, view.id.turn))[:2]]
             # A resent message may be so old that only its job has the whole response.
             return TaskView(view.id, entries) if entries and not entries[0].truncated else TaskView(view.id, [], turn)
         latest = await read_task(self._service, chat, view.id)

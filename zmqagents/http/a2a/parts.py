@@ -12,7 +12,7 @@ from a2a.types.a2a_pb2 import Part
 from a2a.utils.errors import ContentTypeNotSupportedError, InvalidParamsError
 
 from zmqagents.conversations import File, HistoryEntry, InputRequest, TurnInput, TurnMessage, TurnResponse
-from zmqagents.conversations.messages import dump
+from zmqagents.conversations.messages import REFUSAL_TEXT, dump
 from zmqagents.http.a2a.content import packed
 from zmqagents.http.turns import prompt_of
 
@@ -92,7 +92,7 @@ def input_parts(given: TurnInput | HistoryEntry) -> list[Part]:
 
 def response_parts(response: TurnResponse) -> list[Part]:
     """Its text, files and output; empty if it has none."""
-    return _parts(response.text, response.files, response.output)
+    return _parts(response.text if response.refusal is None else REFUSAL_TEXT, response.files, response.output)
 
 
 def message_parts(message: TurnMessage) -> list[Part]:

@@ -27,7 +27,14 @@ from zmqagents.http.a2a.parts import input_parts, message_parts, request_parts, 
 from zmqagents.http.access import check_id
 from zmqagents.http.jobs import UNFINISHED, document_of
 from zmqagents.http.problems import ProblemError
-from zmqagents.http.turns import ConversationService, history_since, input_of, open_requests, response_of
+from zmqagents.http.turns import (
+    ConversationService,
+    history_since,
+    input_of,
+    open_requests,
+    response_of,
+    with_refusal_as_text,
+)
 from zmqagents.runtime.api.jobs import Job
 
 _STATES = {
@@ -237,7 +244,7 @@ def finished_tasks(context: str, entries: Sequence[HistoryEntry]) -> list[TaskVi
         if entry.role == "user" and entry.answers is None:
             views.append(TaskView(TaskId(context, entry.turn_id)))
         if views:  # else the task's first turn has left the history
-            views[-1].entries.append(entry)
+            views[-1].entries.append(with_refusal_as_text(entry))
     return views
 
 

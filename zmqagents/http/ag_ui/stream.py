@@ -32,6 +32,7 @@ from zmqagents.http.turns import (
     part_of,
     prompt_of,
     response_of,
+    with_refusal_as_text,
 )
 from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus
 
@@ -226,7 +227,7 @@ class RunStream:
     async def _reconcile(self, turn_id: str, response: TurnResponse) -> bytes:
         """Bring the client to what the history has. Parts die with their worker, and not all that is said streams."""
         own = (await history_since(self._chat, turn_id))[:2]
-        ends_with_text = any(one.kind == "text" for one in self._open.values())
+        ends_with_text = response.refusal is None and any(one.kind == "text" for one in self._open.values())
         events = [self._end_texts()]
         for text in self._unstreamed(own, ends_with_text=ends_with_text):
             events += [*self._text_events(TextDelta(text.text, text.source)), self._end_texts()]
@@ -235,7 +236,7 @@ class RunStream:
 
     def _unstreamed(self, entries: list[HistoryEntry], *, ends_with_text: bool) -> list[TurnMessage]:
         """Return the texts of a finished turn that events can add."""
-        texts = [one for entry in entries for one in entry.messages if one.kind == "text"]
+        texts = [one for entry in entries for one in with_refusal_as_text(entry).messages if one.kind == "text"]
         streamed = [one["content"] for one in self._streamed]
         if streamed == [one.text for one in texts[: len(streamed)]]:
             return texts[len(streamed) :]

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeAlias
 from zmqagents.conversations import HistoryEntry, InputRequest, ToolCall, ToolResult, TurnInput, TurnMessage
 from zmqagents.http.ag_ui.runs import ThreadMessage, is_frontend_call
 from zmqagents.http.bodies import encode_json
+from zmqagents.http.turns import with_refusal_as_text
 
 Message = dict[str, Any]
 
@@ -80,7 +81,7 @@ class Thread:
         entries = [entry for entry in history if not entry.cancelled]
         for given, response in zip(entries[::2], entries[1::2], strict=True):
             self.begin_turn(given.turn_id, given)
-            for message in response.messages:
+            for message in with_refusal_as_text(response).messages:
                 self._add_recorded(message)
             self.end_turn(response.requests)
 

@@ -40,6 +40,7 @@ function turnView(chat, turn, asked) {
   return keyed(key, html`<article>
     ${input.answers ? answersView(input, asked) : html`<div class="sent">${actions}<div>${inputView(input, key)}</div></div>`}
     ${partsView(chat, turn, key)}
+    ${typeof response?.refusal === "string" ? refusalView(response.refusal) : null}
     ${dataView("shared state", chat.sharedStateOf(turn), key)}
     ${response ? [filesView(response.files), dataView("output", response.data, key, !response.text)] : null}
     ${response || isActive ? null : failureView(chat, turn, steps)}
@@ -47,6 +48,11 @@ function turnView(chat, turn, asked) {
     ${steps?.warnings()}${steps?.timeline()}
   </article>`);
 }
+
+/** The guardrail's name means something only to a developer. */
+const refusalView = guardrail => html`<div class="warning refusal">
+  <b>The agent has refused this request.</b>${session.site.dev ? html` Guardrail: <code>${guardrail}</code>` : null}
+</div>`;
 
 function failureView(chat, { input, transcript, has_finished_tools: hasTools }, steps) {
   const summary = "The turn has failed.";
