@@ -108,18 +108,18 @@ class TeamParticipant(BaseChatAgent):
 
     @property
     def produced_message_types(self) -> Sequence[type[BaseChatMessage]]:
-        """See ChatAgent."""
+        """The one type of message that it produces, ``TextMessage``."""
         return (TextMessage,)
 
     async def on_messages(self, messages: Sequence[BaseChatMessage], cancellation_token: CancellationToken) -> Response:
-        """See ChatAgent."""
+        """Run the agent on the messages, and return its response."""
         with _cancelled_by(cancellation_token):
             return self._response(await self._agent.run(_to_framework(messages), session=self._session))
 
     async def on_messages_stream(
         self, messages: Sequence[BaseChatMessage], cancellation_token: CancellationToken
     ) -> AsyncGenerator[BaseAgentEvent | BaseChatMessage | Response, None]:
-        """See ChatAgent."""
+        """Run the agent on the messages, and yield its chunks of text and then its response."""
         with _cancelled_by(cancellation_token):
             given = self._agent.run(_to_framework(messages), stream=True, session=self._session)
             async with await as_stream(given) as stream:
@@ -133,12 +133,12 @@ class TeamParticipant(BaseChatAgent):
         return Response(chat_message=TextMessage(content=response.text, source=self.name))
 
     async def on_reset(self, cancellation_token: CancellationToken) -> None:
-        """See ChatAgent."""
+        """Start a new session."""
         del cancellation_token
         self._session = self._agent.create_session()
 
     async def save_state(self) -> Mapping[str, Any]:
-        """The agent's session."""
+        """Return the agent's session."""
         return {"session": self._session.to_dict()}
 
     async def load_state(self, state: Mapping[str, Any]) -> None:

@@ -53,24 +53,27 @@ _IN_MEMORY_ONLY = {
 
 
 class FrameworkAdapter(Adapter[SupportsAgentRun]):
-    """Its state has a ``session`` and a ``revision``, as release 0.2.0 stored them, ``workflows`` and ``requests``."""
+    """The adapter for Agent Framework.
+
+    Its state has a ``session`` and a ``revision``, as release 0.2.0 stored them, ``workflows`` and ``requests``.
+    """
 
     def __init__(self, agent: SupportsAgentRun) -> None:
         super().__init__(agent)
         steps.install_patches()
         self._agents = agents_in(agent)
-        inner = [one for one in workflows_with_history(agent) if one is not agent]
+        inner = [other for other in workflows_with_history(agent) if other is not agent]
         found = [agent, *inner] if isinstance(agent, WorkflowAgent) else inner
-        self._workflows = {"" if one is agent else f"{one.name} {number}": one for number, one in enumerate(found)}
+        self._workflows = {"" if team is agent else f"{team.name} {number}": team for number, team in enumerate(found)}
         self._saved: Mapping[str, Any] | None = None
         """The checkpoints that the workflows are at."""
         self._initial: Mapping[str, Any] = {}
-        """Those from before their first run."""
+        """The workflows' checkpoints from before their first run."""
         self._is_stale = False
         """Whether a turn that doesn't count has moved the workflows."""
         self._is_checked = False
         self._cached: tuple[Any, AgentSession] | None = None
-        """A session, and its stored form."""
+        """A session's stored form, and the session."""
 
     @classmethod
     def _create(cls, agent: SupportsAgentRun, *, is_shared: bool) -> FrameworkAdapter:
@@ -81,11 +84,11 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
 
     @classmethod
     def accepts(cls, agent: object) -> bool:
-        """See Adapter."""
+        """Return whether this is an agent of Agent Framework."""
         return isinstance(agent, SupportsAgentRun)
 
     def unsupported(self) -> Iterator[str]:
-        """See Adapter."""
+        """Yield why any of the agents or their context providers can't be persisted and rolled back."""
         for agent in self._agents:
             for part in (agent, *(getattr(agent, "context_providers", None) or ())):
                 kind = type(part).__name__
@@ -96,24 +99,27 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
                     yield f"the {kind} of {agent.name!r} can't be persisted and rolled back, because {reason}"
 
     def why_unguarded(self, tool: str) -> str | None:
-        """See Adapter."""
+        """Return why the tool's calls could run without a person's approval, or None."""
         return why_unguarded(self.agent, tool)
 
     def shareable_keys(self) -> Collection[str] | None:
-        """Any key of ``session.state``. A workflow's agents have sessions of their own."""
+        """Return None, for any key of ``session.state``. A workflow shares none: its agents have their own sessions."""
         return () if isinstance(self.agent, WorkflowAgent) else None
 
     def shared_values(self, state: Any, keys: Collection[str]) -> Mapping[str, Any]:
-        """See Adapter."""
+        """Return the values of these keys in the stored ``session.state``."""
         stored = state["session"]["state"] if state else {}
         return {key: stored[key] for key in keys if key in stored}
 
     def unrecorded(self) -> Iterable[str]:
-        """See Adapter."""
+        """Return descriptions of the calls that don't become steps."""
         return [calls for agent in self._agents for calls in steps.unrecorded(agent)]
 
     def resources(self) -> Iterator[Resource]:
-        """The framework's own ``Agent.close`` would also close shared tools, if this agent was first to use them."""
+        """Yield the MCP tools, and the agents that have a ``close`` of their own.
+
+        The framework's own ``Agent.close`` would also close shared tools, if this agent was first to use them.
+        """
         for agent in self._agents:
             close: Any = getattr(agent, "close", None)
             if callable(close) and not getattr(close, "__module__", "").startswith("agent_framework."):
@@ -123,7 +129,7 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
     async def restore(self, saved: Mapping[str, Any] | None) -> bool:
         """Bring the workflows to these checkpoints. Returns False, after which it is unusable, if that fails."""
         if not self._is_checked:
-            for attributes in (vars(one.workflow) for one in workflows_with_history(self.agent)):
+            for attributes in (vars(agent.workflow) for agent in workflows_with_history(self.agent)):
                 if attributes.get(_IN_USE):
                     raise TypeError(SHARED_WORKFLOW)
                 attributes[_IN_USE] = True
@@ -140,16 +146,16 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         return True
 
     async def recover(self) -> bool:
-        """An agent's history is in the session. That of a workflow needs ``rewind`` too."""
+        """Drop the cached session, and return whether the agent can be reused. A workflow then needs ``rewind``."""
         self._cached = None
         self._is_stale = True
-        workflows = [one for one in self._agents if isinstance(one, WorkflowAgent)]
-        unsaved = [one for one in workflows if one not in self._workflows.values()]
-        is_halfway = any(one.workflow.status is not WorkflowRunState.IDLE for one in unsaved)
+        workflows = [agent for agent in self._agents if isinstance(agent, WorkflowAgent)]
+        unsaved = [agent for agent in workflows if agent not in self._workflows.values()]
+        is_halfway = any(agent.workflow.status is not WorkflowRunState.IDLE for agent in unsaved)
         return not is_halfway and not any(map(checkpoints.is_running, workflows))
 
     async def rewind(self, saved: Mapping[str, Any] | None) -> bool:
-        """After ``recover``, take the workflows back to these checkpoints. Returns False if they aren't there then."""
+        """Take the workflows back to these checkpoints after ``recover``, and return whether that has succeeded."""
         if not self._is_stale:
             return True
         for name, workflow in self._workflows.items():
@@ -168,7 +174,7 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         return True
 
     async def save(self) -> Mapping[str, Any]:
-        """The checkpoints of the workflows, by name."""
+        """Return the checkpoints of the workflows, by name."""
         self._saved = {name: await checkpoints.save(workflow) for name, workflow in self._workflows.items()}
         return self._saved
 
@@ -190,7 +196,7 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
     async def converse(
         self, state: Mapping[str, Any], messages: Sequence[Message], arguments: Mapping[str, Any], send: Send | None
     ) -> tuple[AgentResponse[Any], TurnResult]:
-        """A turn of a named conversation, whose workflows have been restored."""
+        """Run a turn of a named conversation, whose workflows have been restored."""
         cached, self._cached = self._cached, None
         is_cached = cached is not None and cached[0] is state["session"]
         session = cached[1] if cached is not None and is_cached else AgentSession.from_dict(copied(state["session"]))
@@ -210,14 +216,14 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         )
 
     async def run(self, turn: TurnContext) -> TurnResult:
-        """See Adapter."""
+        """Run the agent on the turn's message or answers."""
         state, reasons = turn.state or new_state(), {}
         if turn.input.answers is None:
             contents = list(_contents_of(turn.input))
         elif isinstance(self.agent, WorkflowAgent) and not checkpoints.is_waiting(self.agent):
             raise RuntimeError(f"workflow {self.name!r} has changed or was lost since it asked: dismiss its requests")
         else:
-            requests = {key: Content.from_dict(copied(one)) for key, one in state["requests"].items()}
+            requests = {key: Content.from_dict(copied(stored)) for key, stored in state["requests"].items()}
             contents = [await self._answer(requests[key], answer, turn) for key, answer in turn.input.answers.items()]
             for key, decision in turn.input.decisions.items():
                 if decision.reason and turn.input.answers[key] is False:
@@ -260,7 +266,7 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
 
 
 def new_state() -> dict[str, Any]:
-    """Of a conversation before its first turn."""
+    """Return the state of a conversation before its first turn."""
     return {"session": AgentSession().to_dict(), "revision": "", "workflows": {}, "requests": {}}
 
 
@@ -275,7 +281,7 @@ def _with_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _without_event(request: Content) -> dict[str, Any]:
-    """A workflow's question holds objects of its own, which its checkpoint has as well."""
+    """Dump a request without the objects of a workflow's question, which its checkpoint has as well."""
     if request.type == "function_call" and request.name == WorkflowAgent.REQUEST_INFO_FUNCTION_NAME:
         request = Content.from_function_call(request.call_id or "", request.name)
     return to_dict(request)
@@ -303,7 +309,7 @@ def _value_of(response: AgentResponse[Any]) -> Any:
 
 def _files_of(response: AgentResponse[Any]) -> tuple[File, ...]:
     files = []
-    for content in (one for message in response.messages if message.role == "assistant" for one in message.contents):
+    for content in (item for message in response.messages if message.role == "assistant" for item in message.contents):
         if content.type in ("data", "uri") and content.uri:
             kind, name = content.media_type or "application/octet-stream", content.additional_properties.get("filename")
             _, is_inline, data = content.uri.partition(";base64,")

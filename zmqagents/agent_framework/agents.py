@@ -58,14 +58,14 @@ from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.serialization import decode_state, encode_state
 
 MAX_SESSIONS = 100
-"""Copies of sessions that a slot caches. The least recently used are dropped, and sent again with their next turn."""
+"""The most sessions that a slot caches. The least recently used are dropped, and sent again with their next turn."""
 MAX_VOLATILE = 1_000
-"""Checkpoints that can't be persisted, of conversations that have left memory. The oldest are dropped."""
+"""The most unstorable checkpoints to retain for conversations that have left memory. The oldest are dropped."""
 
 _WAITING_KEY = "zmqagents_waiting_workflow"
 
 _volatile: OrderedDict[str, Mapping[str, Any]] = OrderedDict()
-"""By the revision of the conversation, for its next instance in this process: a failed job ends the present one."""
+"""Unstorable checkpoints by revision, for a conversation's next instance here: a failed job ends the present one."""
 
 
 async def host(
@@ -151,7 +151,7 @@ async def _send_update(update: AgentResponseUpdate) -> None:
 
 
 async def _restored(source: AgentSource, name: str, adapter: Any, saved: Mapping[str, Any] | None) -> FrameworkAdapter:
-    """``adapter``, or a new one, at these checkpoints; or else without any."""
+    """Return ``adapter``, or a new one, at these checkpoints; if that fails, a new one without any."""
     if adapter is not None and not await adapter.rewind(saved):
         source.report(Loss.NOT_RECOVERED, adapter, name)
         await source.close(adapter)
@@ -169,10 +169,10 @@ class _CachedSession:
 
     session: AgentSession
     revision: str = ""
-    """Empty after a failed turn, which makes the caller's state authoritative."""
+    """The copy's revision. It is empty after a failed turn, which makes the caller's state authoritative."""
     adapter: FrameworkAdapter | None = None
     workflows: Mapping[str, Any] | None = None
-    """Their checkpoints after the last successful turn."""
+    """The workflows' checkpoints after the last successful turn."""
 
 
 class FrameworkAgent(HostedAgent):
@@ -194,7 +194,7 @@ class FrameworkAgent(HostedAgent):
 
     @rpc
     async def on_text(self, message: str, ctx: MessageContext) -> str:
-        """Answers a text, without a memory of earlier ones."""
+        """Answer a text, without a memory of earlier ones."""
         request = FrameworkTurn(self._name, [Message("user", [message]).to_dict()], None, {}, streamed=False)
         return (await self._run(request, None, self.id.key, ctx)).text
 
@@ -227,7 +227,7 @@ class FrameworkAgent(HostedAgent):
     async def _run(
         self, request: FrameworkTurn, held: _CachedSession | None, conversation: str, ctx: MessageContext
     ) -> AgentResponse[Any]:
-        """An agent whose turn has failed is used again only if that has stopped, and can be rolled back."""
+        """Run one turn. After a failure, the agent is reused only if it has stopped, and can be rolled back."""
         adapter = session = saved = None
         if held is not None:
             session = held.session
@@ -235,7 +235,7 @@ class FrameworkAgent(HostedAgent):
             held.adapter = None  # it is put back only if it can take another turn
             saved = held.workflows or _waiting_workflows(session)
         ready = await _restored(self._source, self._name, adapter, saved)
-        messages = [Message.from_dict(one) for one in request.messages]
+        messages = [Message.from_dict(data) for data in request.messages]
         token = TurnToken()
         try:
             response = await token.run(
@@ -259,7 +259,7 @@ class FrameworkAgent(HostedAgent):
         return response
 
     async def _take(self, given: FrameworkSession) -> _CachedSession | None:
-        """The session as the caller has it; None if the caller has to send all of it."""
+        """Return the session as the caller has it; None if the caller has to send all of it."""
         held = self._sessions.get(given.session_id)
         if given.revision and (held is None or held.revision != given.revision):
             return None
@@ -334,21 +334,21 @@ def _history_length(session: AgentSession) -> int:
 
 
 def _note_waiting_workflows(session: AgentSession, workflows: Mapping[str, Any] | None) -> None:
-    """While a workflow waits for a response, the caller's session carries its checkpoint, for any host."""
+    """Put a waiting workflow's checkpoint into the caller's session, so that any host can continue it."""
     session.state.pop(_WAITING_KEY, None)
     if workflows is not None and _is_persistable(workflows):
         session.state[_WAITING_KEY] = {"length": _history_length(session), "state": encode_state(workflows).decode()}
 
 
 def _waiting_workflows(session: AgentSession) -> Mapping[str, Any] | None:
-    """None also if a host of an earlier release has continued the session since."""
+    """Return the checkpoints in the session, if any, unless a host of an earlier release has continued it since."""
     noted = session.state.get(_WAITING_KEY)
     is_current = noted is not None and noted["length"] == _history_length(session)
     return decode_state(noted["state"].encode()) if noted is not None and is_current else None
 
 
 def _is_persistable(workflows: Mapping[str, Any]) -> bool:
-    return not any(isinstance(one, VolatileCheckpoint) for one in workflows.values())
+    return not any(isinstance(checkpoint, VolatileCheckpoint) for checkpoint in workflows.values())
 
 
 class FrameworkConversation(ConversationAgent):
@@ -365,7 +365,7 @@ class FrameworkConversation(ConversationAgent):
         """Run the agent, once per id."""
         asked = message.turn
         _check_name(self._name, asked.agent)
-        messages = [Message.from_dict(one) for one in asked.messages]
+        messages = [Message.from_dict(data) for data in asked.messages]
         _check_unguarded(messages, self._options.approvers)
 
         async def run(adapter: FrameworkAdapter, turn: TurnContext) -> tuple[TurnResult, Any]:
@@ -375,7 +375,7 @@ class FrameworkConversation(ConversationAgent):
             return result, [answer.response, answer.response_format]
 
         native = NativeTurn(digest_of([asked.messages, asked.arguments]), run, _answered_by(messages))
-        given = TurnInput("\n\n".join(one.text for one in messages if one.text))
+        given = TurnInput("\n\n".join(said.text for said in messages if said.text))
         outcome = await self._converse(TurnRequest(dump(given), message.id, native=native), ctx)
         if outcome.native is None:
             return answer_of(AgentResponse(messages=[Message("assistant", [outcome.as_text()])]))
@@ -412,7 +412,7 @@ class FrameworkConversation(ConversationAgent):
 
 
 def _check_unguarded(messages: Sequence[Message], approvers: Mapping[str, str]) -> None:
-    """The framework may run the call in an approval for which no request is open. Raises NotApproverError."""
+    """Raise NotApproverError for a decision on a guarded tool, which the framework may run with no request open."""
     for content in (content for message in messages for content in message.contents):
         call = content.function_call if content.type == "function_approval_response" else None
         if call is not None and call.name and call.name in approvers:
@@ -423,7 +423,9 @@ def _check_unguarded(messages: Sequence[Message], approvers: Mapping[str, str]) 
 
 
 def _answered_by(messages: Sequence[Message]) -> set[str]:
-    """The ids of the requests that these messages answer with the framework's own contents."""
+    """Return the ids of the requests that these messages answer with the framework's own contents."""
     contents = [content for message in messages for content in message.contents]
-    approvals = {one.id for one in contents if one.type == "function_approval_response" and one.id}
-    return approvals | {one.call_id for one in contents if one.type == "function_result" and one.call_id}
+    approvals = {content.id for content in contents if content.type == "function_approval_response" and content.id}
+    return approvals | {
+        content.call_id for content in contents if content.type == "function_result" and content.call_id
+    }

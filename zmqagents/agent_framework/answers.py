@@ -17,7 +17,10 @@ _USER_CONTENTS = ("text", "data", "uri")  # any other may be a tool's call, resu
 
 
 def expected_type(workflow: Workflow, question: WorkflowEvent[Any]) -> Any:
-    """A checkpoint restores ``list[Message]`` as ``list``, and an answer that no handler takes is silently dropped."""
+    """Return the type of answer that the question's handler takes.
+
+    A checkpoint restores ``list[Message]`` as ``list``, and an answer that no handler takes is silently dropped.
+    """
     handled = getattr(workflow.executors.get(question.source_executor_id), "_response_handlers", ())
     fitting = {
         response_type
@@ -28,7 +31,10 @@ def expected_type(workflow: Workflow, question: WorkflowEvent[Any]) -> Any:
 
 
 def as_type(answer: Any, expected: Any) -> Any:
-    """It includes the workflow's own conversion, so that the result is what a handler gets."""
+    """Convert a JSON answer to the expected type.
+
+    This includes the workflow's own conversion, so that the result is what a handler gets.
+    """
     if isinstance(answer, str):
         if expected in (list, list[Message]):  # as a handoff workflow asks for the next message
             return [Message("user", [answer])]
@@ -40,7 +46,7 @@ def as_type(answer: Any, expected: Any) -> Any:
 
 
 def check_speaks_as_user(answer: Any) -> None:
-    """Raises InvalidAnswerError if a converted answer has a message that no user could have sent."""
+    """Raise InvalidAnswerError if a converted answer has a message that no user could have sent."""
     for message in _messages_in(answer):
         if message.role != "user" or any(content.type not in _USER_CONTENTS for content in message.contents):
             raise InvalidAnswerError(

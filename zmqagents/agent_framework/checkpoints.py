@@ -32,24 +32,24 @@ _PER_CHECKPOINT = {"checkpoint_id", "timestamp"}  # they would make an unchanged
 
 @dataclasses.dataclass(frozen=True)
 class VolatileCheckpoint:
-    """Of a workflow that holds objects which can't be persisted. It still allows a rollback."""
+    """The checkpoint of a workflow that holds objects which can't be persisted. It still allows a rollback."""
 
     checkpoint: WorkflowCheckpoint
     status: WorkflowRunState
 
 
 def is_waiting(agent: object) -> bool:
-    """Whether it is a workflow with an open request."""
+    """Return whether the agent is a workflow with an open request."""
     return isinstance(agent, WorkflowAgent) and agent.workflow.status == WorkflowRunState.IDLE_WITH_PENDING_REQUESTS
 
 
 def is_running(agent: WorkflowAgent) -> bool:
-    """Whether the framework would refuse another run."""
+    """Return whether the framework would refuse another run."""
     return agent.workflow._is_run_active()
 
 
 async def save(agent: WorkflowAgent) -> dict[str, Any] | VolatileCheckpoint | None:
-    """None if the workflow doesn't support checkpoints."""
+    """Return the workflow's checkpoint, or None if it doesn't support checkpoints."""
     try:
         checkpoint = await agent.workflow._runner.build_checkpoint()
         try:
@@ -73,7 +73,7 @@ def _warn_once(agent: WorkflowAgent, consequence: str, error: Exception) -> None
 
 
 async def restore(agent: WorkflowAgent, saved: Mapping[str, Any] | VolatileCheckpoint) -> None:
-    """Raises if the workflow's graph or classes have changed, or what its executors raise."""
+    """Restore a checkpoint. Raises if the workflow's graph or classes have changed, or what its executors raise."""
     if isinstance(saved, VolatileCheckpoint):
         checkpoint, status = copy.deepcopy(saved.checkpoint), saved.status
     else:
@@ -87,7 +87,7 @@ def _is_frameworks(cls: type[Any]) -> bool:
 
 
 def dump(value: Any) -> Any:
-    """A value of a workflow as standard values. Raises TypeError or ValueError if it can't be persisted."""
+    """Convert a workflow's value to standard values. Raises TypeError or ValueError if it can't be persisted."""
     cls = type(value)
     if cls in _PLAIN:
         return value
@@ -107,7 +107,7 @@ def dump(value: Any) -> Any:
 
 
 def _format_of(value: Any) -> dict[str, Any]:
-    """The ``value`` of a response is parsed from its text, with a format that ``to_dict`` omits."""
+    """Return the format by which a response's ``value`` is parsed from its text, which ``to_dict`` omits."""
     expected = value._response_format if isinstance(value, AgentResponse) else None
     return {"format": class_key(expected) if is_class(expected) else dump(expected)} if expected else {}
 
@@ -125,7 +125,7 @@ def _data_of(value: Any) -> Any:
 
 
 def load(data: Any) -> Any:
-    """The inverse of ``dump``."""
+    """Rebuild a value from the result of ``dump``."""
     if type(data) in (list, tuple):
         return type(data)(map(load, data))
     if type(data) is not dict:
@@ -154,7 +154,7 @@ def _instance(key: str, data: Any) -> Any:
 
 
 def _dataclass(cls: Any, data: Mapping[str, Any]) -> Any:
-    """Without its ``__init__``, which may take other arguments. A field that was added since gets its default."""
+    """Build a dataclass without its ``__init__``, which may take other arguments. A new field gets its default."""
     instance = object.__new__(cls)
     for field in dataclasses.fields(cls):
         if field.name in data:

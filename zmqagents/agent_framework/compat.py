@@ -88,7 +88,7 @@ require_names(
 
 
 def intercept(owner: object, name: str, handler: Callable[[TurnContext, partial[Any]], Any]) -> None:
-    """Within a turn, hand each call of a function to ``handler``, bound to its arguments. Idempotent.
+    """Hand each call of a function within a turn to ``handler``, bound to its arguments. Idempotent.
 
     Outside a turn nothing looks at the arguments or the result, so no change to them can break an unhosted agent.
     """

@@ -13,24 +13,24 @@ _DEPTH = 2  # a Magentic orchestrator has a manager, which has an agent
 
 
 def tools_of(agent: object) -> list[Any]:
-    """Those that it was created with, including the clients of MCP servers."""
+    """Return the tools that the agent was created with, including the clients of MCP servers."""
     return [*(getattr(agent, "default_options", {}).get("tools") or ()), *getattr(agent, "mcp_tools", ())]
 
 
 def agents_in_tool(tool: Any) -> Iterator[BaseAgent]:
-    """The agents that its function refers to."""
-    return (one for one in referenced_by(getattr(tool, "func", tool)) if isinstance(one, BaseAgent))
+    """Return the agents that the tool's function refers to."""
+    return (value for value in referenced_by(getattr(tool, "func", tool)) if isinstance(value, BaseAgent))
 
 
 def agents_in(agent: object) -> list[Any]:
-    """The agent, and all that it reaches through its tools and workflows."""
+    """Return the agent, and all that it reaches through its tools and workflows."""
     agents = {id(agent): agent}
     pending = [agent]
     while pending:
-        one = pending.pop(0)
-        inner = [other for tool in tools_of(one) for other in agents_in_tool(tool)]
-        if isinstance(one, WorkflowAgent):
-            inner += _agents_of(one.workflow)
+        current = pending.pop(0)
+        inner = [other for tool in tools_of(current) for other in agents_in_tool(tool)]
+        if isinstance(current, WorkflowAgent):
+            inner += _agents_of(current.workflow)
         pending += (other for other in inner if id(other) not in agents)
         agents.update((id(other), other) for other in inner)
     return list(agents.values())
@@ -48,14 +48,14 @@ def _agents_of(value: object, depth: int = 0) -> Iterator[BaseAgent]:
 
 
 def why_unguarded(root: object, name: str) -> str | None:
-    """See ``Adapter.why_unguarded``."""
+    """Return why the tool's calls could run without a person's approval, or None."""
     agents = agents_in(root)
-    called = [inner for one in agents for tool in tools_of(one) for inner in agents_in_tool(tool)]
-    behind_tools = {id(one) for inner in called for one in agents_in(inner)}
+    called = [inner for agent in agents for tool in tools_of(agent) for inner in agents_in_tool(tool)]
+    behind_tools = {id(agent) for inner in called for agent in agents_in(inner)}
     is_found = False
     for agent in agents:
-        middleware = {cls.__name__ for one in getattr(agent, "middleware", None) or () for cls in type(one).__mro__}
-        for tool in (one for one in tools_of(agent) if getattr(one, "name", None) == name):
+        middleware = {cls.__name__ for layer in getattr(agent, "middleware", None) or () for cls in type(layer).__mro__}
+        for tool in (known for known in tools_of(agent) if getattr(known, "name", None) == name):
             is_found = True
             if id(agent) in behind_tools:
                 return f"{agent.name!r} runs inside a tool, whose approvals don't reach its caller; use a workflow"
@@ -67,10 +67,10 @@ def why_unguarded(root: object, name: str) -> str | None:
 
 
 def workflows_with_history(agent: object) -> list[WorkflowAgent]:
-    """The workflows of agents in an agent and its tools. They remember earlier runs, whatever the session."""
+    """Return the workflows of agents in an agent and its tools. They remember earlier runs, whatever the session."""
     return [
-        one
-        for one in agents_in(agent)
-        if isinstance(one, WorkflowAgent)
-        and any(isinstance(executor, AgentExecutor) for executor in one.workflow.executors.values())
+        inner
+        for inner in agents_in(agent)
+        if isinstance(inner, WorkflowAgent)
+        and any(isinstance(executor, AgentExecutor) for executor in inner.workflow.executors.values())
     ]

@@ -48,7 +48,7 @@ class _Attempt:
     initial: dict[str, dict[Any, list[str | None]]] = dataclasses.field(default_factory=dict)
     """The ``_digests_of`` each holder's members, before the first step that could change them."""
     applied: dict[tuple[object, Any], int] = dataclasses.field(default_factory=dict)
-    """Of parallel steps that have changed one member, the last to finish has recorded the changes of all."""
+    """The order of each member's last replayed change. Of parallel steps, the last to finish has the changes of all."""
 
 
 _attempts: WeakKeyDictionary[TurnContext, _Attempt] = WeakKeyDictionary()
@@ -64,13 +64,13 @@ class Holder:
     """Whether other turns usually change it too, so that a replay is expected to find other values."""
 
     def members(self) -> dict[Any, Any]:
-        """By name."""
+        """Return the watched members by name."""
         if isinstance(self.value, list | set | deque):
             return {_WHOLE: self.value}
-        return {name: one for name, one in _members_of(self.value).items() if self.includes(name, one)}
+        return {name: member for name, member in _members_of(self.value).items() if self.includes(name, member)}
 
     def assign(self, name: Any, new: Any) -> None:
-        """A container is changed in place, since others refer to it: a context provider to its part of the session."""
+        """Set a member. A container is changed in place, since others, such as a context provider, refer to it."""
         old: Any = self.members().get(name)
         if type(old) is type(new) and isinstance(old, MUTABLE_CONTAINERS):
             refill(old, new)
@@ -85,7 +85,7 @@ class Holder:
 
 
 class StepEffects:
-    """Of one step. Create it before the step, also in a replay."""
+    """The changes that one step makes. Create it before the step, also in a replay."""
 
     def __init__(self, turn: TurnContext, session: AgentSession | None, holders: Mapping[str, Holder]) -> None:
         self._attempt = _attempts.setdefault(turn, _Attempt())
@@ -95,18 +95,20 @@ class StepEffects:
         self._lost: list[str] = []
         self._survivors = current_survivors()
         for label in holders.keys() - self._attempt.initial.keys():
-            self._attempt.initial[label] = {name: _digests_of(one) for name, one in holders[label].members().items()}
+            self._attempt.initial[label] = {
+                name: _digests_of(member) for name, member in holders[label].members().items()
+            }
 
     def begin(self) -> None:
-        """The step runs."""
+        """Take a snapshot just before the step runs."""
         self._before = {label: self._outline(label) for label in (None, *self._holders)}
 
     def lose(self, what: str, error: Exception) -> None:
-        """The step's change of this can't be stored."""
+        """Record that the step's change of ``what`` can't be stored."""
         self._lost.append(f"a replayed step's change of {what} is not made again: {error!s:.200}")
 
     def dump(self) -> dict[str, Any]:
-        """The changes since ``begin``."""
+        """Return the changes since ``begin``."""
         changed, dropped = self._changes(None)
         record: dict[str, Any] = {"changed": {}, "dropped": dropped, "order": time.time_ns()}
         for name, value in changed.items():
@@ -131,7 +133,7 @@ class StepEffects:
             record.setdefault("objects", []).append([label, name, self._initial(label, name)[0], value])
 
     def replay(self, record: Mapping[str, Any]) -> None:
-        """The inverse of ``dump``."""
+        """Apply the changes that ``dump`` has recorded."""
         for text in record.get("lost", ()):
             warn_of_tool_change(text)
         state = self._session
@@ -163,7 +165,7 @@ class StepEffects:
                 holder.drop(name)
 
     def changed_members(self) -> list[Any]:
-        """The names of the holders' members that have changed since ``begin``."""
+        """Return the names of the holders' members that have changed since ``begin``."""
         return [name for label in self._holders for name in self._changes(label)[0]]
 
     def _holder(self, label: str | None) -> Holder:
@@ -171,7 +173,7 @@ class StepEffects:
 
     def _outline(self, label: str | None) -> dict[Any, Any]:
         members = self._holder(label).members()
-        return {name: _outline_of(one, (), is_all_data=label is None) for name, one in members.items()}
+        return {name: _outline_of(member, (), is_all_data=label is None) for name, member in members.items()}
 
     def _changes(self, label: str | None) -> tuple[dict[Any, Any], list[Any]]:
         before, now, members = self._before[label], self._outline(label), self._holder(label).members()
@@ -180,7 +182,7 @@ class StepEffects:
 
 
 def is_data(value: object) -> bool:
-    """Whether changes to it are looked for. Any other object is a service, such as a client, and is outside the run."""
+    """Return whether to watch the value for changes. Any other is a service outside the run, such as a client."""
     is_instance = dataclasses.is_dataclass(value) and not isinstance(value, type)
     return is_instance or isinstance(value, dict | list | set | deque | BaseModel | AgentSession)
 
@@ -194,19 +196,22 @@ def _members_of(value: Any) -> Mapping[Any, Any]:
 
 
 def dump_record(record: dict[str, Any]) -> dict[str, Any]:
-    """A journal would return a nested ``Counter`` as a dictionary, so such members are also stored as a state."""
+    """Add a typed copy of the members whose types a journal would lose, such as a nested ``Counter``."""
     members = ((name, record.get(name)) for name in ("objects", "calls", "state", "workflows"))
     typed = {name: value for name, value in members if not is_json([value]) and _fits_a_state(value)}
     return record | {"typed": encode_state(typed).decode()} if typed else record
 
 
 def load_record(record: dict[str, Any]) -> dict[str, Any]:
-    """The inverse of ``dump_record``."""
+    """Restore the typed members that ``dump_record`` has added."""
     return record | decode_state(record["typed"].encode()) if "typed" in record else record
 
 
 def _dump_session_member(record: dict[str, Any], name: str, value: Any) -> None:
-    """The framework's form turns a ``Counter`` or a tuple into plain JSON, and leaves unknown objects as they are."""
+    """Add a session's member to the record, also packed if the framework's form is not enough.
+
+    That form turns a ``Counter`` or a tuple into plain JSON, and leaves unknown objects as they are.
+    """
     written = write_state(value)
     is_written = _fits_a_state(written)
     if is_written:
@@ -225,12 +230,12 @@ def _fits_a_state(value: Any) -> bool:
 
 
 def _digests_of(member: Any) -> list[str | None]:
-    """The second is the one that release 0.4.0 would have stored."""
+    """Return the member's digest, and the one that release 0.4.0 would have stored."""
     return [digest_of(_outline_of(member, (), is_all_data=False, extended=extended)) for extended in (True, False)]
 
 
 def _outline_of(value: Any, outer: tuple[int, ...], *, is_all_data: bool, extended: bool = True) -> Any:
-    """A copy for comparison. A session holds nothing but data, in any class that was registered for it."""
+    """Return a copy for comparison. A session holds nothing but data, in any class that was registered for it."""
     if type(value) in _SCALARS:
         return value
     if type(value) is Message and is_all_data:  # a long history must not be copied for each tool

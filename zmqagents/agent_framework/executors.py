@@ -36,7 +36,7 @@ from zmqagents.conversations.context import TurnContext
 path = ContextVar("zmqagents_executor", default="")
 """The ids of the running executors, from the outermost. It tells apart the steps of concurrent agents."""
 source = ContextVar("zmqagents_source", default="")
-"""For parts: the innermost executor or tool."""
+"""The source of streamed parts: the innermost executor or tool."""
 is_forwarded = ContextVar("zmqagents_is_forwarded", default=True)
 """Whether the updates of the running agent reach the caller. A workflow hides those of most of its agents."""
 
@@ -44,7 +44,7 @@ _FRAMEWORKS_OWN = frozenset(vars(Executor("any", defer_discovery=True)))
 
 
 def install_patches() -> None:
-    """Idempotent. They act only within a turn."""
+    """Make the handlers of executors steps, only within a turn. Idempotent."""
     intercept(Executor, "_find_handler", _recorded_handler)
 
 
@@ -52,7 +52,7 @@ def _recorded_handler(turn: TurnContext, find_handler: partial[Any]) -> Callable
     executor, handler = find_handler.args[0], find_handler()
 
     async def handle(*arguments: Any, **options: Any) -> None:
-        context = next(one for one in (*arguments, *options.values()) if isinstance(one, WorkflowContext))
+        context = next(value for value in (*arguments, *options.values()) if isinstance(value, WorkflowContext))
         with (
             setting(path, f"{path.get()} {executor.id}"),
             setting(source, executor.id),
@@ -101,7 +101,7 @@ async def _handler_step(
             errors.append(error)
             turn.decline()
             return {}
-        if any(isinstance(one, Workflow | WorkflowAgent) for one in vars(executor).values()):
+        if any(isinstance(value, Workflow | WorkflowAgent) for value in vars(executor).values()):
             turn.decline("it runs a workflow of its own")
         try:
             calls = log.dump()
@@ -135,7 +135,7 @@ class _ContextLog:
         self._failure: Exception | None = None
 
     def watch(self, context: WorkflowContext[Any, Any]) -> None:
-        """The framework has created the context for this run of the handler alone."""
+        """Log the calls on a context, which the framework has created for this run of the handler alone."""
         for method in ("send_message", "yield_output", "request_info", "add_event"):
             setattr(context, method, self.logging(getattr(context, method)))
         context._state = _WatchedState(context._state, self)  # type: ignore[assignment]

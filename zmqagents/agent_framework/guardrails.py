@@ -31,7 +31,7 @@ _POLL_S = 0.001  # nothing signals that a workflow has emptied its queue of even
 _MAX_POLLS = 1_000  # the order of messages is not worth holding up a tool for longer
 
 current_text: ContextVar[TurnText | None] = ContextVar("zmqagents_turn_text", default=None)
-"""None within a tool: the text of an agent in it is not streamed."""
+"""The turn's text emitter. It is None within a tool, whose agents' text is not streamed."""
 
 
 class TurnText:
@@ -44,7 +44,7 @@ class TurnText:
         self._sent: list[str] = []
         self._held: list[TextDelta | ReasoningDelta] = []
         self._message_ids: dict[str, str] = {}
-        """Of each source's latest text."""
+        """The message id of each source's latest text."""
         self._recorded: set[str] = set()
         self._replayed: set[str] = set()
         """The unstreamed texts that the paused turn has recorded, which this one continues."""
@@ -92,7 +92,10 @@ class TurnText:
             await self._turn.emit(TextEdit(message.text, source))
 
     async def finish(self, response: AgentResponse[Any]) -> None:
-        """The response has passed all middleware. That of a workflow consists of its updates."""
+        """Emit the held text and settle the history, once the response has passed all middleware.
+
+        A workflow's response consists of its updates.
+        """
         if self._is_workflow:
             for part in self._held:
                 await self._turn.emit(part)
@@ -104,9 +107,9 @@ class TurnText:
         self._turn.messages.reconcile(accepted, keeps_others=self._is_workflow)
 
     def _accepted(self, response: AgentResponse[Any]) -> list[StoredMessage]:
-        own_calls = {one["id"] for one in self._turn.messages.within() if "arguments" in one}
+        own_calls = {stored["id"] for stored in self._turn.messages.within() if "arguments" in stored}
         accepted: list[StoredMessage] = []
-        for message in (one for one in response.messages if one.role == "assistant"):
+        for message in (said for said in response.messages if said.role == "assistant"):
             if self._is_workflow and message.text in self._replayed:
                 continue
             texts = {"reasoning": self._reasoning_of(message), "text": message.text}
@@ -122,13 +125,13 @@ class TurnText:
         return (said.author_name or "") if self._is_workflow else ""
 
     def _reasoning_of(self, said: AgentResponseUpdate | Message) -> str:
-        """Signatures and encrypted reasoning are in ``protected_data``, which is left out."""
+        """Return the reasoning to show, without the signatures and encrypted reasoning in ``protected_data``."""
         contents = said.contents if self._turn.shows_reasoning else ()
         return "".join(content.text or "" for content in contents if content.type == "text_reasoning")
 
 
 def install_patches() -> None:
-    """Idempotent. They act only within a turn."""
+    """Watch for middleware that may reject a response, only within a turn. Idempotent."""
     intercept(AgentMiddlewarePipeline, "execute", _notice_guards)
     intercept(ChatMiddlewarePipeline, "execute", _notice_guards)
 
@@ -144,9 +147,12 @@ async def _notice_guards(turn: TurnContext, execute: partial[Any]) -> Any:
 
 
 def _judges_result(context: AgentContext | ChatContext) -> bool:
-    """Middleware that transforms the updates as well was written for streaming. The framework's own only observes."""
+    """Return whether middleware may reject or replace a response that has already streamed.
+
+    Middleware that transforms the updates as well was written for streaming. The framework's own only observes.
+    """
     if context.stream_buffer_updates:
         return False
     transforms = () if context.stream_update_transforms else context.stream_result_transforms
-    is_transformed = any(not getattr(one, "__module__", "").startswith("agent_framework") for one in transforms)
+    is_transformed = any(not getattr(hook, "__module__", "").startswith("agent_framework") for hook in transforms)
     return is_transformed or bool(context.stream_result_gates_before or context.stream_result_gates_after)

@@ -44,7 +44,7 @@ from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.jobs import SubmitOptions, takes_submit_options
 
 SLOTS = 64
-"""The sessions of callers are spread over this many Core agents, so that several processes share them."""
+"""The number of Core agents over which callers' sessions are spread, so that several processes share them."""
 
 
 @dataclass
@@ -151,7 +151,7 @@ class RemoteAgent(StreamedAgent):
         )
 
     async def fetch_session(self) -> AgentSession:
-        """A copy of the conversation's session, as of its last successful turn."""
+        """Return a copy of the conversation's session, as of its last successful turn."""
         state = await self._runtime.agent_save_state(self._conversation_id())
         return AgentSession.from_dict(copied(state["session"]))
 
@@ -235,17 +235,17 @@ class RemoteAgent(StreamedAgent):
 
 
 class _StrictSchema(GenerateJsonSchema):
-    """For OpenAI's strict mode: all fields required, no others allowed. Locally, OpenAI's client does this."""
+    """Generates schemas for OpenAI's strict mode, as OpenAI's client does for a local agent."""
 
     def field_is_required(self, *_: Any, **__: Any) -> bool:
-        """See GenerateJsonSchema."""
+        """Require every field."""
         return True
 
     def model_schema(self, schema: ModelSchema) -> dict[str, Any]:
-        """See GenerateJsonSchema."""
+        """Forbid additional properties."""
         return {**super().model_schema(schema), "additionalProperties": False}
 
 
 def _is_incomplete(answer: Any) -> bool:
-    """Whether the host needs the whole session first."""
+    """Return whether the host needs the whole session first."""
     return isinstance(answer, FrameworkAnswer) and answer.response is None

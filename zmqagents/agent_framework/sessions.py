@@ -23,7 +23,7 @@ class _SeenMessage(NamedTuple):
 
 
 def snapshot(value: Any) -> Any:
-    """A copy for later comparison. Only dictionaries and lists are copied."""
+    """Return a copy for later comparison. Only dictionaries and lists are copied."""
     if type(value) is dict:
         return {key: snapshot(item) for key, item in value.items()}
     if type(value) is list:
@@ -32,7 +32,7 @@ def snapshot(value: Any) -> Any:
 
 
 def is_same(before: Any, now: Any) -> bool:
-    """Whether a state equals its snapshot."""
+    """Return whether a state equals its snapshot."""
     if type(before) is _SeenMessage:
         return before.message is now and before.properties == now.additional_properties
     if before is now:
@@ -47,7 +47,7 @@ def is_same(before: Any, now: Any) -> bool:
 
 
 def changes_between(before: Any, now: Any, path: tuple[str | int, ...] = ()) -> list[list[Any]]:
-    """The changes from a snapshot to this state: ``["set" | "drop" | "extend", path, value]`` each."""
+    """Return the changes from a snapshot to this state: ``["set" | "drop" | "extend", path, value]`` each."""
     if type(before) is dict and type(now) is dict:
         found = [["drop", [*path, key], None] for key in before if key not in now]
         for key, item in now.items():
@@ -99,12 +99,12 @@ def _warn_of_keys(agent_name: str) -> None:
 
 
 def write_state(value: Any) -> Any:
-    """A part of a session's state as JSON, as the framework writes it."""
+    """Return a part of a session's state as JSON, as the framework writes it."""
     session = AgentSession(session_id="written")
     session.state = {"value": value}
     return session.to_dict()["state"]["value"]
 
 
 def read_state(value: Any) -> Any:
-    """The inverse of ``write_state``."""
+    """Rebuild a value from the result of ``write_state``."""
     return AgentSession.from_dict({"session_id": "read", "state": {"value": value}}).state["value"]

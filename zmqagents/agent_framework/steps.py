@@ -34,19 +34,19 @@ from zmqagents.conversations.model_streams import may_require_stream, warn_of_mi
 from zmqagents.conversations.turn import digest_of
 
 _is_in_call = ContextVar("zmqagents_in_chat_call", default=False)
-"""A fallback calls another client, and a subclass its base. Only the outermost call is a step."""
+"""Whether a model call is running. Only the outermost is a step: a fallback or a subclass makes inner ones."""
 rejections: ContextVar[Mapping[str, str] | None] = ContextVar("zmqagents_rejections", default=None)
 """The reasons for which the turn's answers reject tool calls, by the ids of those calls."""
 
 
 def unrecorded(agent: Any) -> Iterator[str]:
-    """The calls of this agent that don't become steps."""
+    """Yield the calls of this agent that don't become steps."""
     if not isinstance(agent, WorkflowAgent) and not isinstance(getattr(agent, "client", None), BaseChatClient):
         yield f"the calls of {agent.name!r}, which has no BaseChatClient"
 
 
 def install_patches() -> None:
-    """Idempotent."""
+    """Install all of the adapter's patches. Idempotent."""
     intercept(BaseChatClient, "get_response", _patch_client)
     intercept(_tools, "_auto_invoke_function", _record_tool_call)
     intercept(_tools, "_process_model_function_calls", _announce_calls)
@@ -59,7 +59,7 @@ def install_patches() -> None:
 
 
 def _patch_client(_turn: TurnContext, get_response: partial[Any]) -> Any:
-    """The step is the provider's own method, below compaction, whose changes to the history a replay needs as well."""
+    """Make the provider's own method a step. It is below compaction, whose changes to the history a replay needs."""
     intercept(type(get_response.args[0]), "_inner_get_response", _record_model_call)
     return get_response()
 
@@ -112,7 +112,7 @@ class _ModelCall:
                 return await stream.get_final_response()
 
     async def _outcome(self, **changed: Any) -> Any:
-        """The provider's response, or its stream."""
+        """Return the provider's response, or its stream."""
         with setting(_is_in_call, value=True):
             given = self._call(**changed)
             return given if isinstance(given, ResponseStream) or not inspect.isawaitable(given) else await given
@@ -146,13 +146,13 @@ def _usage_of(response: ChatResponse[Any]) -> Usage:
 
 
 def _key_of(instructions: str | None, messages: Sequence[Message]) -> str:
-    """Tells apart the concurrent calls within one tool or executor."""
+    """Return a key that tells apart the concurrent calls within one tool or executor."""
     return digest_of([instructions, *(message.text for message in (*messages[:1], *messages[-1:]))])
 
 
 def _updates_of(response: ChatResponse[Any]) -> Iterator[ChatResponseUpdate]:
-    """One for each content, since a workflow drops an update that has a tool call, including its text."""
-    pieces = [(one, one.contents[n : n + 1]) for one in response.messages for n in range(len(one.contents) or 1)]
+    """Yield an update for each content, since a workflow drops an update that has a tool call, including its text."""
+    pieces = [(said, said.contents[n : n + 1]) for said in response.messages for n in range(len(said.contents) or 1)]
     for number, (message, contents) in enumerate(pieces, 1):
         is_last = number == len(pieces)
         usage = [Content.from_usage(response.usage_details)] if is_last and response.usage_details else []
@@ -172,7 +172,7 @@ def _updates_of(response: ChatResponse[Any]) -> Iterator[ChatResponseUpdate]:
 
 
 def arguments_of(call: Content) -> Any:
-    """Of a function call."""
+    """Return the parsed arguments of a function call."""
     return call.parse_arguments() or {}
 
 
@@ -180,7 +180,7 @@ def arguments_of(call: Content) -> Any:
 
 
 async def _announce_calls(turn: TurnContext, process: partial[Any]) -> Any:
-    """Here the model's response has passed the middleware, which may have removed calls from it."""
+    """Emit a response's tool calls once it has passed the middleware, which may have removed some."""
     response = named_arguments(process)["response"]
     if (text := guardrails.current_text.get()) is not None and executors.is_forwarded.get():
         is_in_dialogue = shows_dialogue() and bool(executors.path.get())
@@ -195,7 +195,7 @@ async def _announce_calls(turn: TurnContext, process: partial[Any]) -> Any:
 
 
 def _add_reasons(_turn: TurnContext, replace_approvals: partial[Any]) -> Any:
-    """An approval's response has no field for a reason, so it is added to the result that reports the rejection."""
+    """Add each rejection's reason to the result that reports it, since an approval's response has no such field."""
     results, reasons = replace_approvals(), rejections.get() or {}
     for result in results:
         if result.call_id in reasons and result.result == REJECTION:  # an approved call may have the same id
@@ -231,13 +231,16 @@ class _ToolCall:
         self._invoke = invoke
         self._options = options
         self._tool = options["tool_map"].get(call.name)
-        self._workflows = [one for agent in agents_in_tool(self._tool) for one in workflows_with_history(agent)]
+        self._workflows = [inner for agent in agents_in_tool(self._tool) for inner in workflows_with_history(agent)]
         self._effects = StepEffects(turn, options["invocation_session"], dict(self._holders()))
         self._result: Content | None = None
         self._is_last = False
 
     def _holders(self) -> Iterator[tuple[str, Holder]]:
-        """Of a tool and its middleware, which all conversations may share, only the counters and flags."""
+        """Yield the objects that the call may change, with their labels.
+
+        All conversations may share a tool and its middleware, so only their counters and flags are watched.
+        """
         for name, value in (self._options["custom_args"] or {}).items():
             if is_data(value) and name not in ("middleware", "session") and not name.startswith("_"):
                 yield f"argument {name}", Holder(value)
@@ -251,14 +254,14 @@ class _ToolCall:
             )
 
     async def take_step(self) -> tuple[Content, bool]:
-        """Returns the result, and whether middleware has ended the loop of tool calls with it."""
+        """Run or replay the call. Return its result, and whether middleware has ended the loop of tool calls."""
         name = f"tool {self._call.name}{executors.path.get()}:{self._call.call_id}"
         record = await self._turn.step(
             name,
             self._run,
-            dump=lambda one: {**dump_record(one), "result": to_dict(one["result"])},
-            load=lambda one: {**load_record(one), "result": Content.from_dict(one["result"])},
-            is_failure=lambda one: one["result"].exception is not None,
+            dump=lambda stored: {**dump_record(stored), "result": to_dict(stored["result"])},
+            load=lambda stored: {**load_record(stored), "result": Content.from_dict(stored["result"])},
+            is_failure=lambda stored: stored["result"].exception is not None,
             placeholder=self._placeholder,
         )
         if self._result is not None:
@@ -282,15 +285,15 @@ class _ToolCall:
         try:
             self._result = await self._outcome(own)
         finally:
-            added = [tool for tool in own or () if not any(tool is one for one in before)]
-            removed = [_name_of(tool) for tool in before if not any(tool is one for one in own or ())]
+            added = [tool for tool in own or () if not any(tool is old for old in before)]
+            removed = [_name_of(tool) for tool in before if not any(tool is kept for kept in own or ())]
             self._change_tools(added, removed)
-        workflows = [await checkpoints.save(one) for one in self._workflows]
+        workflows = [await checkpoints.save(workflow) for workflow in self._workflows]
         if added:
             self._turn.decline("it adds tools to its run")
         elif self._result.type != "function_result":
             self._turn.decline("it has ended with a request")
-        elif any(type(one) is not dict for one in workflows):
+        elif any(type(saved) is not dict for saved in workflows):
             self._turn.decline("it has a workflow that can't be persisted")
         record = {**self._effects.dump(), "workflows": workflows, "result": self._result}
         return record | {key: value for key, value in (("removed", removed), ("is_last", self._is_last)) if value}
@@ -328,5 +331,5 @@ def _is_counter(_name: str, value: object) -> bool:
 
 
 def _name_of(tool: Any) -> str:
-    """A provider's own tool is a dictionary."""
+    """Return a tool's name, or the text of a provider's own tool, which is a dictionary."""
     return str(getattr(tool, "name", tool))

@@ -36,7 +36,7 @@ class Asked(NamedTuple):
     messages: list[Message]
     session: AgentSession | None
     arguments: dict[str, dict[str, Any]]
-    """Its other arguments, without those that are empty."""
+    """The other arguments, without those that are empty."""
     streamed: bool
 
 
@@ -77,7 +77,7 @@ class StreamedAgent(BaseAgent):
         function_invocation_kwargs: Mapping[str, Any] | None = None,
         client_kwargs: Mapping[str, Any] | None = None,
     ) -> Awaitable[AgentResponse[Any]] | Stream:
-        """See SupportsAgentRun."""
+        """Run the agent, and return an awaitable response or, with ``stream=True``, a stream of updates."""
         given = {
             "options": options,
             "function_invocation_kwargs": function_invocation_kwargs,

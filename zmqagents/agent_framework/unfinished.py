@@ -1,4 +1,4 @@
-"""A step that doesn't finish runs again on the same agent, where it finds what it has changed so far."""
+"""Undoes or reports the changes of an unfinished step, which would find them when it runs again on the same agent."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ async def counted_once(turn: TurnContext, counters: Sequence[Holder], call: Coro
     used: defaultdict[tuple[int, str], float] = defaultdict(int)
 
     def values() -> dict[tuple[int, str], float]:
-        return {(index, name): value for index, one in enumerate(counters) for name, value in _numbers_in(one.value)}
+        return {
+            (index, name): value for index, holder in enumerate(counters) for name, value in _numbers_in(holder.value)
+        }
 
     def add_changes(before: dict[tuple[int, str], float]) -> None:
         for key, value in values().items():
@@ -46,7 +48,7 @@ async def counted_once(turn: TurnContext, counters: Sequence[Holder], call: Coro
 
 
 def _numbers_in(owner: object) -> Iterator[tuple[str, float]]:
-    """A counter may be an attribute of the class until it first changes."""
+    """Return the owner's numeric attributes. A counter may be an attribute of the class until it first changes."""
     attributes = {name: value for cls in reversed(type(owner).__mro__) for name, value in vars(cls).items()}
     attributes |= getattr(owner, "__dict__", {})
     return ((name, value) for name, value in attributes.items() if type(value) in (int, float))
@@ -54,7 +56,10 @@ def _numbers_in(owner: object) -> Iterator[tuple[str, float]]:
 
 @contextmanager
 def warning_of_repeats(turn: TurnContext, effects: StepEffects, executor_id: str) -> Iterator[None]:
-    """Around an executor's handler. Its attributes can't be restored, since they may hold what others share."""
+    """Warn if an unfinished handler has changed its executor's attributes.
+
+    They can't be restored, since they may hold what others share.
+    """
     try:
         yield
     except (Exception, asyncio.CancelledError):

@@ -71,22 +71,22 @@ class FrameworkTask:
 
 
 RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [JsonSerializer(FrameworkUpdate), JsonSerializer(FrameworkAnswer)]
-"""For a process that reads a job without having sent anything."""
+"""The serializers for a process that reads a job without having sent anything."""
 
 
 def agent_type(name: str) -> str:
-    """The agent type that serves the sessions of this name. Release 0.1.0 exports it."""
+    """Return the agent type that serves the sessions of this name. Release 0.1.0 exports it."""
     return turn.agent_type(name)
 
 
 def answer_of(response: AgentResponse[Any]) -> FrameworkAnswer:
-    """The response, without a session."""
+    """Convert a response to an answer without a session."""
     expected = response._response_format  # noqa: SLF001
     return FrameworkAnswer(to_dict(response), None, class_key(expected) if is_class(expected) else expected)
 
 
 def response_of(answer: FrameworkAnswer, expected: Any = None) -> AgentResponse[Any]:
-    """The inverse of ``answer_of``. ``expected`` is the caller's own ``response_format``."""
+    """Rebuild the response in an answer. ``expected`` is the caller's own ``response_format``."""
     expected = expected or answer.response_format
     if isinstance(expected, str):  # without the class, the value is plain data
         expected = loaded_subclass(BaseModel, expected) or {"type": "object"}
@@ -94,7 +94,7 @@ def response_of(answer: FrameworkAnswer, expected: Any = None) -> AgentResponse[
 
 
 def to_dict(value: Any) -> dict[str, Any]:
-    """The framework's ``to_dict``, plus the values that it drops or turns into text, such as bytes and dates."""
+    """Return the framework's ``to_dict``, plus the values that it drops or turns into text, like bytes and dates."""
     written: dict[str, Any] = value.to_dict()
     _restore_values(value, written)
     return written

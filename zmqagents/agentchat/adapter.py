@@ -35,7 +35,7 @@ Send = Callable[[BaseAgentEvent | BaseChatMessage], Awaitable[None]]
 
 
 class AgentChatAdapter(Adapter[Participant]):
-    """Its state has the members ``agent``, ``inner`` and ``begun``, as earlier releases stored them."""
+    """The adapter for AgentChat. Its state has ``agent``, ``inner`` and ``begun``, as earlier releases stored them."""
 
     is_exclusive = True
     media_types = ("text/*", "image/*")
@@ -51,19 +51,19 @@ class AgentChatAdapter(Adapter[Participant]):
 
     @classmethod
     def accepts(cls, agent: object) -> bool:
-        """See Adapter."""
+        """Return whether this is an AgentChat agent or team."""
         return isinstance(agent, ChatAgent | Team | Seat)
 
     def unsupported(self) -> Iterable[str]:
-        """See Adapter."""
+        """Return why any of the agents can't be isolated, persisted and rolled back."""
         return [reason for agent in self.seat.members.agents.values() for reason in gaps.unsupported(agent)]
 
     def unrecorded(self) -> Iterable[str]:
-        """See Adapter."""
+        """Return descriptions of the calls that don't become steps."""
         return [calls for agent in self.seat.members.agents.values() for calls in steps.unrecorded(agent)]
 
     def resources(self) -> Iterator[Resource]:
-        """See Adapter."""
+        """Yield the agents, workbenches and code executors to close."""
         for agent in self.seat.members.agents.values():
             # Closing a RemoteAgent deletes its conversation, and closing an AzureAIAgent the client that it was given.
             is_harmful = isinstance(agent, RemoteAgent) or is_shipped(agent, "AzureAIAgent")
@@ -72,11 +72,11 @@ class AgentChatAdapter(Adapter[Participant]):
             yield from resources_of(agent)
 
     async def recover(self) -> bool:
-        """See Adapter."""
+        """Return whether the agent can be reused: it is shared, or its aborted turn has stopped."""
         return self.seat.is_shared or await self.seat.has_stopped()
 
     def history_of(self, state: Mapping[str, Any] | None) -> ChatSnapshot:
-        """The same object for as long as the agent has this state."""
+        """Return the snapshot for a state. It is the same object for as long as the agent has this state."""
         history = self.history
         if history.state is not (None if state is None else state["agent"]):
             self.history = ChatSnapshot() if state is None else ChatSnapshot(state["agent"], state.get("inner"))
@@ -84,7 +84,7 @@ class AgentChatAdapter(Adapter[Participant]):
         return self.history
 
     async def initial_state(self) -> Mapping[str, Any]:
-        """The agent's state before its first turn."""
+        """Return the agent's state before its first turn."""
         return await self.seat.state_of(ChatSnapshot())
 
     async def using(
@@ -97,7 +97,7 @@ class AgentChatAdapter(Adapter[Participant]):
         return result, {"agent": history.state, "inner": history.inner, "begun": True}
 
     async def run(self, turn: TurnContext) -> TurnResult:
-        """See Adapter."""
+        """Run the agent or team on the turn's input."""
         task = await _task_of(turn.input)
         with closing(TurnParts(turn, self.agent.name, self.seat.members.agents.values())) as parts:
             message, state = await self.using(turn.state, turn.token, lambda agent: _run_task(agent, task, turn, parts))
@@ -109,7 +109,7 @@ class AgentChatAdapter(Adapter[Participant]):
 async def _run_task(
     agent: Participant, task: str | BaseChatMessage, turn: TurnContext, parts: TurnParts
 ) -> BaseChatMessage | None:
-    """Run it as its user would: through ``run_stream``, which a subclass may override."""
+    """Run the agent as its user would: through ``run_stream``, which a subclass may override."""
     options = {**turn.options, "task": task, "cancellation_token": turn.token}
     if isinstance(agent, Team):
         messages = [TextMessage(content=task, source="user") if isinstance(task, str) else task]
@@ -152,7 +152,7 @@ async def respond(
 
 
 async def _run_team(team: Team, options: Mapping[str, Any], send: Send, *, holds_last: bool) -> Response | None:
-    """The team's last message is its response. With ``holds_last``, ``send`` gets all but that."""
+    """Run a team, and return its last message as the response. With ``holds_last``, ``send`` gets all but that."""
     said: list[BaseAgentEvent | BaseChatMessage] = []
     last: BaseChatMessage | None = None  # not sent ahead, as it may be the response
     async with aclosing(team.run_stream(**{**options, "output_task_messages": False})) as stream:
@@ -198,8 +198,8 @@ async def _content_of(file: File) -> str | Image:
 
 
 def neutral(message: BaseChatMessage) -> TurnResponse:
-    """A chat message as callers without AgentChat get it."""
+    """Return a chat message as callers without AgentChat get it."""
     if isinstance(message, StructuredMessage):
         return TurnResponse(text_of(message), output_of(message.content), output_type=type(message.content).__name__)
     contents = message.content if isinstance(message, MultiModalMessage) else ()
-    return TurnResponse(text_of(message), files=tuple(file_of(one) for one in contents if isinstance(one, Image)))
+    return TurnResponse(text_of(message), files=tuple(file_of(item) for item in contents if isinstance(item, Image)))

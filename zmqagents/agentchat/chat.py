@@ -128,7 +128,7 @@ class Chat(ConversationAgent):
 
     @rpc
     async def on_task(self, message: ChatTask, ctx: MessageContext) -> ChatTurnAnswer:
-        """As ``on_turn``, once per id."""
+        """Let the agent respond as in ``on_turn``, once per id."""
         return await self._converse_natively(
             message.messages, message.id, message.digest, ctx, is_cached=not message.has_random_id
         )
@@ -146,7 +146,9 @@ class Chat(ConversationAgent):
 
         async def run(adapter: AgentChatAdapter, turn: TurnContext) -> tuple[TurnResult, Any]:
             response, state = await adapter.using(turn.state, turn.token, lambda agent: respond_natively(agent, turn))
-            inner = None if response.inner_messages is None else [list(write(one)) for one in response.inner_messages]
+            inner = (
+                None if response.inner_messages is None else [list(write(event)) for event in response.inner_messages]
+            )
             # With a tuple in the cache, the whole state would need a type tree.
             return TurnResult(state, neutral(response.chat_message)), [list(write(response.chat_message)), inner]
 

@@ -53,19 +53,19 @@ _made_by_factories: WeakSet[type[Any]] = WeakSet()
 
 
 class ChatToken(TurnToken):
-    """Also knows the teams that have taken part in the turn."""
+    """A turn's token that also tracks the teams that have taken part."""
 
     def __init__(self) -> None:
         super().__init__()
         self.team_agents: set[SequentialRoutedAgent] = set()
         self.errors: list[Exception] = []
-        """What their participants have raised."""
+        """The exceptions that the teams' participants have raised."""
 
     def cause_of(self, error: Exception) -> Exception:
-        """The exception that a team has turned into the text of a RuntimeError; else ``error``."""
+        """Return the exception that a team has turned into the text of a RuntimeError; else ``error``."""
         if not isinstance(error, RuntimeError):
             return error
-        return next((one for one in self.errors if f"{type(one).__name__}: {one}" in str(error)), error)
+        return next((raised for raised in self.errors if f"{type(raised).__name__}: {raised}" in str(error)), error)
 
     async def repair_teams(self) -> None:
         """Clear what an aborted run leaves behind, and ``load_state`` doesn't replace."""
@@ -91,18 +91,18 @@ async def control(agent: Participant, action: str, token: CancellationToken) -> 
 
 
 def is_shipped(value: object, *names: str) -> bool:
-    """Whether it is an instance of a class of autogen-ext with one of these names."""
+    """Return whether the value is an instance of a class of autogen-ext with one of these names."""
     return any(cls.__name__ in names and cls.__module__.startswith("autogen_ext.") for cls in type(value).__mro__)
 
 
 def _is_a(value: object, *bases: type[Any]) -> bool:
-    """As ``isinstance``, which is slow for the classes that derive from a Protocol."""
+    """Test the value's class without ``isinstance``, which is slow for classes that derive from a Protocol."""
     ancestors = type(value).__mro__
     return any(base in ancestors for base in bases)
 
 
 def _contents(owner: object) -> Iterator[Any]:
-    """The objects in its attributes, and in those of its tools."""
+    """Yield the objects in the owner's attributes, and in those of its tools."""
     for value in list(vars(owner).values()):
         items = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
         for item in items:
@@ -113,11 +113,11 @@ def _contents(owner: object) -> Iterator[Any]:
 
 
 def _named_by(tool: FunctionTool) -> list[Participant]:
-    return [one for one in referenced_by(tool._func) if _is_a(one, ChatAgent, Team)]
+    return [value for value in referenced_by(tool._func) if _is_a(value, ChatAgent, Team)]
 
 
 def inner_agents(owner: Any, *, named: bool) -> Iterator[Participant]:
-    """The agents and teams in an agent, team or tool; with ``named``, also those that tools' functions refer to."""
+    """Yield the agents and teams in an agent, team or tool; with ``named``, also those that tools' functions name."""
     for item in (owner, *_contents(owner)):
         if item is not owner and _is_a(item, ChatAgent, Team):
             yield item
@@ -126,21 +126,26 @@ def inner_agents(owner: Any, *, named: bool) -> Iterator[Participant]:
 
 
 def team_of(responding: Any, agents: Iterable[Participant]) -> Any:
-    """The team, if ``responding`` is the manager of one of these; otherwise ``responding`` itself."""
+    """Return the team, if ``responding`` is the manager of one of these; otherwise ``responding`` itself."""
     if not _is_a(responding, BaseGroupChatManager):
         return responding
-    return next((one for one in agents if isinstance(one, BaseGroupChat) and one._team_id == responding.id.key), None)
+    return next(
+        (team for team in agents if isinstance(team, BaseGroupChat) and team._team_id == responding.id.key), None
+    )
 
 
 def resources_of(agent: Participant) -> Iterator[Resource]:
-    """Its workbenches and code executors. A model client or a memory may wrap a shared connection, and is left open."""
+    """Yield the agent's workbenches and code executors.
+
+    A model client or a memory may wrap a shared connection, and is left open.
+    """
     for item in _contents(agent):
         if _is_a(item, Workbench, CodeExecutor) and not _is_a(item, StaticWorkbench):
             yield Resource(item, partial(_stop, item))
 
 
 async def _stop(resource: Any) -> None:
-    """What the factory has taken from a pool stays open.
+    """Stop a resource that a factory has created. One that it has taken from a pool stays open.
 
     The first result of a factory may be older than this module. It is judged by the later ones.
     """
@@ -171,7 +176,7 @@ _note_creations(Workbench)
 
 
 def install_patches() -> None:
-    """Idempotent."""
+    """Install the patches that let a turn be aborted. Idempotent."""
     patch(SequentialRoutedAgent, "on_message_impl", _abortable_handler)
     patch(TaskRunnerTool, "run_stream", _abortable_tool)
     patch(FunctionTool, "run", _within_turn)
@@ -213,7 +218,10 @@ def _abortable_tool(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _within_turn(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Borrows the agents that the function names. AutoGen runs a synchronous one without context variables."""
+    """Make a function tool run within its turn, and borrow the agents that it names.
+
+    AutoGen would run a synchronous function without context variables.
+    """
 
     async def run(self: FunctionTool, *arguments: Any, **options: Any) -> Any:
         turn, tool = current_context(), self
@@ -233,7 +241,7 @@ def _within_turn(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _shielded(original: Callable[..., Any]) -> Callable[..., Any]:
-    """The session of an McpWorkbench dies, for all its users, if a caller is cancelled before it gets its turn."""
+    """Shield an MCP call: cancelling one that is still queued would kill the session for all its users."""
 
     async def call(self: object, *arguments: Any, **options: Any) -> Any:
         if current_context() is None:

@@ -53,7 +53,7 @@ class Part(NamedTuple):
 
 
 def parts_of(agent: Participant) -> Iterator[Part]:
-    """Model contexts, and the histories of the surfers."""
+    """Yield the agent's model contexts, and a surfer's history."""
     is_saved = type(agent).save_state not in (BaseChatAgent.save_state, SocietyOfMindAgent.save_state)
     for name, value in list(vars(agent).items()):
         if isinstance(value, ChatCompletionContext):
@@ -86,31 +86,31 @@ class _Surfer:
 
 
 def unsupported(agent: Participant) -> Iterator[str]:
-    """Why the agent can't be isolated, persisted and rolled back."""
+    """Yield why the agent can't be isolated, persisted and rolled back."""
     for name, reason in _UNSUPPORTED.items():
         if is_shipped(agent, name):
             yield f"{name} {agent.name!r} can't be isolated, persisted and rolled back, because {reason}"
 
 
 def saves_inner_agents(agent: Participant) -> bool:
-    """Whether its state is known to include that of its ``inner_agents``. That of a MessageFilterAgent doesn't."""
+    """Return whether its state is known to include that of its ``inner_agents``. A MessageFilterAgent's doesn't."""
     return isinstance(agent, BaseGroupChat | SocietyOfMindAgent)
 
 
 def saves_a_copy(agent: Any) -> bool:
-    """Whether its state is known to share nothing with the agent, as the result of ``model_dump`` doesn't."""
+    """Return whether the agent's state is known to share no object with it, like the result of ``model_dump``."""
     return type(agent).save_state in (AssistantAgent.save_state, BaseGroupChat.save_state)
 
 
 def saves_plain_messages(agent: Any) -> bool:
-    """Whether its state has a list of model messages, which consist of strings, booleans and None."""
+    """Return whether the agent's state has a list of model messages, which consist of strings, booleans and None."""
     is_assistant = type(agent).save_state is AssistantAgent.save_state
     return is_assistant and type(agent.model_context).save_state is ChatCompletionContext.save_state
 
 
 @contextmanager
 def loading() -> Iterator[None]:
-    """States that are loaded during the block get the corrections of this module."""
+    """Apply this module's corrections to the states that are loaded in the block."""
     with setting(_loading, value=True), undecoded():
         yield
 
@@ -119,7 +119,10 @@ def loading() -> Iterator[None]:
 
 
 def _is_stock(condition: TerminationCondition) -> bool:
-    """An ExternalTermination is shared on purpose, and what a custom condition means by ``reset`` is unknown."""
+    """Return whether this is a built-in condition that is safe to copy and reset.
+
+    An ExternalTermination is shared on purpose, and what a custom condition means by ``reset`` is unknown.
+    """
     return type(condition).__module__.startswith("autogen_agentchat.") and type(condition) is not ExternalTermination
 
 
@@ -139,7 +142,7 @@ def _copy_of(condition: Any) -> Any:
 
 
 async def restart_termination(agent: Participant) -> None:
-    """Conditions are not saved, so each turn starts them afresh. A timeout would otherwise count idle time."""
+    """Reset a team's termination conditions, which are not saved. A timeout would otherwise count idle time."""
     if isinstance(agent, BaseGroupChat) and not agent._is_running and agent._termination_condition is not None:
         await _restart(agent._termination_condition)
 
@@ -164,11 +167,11 @@ async def _manager_of(team: BaseGroupChat) -> Any:
 
 
 async def addressed(team: Participant, messages: Sequence[BaseChatMessage]) -> Sequence[BaseChatMessage]:
-    """A Swarm that has handed off to the user takes only a handoff back. So address the input to the one who asked."""
-    if not isinstance(team, Swarm) or not messages or any(isinstance(one, HandoffMessage) for one in messages):
+    """Address the input to the agent that asked, if a Swarm has handed off to the user and takes only a handoff."""
+    if not isinstance(team, Swarm) or not messages or any(isinstance(message, HandoffMessage) for message in messages):
         return messages
     names, thread = team._participant_names, (await _manager_of(team))._message_thread
-    last = next((one for one in reversed(thread) if isinstance(one, HandoffMessage)), None)
+    last = next((message for message in reversed(thread) if isinstance(message, HandoffMessage)), None)
     if last is None or last.target in names:
         return messages
     *earlier, final = messages
@@ -179,7 +182,7 @@ async def addressed(team: Participant, messages: Sequence[BaseChatMessage]) -> S
 
 
 def install_patches() -> None:
-    """Idempotent. They act only within ``loading``."""
+    """Install the corrections, which act only within ``loading``. Idempotent."""
     _patch_loading(MessageFactory, "create", _with_any_message)
     _patch_loading(BaseGroupChat, "load_state", _with_present_members)
     _patch_loading(GraphFlowManager, "load_state", _with_triggers)
@@ -228,7 +231,7 @@ def _with_present_members(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 async def _reconciled(team: BaseGroupChat, stored: Mapping[str, Any]) -> dict[str, Any]:
-    """New members start empty, and the next speaker is one who is still there."""
+    """Fit stored states to the team's present members. New ones start empty, and the next speaker is a member."""
     names, manager_name, states = team._participant_names, team._group_chat_manager_name, dict(stored)
     for member in team._participants:
         if member.name not in states:
@@ -251,7 +254,7 @@ async def _reconciled(team: BaseGroupChat, stored: Mapping[str, Any]) -> dict[st
 
 
 def _with_triggers(original: Callable[..., Any]) -> Callable[..., Any]:
-    """The state omits which edges have made a node ready. Without them, a loop runs only once more."""
+    """Restore which edges have made a node ready. The state omits them, so a loop would run only once more."""
 
     async def load_state(self: GraphFlowManager, *arguments: Any, **options: Any) -> None:
         unqueued = {node: dict.fromkeys(groups, False) for node, groups in self._activation.items()}
@@ -272,7 +275,7 @@ def _with_triggers(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _with_new_context(original: Callable[..., Any]) -> Callable[..., Any]:
-    """The selector appends the loaded thread to whatever its context has."""
+    """Reset the selector's context before a load, which appends the thread to whatever is there."""
 
     async def load_state(self: SelectorGroupChatManager, *arguments: Any, **options: Any) -> None:
         await self._model_context.clear()

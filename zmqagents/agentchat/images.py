@@ -33,7 +33,7 @@ class EncodedImage(Image):
         self._encoded = ""
         self._pixels: PIL.Image.Image | None = None
         self._checksum: int | None = None
-        """Of the pixels, if they had to be decoded."""
+        """The checksum of the pixels, if they had to be decoded."""
         if isinstance(encoded, str):
             self._encoded = encoded
         else:  # from the inherited constructors
@@ -55,7 +55,7 @@ class EncodedImage(Image):
         self._pixels = pixels
 
     def to_base64(self) -> str:
-        """The original file, or else a PNG."""
+        """Return the original file, or else a PNG."""
         return self._encoded if self._is_original() else super().to_base64()
 
     def _is_original(self) -> bool:
@@ -77,7 +77,7 @@ def _checksum_of(pixels: PIL.Image.Image) -> int:
 
 
 def undecoded() -> AbstractContextManager[None]:
-    """The images of messages and states that are parsed during the block become ``EncodedImage``."""
+    """Parse the images of messages and states as ``EncodedImage`` during the block."""
     _patch_parser()
     return setting(_is_undecoded_wanted, value=True)
 
@@ -97,7 +97,10 @@ def _patch_parser() -> None:
 
 
 async def image_of(content: bytes) -> Image:
-    """Raises OSError or ValueError unless it is an image. A format that providers don't take becomes a PNG."""
+    """Convert a file to an image. A format that providers don't take becomes a PNG.
+
+    Raises OSError or ValueError unless it is an image.
+    """
 
     def encode() -> str:
         with PIL.Image.open(BytesIO(content)) as pixels:
@@ -111,6 +114,6 @@ async def image_of(content: bytes) -> Image:
 
 
 def file_of(image: Image) -> File:
-    """It runs the encoder unless the image is an ``EncodedImage``."""
+    """Convert an image to a file. This runs the encoder unless the image is an ``EncodedImage``."""
     header, _, data = image.data_uri.partition(";base64,")
     return File(header.removeprefix("data:"), base64.b64decode(data))

@@ -66,7 +66,7 @@ require_names("autogen-agentchat", {AssistantAgent._execute_tool_call: "agent_na
 
 
 def mcp_actor_class() -> Any:
-    """The class that owns the session of an ``McpWorkbench``; None unless the application has imported it."""
+    """Return the class that owns the session of an ``McpWorkbench``; None unless the application has imported it."""
     if (module := sys.modules.get("autogen_ext.tools.mcp._actor")) is None:
         return None
     require_names("autogen-ext", {module.McpSessionActor: "_sync_shutdown call"})

@@ -36,7 +36,7 @@ class Occupancy:
     conversation: object = None
     """The conversation whose history is loaded."""
     aborted: ChatToken | None = None
-    """Set from a failed turn until its changes are rolled back."""
+    """The token of a failed turn, until its changes are rolled back."""
     initial: Mapping[str, Any] | None = None
     """The state with which conversations start."""
     is_paused: bool = False
@@ -58,7 +58,7 @@ class Member:
         self.occupancy: Occupancy = vars(agent).setdefault(gaps.OCCUPANCY, Occupancy())
 
     async def save(self) -> Mapping[str, Any]:
-        """A copy of its state: an agent may return lists that it still appends to."""
+        """Return a copy of its state: an agent may return lists that it still appends to."""
         state = dict(await self.agent.save_state())
         if gaps.saves_plain_messages(self.agent):
             state["llm_context"]["messages"] = JsonList(state["llm_context"]["messages"])
@@ -77,7 +77,10 @@ class Member:
         await self.load(None)
 
     async def save_for_store(self) -> Mapping[str, Any]:
-        """Release 0.1.0 did not persist inner agents, so their states may hold anything."""
+        """Return the state in a storable form, or else as a ``VolatileState``.
+
+        Release 0.1.0 did not persist inner agents, so their states may hold anything.
+        """
         state = await self.save()
         if not self.path or _is_storable(state):
             return state
@@ -100,21 +103,21 @@ class PartMember(Member):
         self._part = part
 
     async def save(self) -> Mapping[str, Any]:
-        """See Member."""
+        """Return a copy of the part's state."""
         state: Mapping[str, Any] = copied(dict(await self._part.save()))
         return state
 
     async def load(self, state: Mapping[str, Any] | None) -> None:
-        """See Member."""
+        """Restore a state, by default the initial one."""
         with gaps.loading():
             await self._part.load(copied(dict((self.occupancy.initial if state is None else state) or {})))
 
     async def clear(self) -> None:
-        """See Member."""
+        """Restore the initial state."""
         await self.load(None)
 
     async def save_for_store(self) -> Mapping[str, Any]:
-        """See Member."""
+        """Return the state, as a ``VolatileState`` if it can't be stored."""
         state = await self.save()
         return state if _is_storable(state) else VolatileState(state)
 
@@ -123,20 +126,20 @@ class RemoteMember(Member):
     """A ``RemoteAgent`` in a tool. Its history stays with its host, so only the conversation's name is exchanged."""
 
     async def save(self) -> Mapping[str, Any]:
-        """See Member."""
+        """Return a state that has only the conversation's name."""
         return {"conversation": self.agent.conversation}
 
     async def load(self, state: Mapping[str, Any] | None) -> None:
-        """See Member."""
+        """Switch to the state's conversation, by default a new one."""
         self.agent._switch_to(None if state is None else state.get("conversation"))  # noqa: SLF001
 
     async def clear(self) -> None:
-        """See Member."""
+        """Switch to a new conversation."""
         await self.load(None)
 
 
 class Members:
-    """All that is inside a hosted agent.
+    """The members of a hosted agent: itself, and everything inside it that holds history.
 
     An agent that only a tool's function names may well be used by other code, too. It is *borrowed*: it belongs to the
     conversation only while that tool runs.
@@ -150,22 +153,22 @@ class Members:
         self._visit(root, "")
         self._of_agent[id(root)] = [*self._parts_of(root, ""), Member(root, "", root.name)]
         self.held = self.within([root])
-        """Those that a turn has from its start to its end. Inner ones come first, and the last is the root."""
+        """The members that a turn has from its start to its end. Inner ones come first, and the last is the root."""
         self.all = [member for members in self._of_agent.values() for member in members]
         for member in () if is_shared else self.held:
             member.occupancy.factory_uses += 1
-        shared = [one for one in self.held if one.occupancy.factory_uses == 2]
+        shared = [member for member in self.held if member.occupancy.factory_uses == 2]
         if shared and not is_shared:
             text = "conversations with %r run one at a time, because they share %r: create it inside the factory"
             logger.warning(text, root.name, shared[-1].name)
 
     def within(self, agents: Iterable[Participant], *, borrowed: bool = False) -> list[Member]:
-        """The members of these agents, and of what is inside them; inner ones first."""
+        """Return the members of these agents, and of what is inside them; inner ones first."""
         found = dict.fromkeys(map(id, agents))
         pending = list(found)
         while pending:
             if (agent := self.agents.get(pending.pop())) is not None:
-                inner = [id(one) for one in inner_agents(agent, named=borrowed) if id(one) not in found]
+                inner = [id(child) for child in inner_agents(agent, named=borrowed) if id(child) not in found]
                 found.update(dict.fromkeys(inner))
                 pending += inner
         return [member for key, members in self._of_agent.items() if key in found for member in members]

@@ -26,14 +26,17 @@ from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.api.agents import patch
 
 _ASK_FOR_USAGE = "give an OpenAI client stream_options={'include_usage': True}, or the agent model_client_stream=False"
-"""The agent has chosen to stream, not the host, which leaves the request as it is: some servers reject that option."""
+"""The advice for a stream without usage.
+
+The host doesn't change the agent's request: some servers reject that option.
+"""
 
 _is_in_call = ContextVar("zmqagents_in_model_call", default=False)
-"""A cache or a fallback calls another client, and a subclass its base. Only the outermost call is a step."""
+"""Whether a model call is running. Only the outermost is a step: a cache, a fallback or a subclass makes inner ones."""
 
 
 def clients_of(agent: object) -> Iterator[Any]:
-    """The model clients in its attributes."""
+    """Yield the model clients in the agent's attributes."""
     for name, value in list(getattr(agent, "__dict__", {}).items()):
         if ChatCompletionClient in type(value).__mro__ or (name == "_model_client" and value is not None):
             yield value
@@ -59,7 +62,7 @@ def _wrap(cls: type[Any], name: str) -> bool:
 
 
 def install_patches() -> None:
-    """Idempotent. It wraps all classes of clients that have been imported."""
+    """Wrap all client classes that have been imported. Idempotent."""
     patch(AssistantAgent, "on_messages_stream", _as_speaker)
     classes: list[type[Any]] = [ChatCompletionClient]
     for cls in classes:
@@ -114,9 +117,9 @@ _WRAPPERS = {"create": _recorded_create, "create_stream": _recorded_stream}
 async def _streamed_step(
     turn: TurnContext, client: Any, call: Callable[[], AsyncIterator[Any]], key: str
 ) -> AsyncGenerator[Any, None]:
-    """The step's result is the streamed text, and the ``CreateResult``. A replay yields the text as one chunk."""
+    """Stream a model call as a step, which stores its text and ``CreateResult``. A replay has one chunk of text."""
     name = _name_of(client)
-    how: dict[str, Any] = {"dump": _dump_stream, "load": _load_stream, "usage": lambda one: _usage_of(client, one[1])}
+    how: dict[str, Any] = {"dump": _dump_stream, "load": _load_stream, "usage": lambda pair: _usage_of(client, pair[1])}
     async with turn.open_step(name, key=key, **how) as step:
         if step.is_replayed:
             text, result = step.result
@@ -147,7 +150,7 @@ def _dump(result: Any) -> Any:
 
 
 def _dump_stream(streamed: tuple[str, CreateResult | None]) -> dict[str, Any]:
-    """The text differs from the content if the model has thought aloud."""
+    """Dump a stream's result, and its text if that differs from the content, as when the model has thought aloud."""
     text, result = streamed
     record = {} if result is None else _dump(result)
     return record if text == record.get("content") else {**record, "streamed": text}
@@ -159,14 +162,17 @@ def _load_stream(record: Mapping[str, Any]) -> tuple[str, CreateResult | None]:
 
 
 def _usage_of(client: object, result: object) -> Usage:
-    """The flag ``cached`` alone proves nothing: AutoGen's replay client sets it as well."""
+    """Return a call's paid tokens.
+
+    The flag ``cached`` alone proves nothing: AutoGen's replay client sets it as well.
+    """
     if not isinstance(result, CreateResult) or (result.cached and is_shipped(client, "ChatCompletionCache")):
         return Usage()
     return Usage(result.usage.prompt_tokens, result.usage.completion_tokens)
 
 
 def _name_of(client: object) -> str:
-    """A step is named after the agent or team that holds the client. If several do, it is the one that speaks."""
+    """Name a step after the agent or team that holds the client. If several do, it is the one that speaks."""
     members = lease.get()
     agents = [] if members is None else members.agents
     for agent in (team_of(speaker.get(), agents), *agents):
@@ -176,7 +182,7 @@ def _name_of(client: object) -> str:
 
 
 def _key_of(arguments: Sequence[Any], options: Mapping[str, Any]) -> str:
-    """Tells apart the concurrent calls of one agent."""
+    """Return a key that tells apart the concurrent calls of one agent."""
     messages = arguments[0] if arguments else options.get("messages")
     ends = [*messages[:1], *messages[-1:]] if isinstance(messages, list | tuple) else []
     contents = [getattr(message, "content", message) for message in ends]

@@ -68,7 +68,7 @@ class TurnParts:
         self._drafts: dict[str, _Draft] = defaultdict(_Draft)
 
     async def send(self, event: BaseAgentEvent | BaseChatMessage) -> None:
-        """Takes any event or message."""
+        """Emit the parts for any event or message."""
         source = "" if event.source == self._own_name else event.source
         parts: Iterable[EmittedPart] = ()
         if isinstance(event, ModelClientStreamingChunkEvent) and event.content:
@@ -121,7 +121,7 @@ class TurnParts:
 
 
 def _has_extended_thinking(client: object) -> bool:
-    """Whether it is Anthropic's client with thinking enabled, whose thoughts are reasoning also before tool calls."""
+    """Return whether this is Anthropic's client with thinking on, whose thoughts before tool calls are reasoning."""
     match getattr(client, "_raw_config", None):
         case {"thinking": {"type": kind}}:
             return bool(kind != "disabled")
@@ -141,7 +141,7 @@ def _tool_parts_of(event: BaseAgentEvent | BaseChatMessage, source: str) -> Iter
 
 
 def text_of(message: BaseChatMessage) -> str:
-    """As ``to_text``, which raises for structured content with binary data."""
+    """Return a message's text, even for structured content with binary data, where ``to_text`` raises."""
     if isinstance(message, StructuredMessage) and not _is_json(message.content) and message.format_string is None:
         return json.dumps(output_of(message.content), ensure_ascii=False)
     return str(message.to_text())
@@ -156,5 +156,5 @@ def _is_json(content: BaseModel) -> bool:
 
 
 def output_of(content: BaseModel) -> Any:
-    """The content of a structured message, in a form that converts to JSON."""
+    """Return the content of a structured message, in a form that converts to JSON."""
     return content if _is_json(content) else to_json(content.model_dump())

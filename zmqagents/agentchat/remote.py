@@ -127,7 +127,7 @@ class RemoteAgent(BaseChatAgent):
         return (TextMessage, HandoffMessage, StopMessage, ToolCallSummaryMessage, MultiModalMessage)
 
     async def on_messages(self, messages: Sequence[BaseChatMessage], cancellation_token: CancellationToken) -> Response:
-        """See ChatAgent."""
+        """Send the messages to the hosted agent, and return its response."""
         turn = self._turn(messages)
         answer = await self._runtime.send_message(turn, self._agent, cancellation_token=cancellation_token)
         return self._response(answer)
@@ -135,7 +135,7 @@ class RemoteAgent(BaseChatAgent):
     async def on_messages_stream(
         self, messages: Sequence[BaseChatMessage], cancellation_token: CancellationToken
     ) -> AsyncGenerator[BaseAgentEvent | BaseChatMessage | Response, None]:
-        """See ChatAgent."""
+        """Send the messages to the hosted agent, and yield its events and then its response."""
         turn = self._turn(messages)
         async with self._runtime.stream(turn, self._agent, cancellation_token=cancellation_token) as parts:
             async for part in parts:
@@ -154,23 +154,23 @@ class RemoteAgent(BaseChatAgent):
         return Response(chat_message=read(answer.chat_message), inner_messages=inner)
 
     async def on_reset(self, cancellation_token: CancellationToken) -> None:
-        """See ChatAgent."""
+        """Reset the hosted agent for this conversation."""
         await self._control("reset", cancellation_token)
         self._goes_on = False
 
     async def on_pause(self, cancellation_token: CancellationToken) -> None:
-        """See ChatAgent."""
+        """Pause the hosted agent for this conversation."""
         await self._control("pause", cancellation_token)
 
     async def on_resume(self, cancellation_token: CancellationToken) -> None:
-        """See ChatAgent."""
+        """Resume the hosted agent for this conversation."""
         await self._control("resume", cancellation_token)
 
     async def _control(self, action: str, token: CancellationToken) -> None:
         await self._runtime.send_message(ChatControl(action), self._agent, cancellation_token=token)
 
     async def save_state(self) -> Mapping[str, Any]:
-        """The agent's state as of its last successful turn. It doesn't wait for a running one."""
+        """Return the agent's state as of its last successful turn. It doesn't wait for a running one."""
         saved = await self._runtime.agent_save_state(self._agent)
         if self._goes_on and not saved["begun"]:
             raise forgotten(self.name)
@@ -188,7 +188,7 @@ class RemoteAgent(BaseChatAgent):
 
 
 def forgotten(name: str) -> StateError:
-    """The error for a conversation that its caller has used, but its host doesn't have."""
+    """Return the error for a conversation that its caller has used, but its host doesn't have."""
     return StateError(
         f"{name!r} has forgotten the conversation: reset the team, or load its last state. It has expired, was deleted,"
         " or was lost with a process that has no store (setting `state`)"

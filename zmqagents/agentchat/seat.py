@@ -36,7 +36,7 @@ class ChatSnapshot:
 
 
 class Seat:
-    """An agent or team. ``factory`` replaces it if an aborted turn doesn't stop."""
+    """Lends an agent or team to one conversation at a time. ``factory`` replaces it if an aborted turn hangs."""
 
     def __init__(
         self, agent: Participant, *, is_shared: bool = False, factory: Callable[[], Participant] | None = None
@@ -56,20 +56,23 @@ class Seat:
                 models.record_calls_of(client)
 
     def has(self, chat: ChatSnapshot) -> bool:
-        """Whether the agent has the history of that conversation."""
-        return all(one.occupancy.conversation is chat and one.occupancy.aborted is None for one in self.members.held)
+        """Return whether the agent has the history of that conversation."""
+        return all(
+            member.occupancy.conversation is chat and member.occupancy.aborted is None for member in self.members.held
+        )
 
     def leave(self, chat: ChatSnapshot) -> None:
-        """The conversation has ended here, or its history was replaced."""
+        """Detach a conversation that has ended here, or whose history was replaced."""
         for member in self.members.held:
             if member.occupancy.conversation is chat:
                 member.occupancy.conversation = None
 
     @asynccontextmanager
     async def taken_by(self, chat: ChatSnapshot, token: ChatToken | None = None) -> AsyncIterator[Participant]:
-        """The agent, with that history, which is updated if the block succeeds. If it fails, ``token`` is cancelled.
+        """Yield the agent with that history, which is updated if the block succeeds.
 
-        Raises RuntimeError if the agent waits for the caller, or still runs an aborted turn.
+        If the block fails, ``token`` is cancelled. Raises RuntimeError if the agent waits for the caller, or still runs
+        an aborted turn.
         """
         token = token or ChatToken()
         if self._factory is not None and not await self.has_stopped():
@@ -99,7 +102,7 @@ class Seat:
                 member.occupancy.initial = await member.save()
 
     async def state_of(self, chat: ChatSnapshot) -> Mapping[str, Any]:
-        """The agent's state in that conversation, without the changes of a running turn."""
+        """Return the agent's state in that conversation, without the changes of a running turn."""
         occupancy = self.members.held[-1].occupancy
         if chat.state is None and occupancy.initial is None:
             async with self.taken_by(chat):
@@ -122,7 +125,9 @@ class Seat:
         if root.is_paused:
             await control(self.agent, "resume", CancellationToken())
             root.is_paused = False
-        await _switch(held, {**chat.inner, "": chat.state}, [one for one in held if one.occupancy.conversation is chat])
+        await _switch(
+            held, {**chat.inner, "": chat.state}, [member for member in held if member.occupancy.conversation is chat]
+        )
         if chat.is_paused:
             await self.control(chat, "pause", CancellationToken())
         for member in held:
@@ -142,15 +147,17 @@ class _Lease:
 
     @asynccontextmanager
     async def borrowing(self, agents: Iterable[Participant]) -> AsyncIterator[None]:
-        """These agents have the conversation's history during the block, and their own again afterwards."""
+        """Give these agents the conversation's history during the block, and their own again afterwards."""
         skipped = _borrowed.get()
-        members = [one for one in self._members.within(agents) if one not in self._held and id(one) not in skipped]
+        members = [
+            member for member in self._members.within(agents) if member not in self._held and id(member) not in skipped
+        ]
         if not members:
             yield
             return
         async with _locked(members):
             await _repair(members)
-            own = {one: (await one.save(), one.occupancy.conversation) for one in members}
+            own = {member: (await member.save(), member.occupancy.conversation) for member in members}
             await _switch(members, self.borrowed)
             for member in members:
                 await gaps.restart_termination(member.agent)
@@ -163,14 +170,18 @@ class _Lease:
                 await _give_back(own)
 
     async def save(self, agents: Iterable[Participant]) -> dict[str, Any]:
-        """The states of all that these agents contain, for a tool's step."""
+        """Return the states of all that these agents contain, for a tool's step."""
         members = self._members.within(agents, borrowed=True)
-        states = await _states_of([one for one in members if one in self._held and one.path])
-        borrowed = {one.path: self.borrowed[one.path] for one in members if one.path and one.path in self.borrowed}
+        states = await _states_of([member for member in members if member in self._held and member.path])
+        borrowed = {
+            member.path: self.borrowed[member.path]
+            for member in members
+            if member.path and member.path in self.borrowed
+        }
         return persistable(states | borrowed)
 
     async def load(self, states: Mapping[str, Any]) -> None:
-        """The inverse of ``save``."""
+        """Restore the states that ``save`` has returned."""
         for member in self._members.all:
             if member.path and member.path in states:
                 if member in self._held:
@@ -180,16 +191,16 @@ class _Lease:
 
 
 def persistable(states: Mapping[str, Any]) -> dict[str, Any]:
-    """Without those that can't be persisted."""
+    """Return the states that can be persisted."""
     return {path: state for path, state in states.items() if not isinstance(state, VolatileState)}
 
 
 async def _states_of(members: Iterable[Member]) -> dict[str, Any]:
-    return {one.path: await one.save_for_store() for one in members if one.path is not None}
+    return {member.path: await member.save_for_store() for member in members if member.path is not None}
 
 
 def _aborted(members: Iterable[Member]) -> set[ChatToken]:
-    return {one.occupancy.aborted for one in members if one.occupancy.aborted is not None}
+    return {member.occupancy.aborted for member in members if member.occupancy.aborted is not None}
 
 
 async def _repair(members: Sequence[Member]) -> None:

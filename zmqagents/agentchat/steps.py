@@ -30,7 +30,7 @@ from zmqagents.runtime.api.agents import patch
 
 
 def unrecorded(agent: Participant) -> Iterator[str]:
-    """The calls of this agent that don't become steps."""
+    """Yield the calls of this agent that don't become steps."""
     if is_shipped(agent, "OpenAIAgent", "OpenAIAssistantAgent", "AzureAIAgent"):
         yield f"the calls of {agent.name!r}, which has no model client"
     if not all(map(models.record_calls_of, models.clients_of(agent))):
@@ -43,7 +43,7 @@ def unrecorded(agent: Participant) -> Iterator[str]:
 
 
 def install_patches() -> None:
-    """Idempotent. They act only within a turn."""
+    """Make tool calls, code execution and user input steps, only within a turn. Idempotent."""
     patch(AssistantAgent, "_execute_tool_call", _recorded_tool_call)
     patch(CodeExecutorAgent, "execute_code_block", _recorded_execution)
     patch(UserProxyAgent, "_get_input", _recorded_input)
@@ -89,7 +89,7 @@ def _recorded_tool_call(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 async def _tool_step(turn: TurnContext, execute: Callable[..., Any], options: dict[str, Any]) -> Any:
-    """Its record includes the tool's events, the states of the agents inside it, and its changes to the run."""
+    """Run or replay a tool call. Its record has its events, its inner agents' states, and its changes to the run."""
     call: FunctionCall = options["tool_call"]
     tee, inner, results = _EventTee(options["stream"]), lease.get(), []
     tools = list(_tools_named(options["workbench"], call.name))
@@ -115,7 +115,7 @@ async def _tool_step(turn: TurnContext, execute: Callable[..., Any], options: di
 
     name = f"tool {call.name} {options['agent_name']}:{call.id}"
     record = await turn.step(
-        name, run, dump=dump, is_failure=lambda one: bool(one["is_error"]), placeholder=placeholder
+        name, run, dump=dump, is_failure=lambda stored: bool(stored["is_error"]), placeholder=placeholder
     )
     if results:
         return results[0]
@@ -136,9 +136,9 @@ def _tools_named(workbenches: Sequence[Any], name: str) -> Iterator[Any]:
 
 
 def _controls_of(tool: Any) -> list[ChatCompletionContext | ExternalTermination]:
-    """The objects that its function names, and by which it can steer the run."""
+    """Return the objects that the tool's function names, and by which it can steer the run."""
     named = referenced_by(tool._func) if isinstance(tool, FunctionTool) else ()
-    return [one for one in named if isinstance(one, ChatCompletionContext | ExternalTermination)]
+    return [value for value in named if isinstance(value, ChatCompletionContext | ExternalTermination)]
 
 
 async def _state_of(control: ChatCompletionContext | ExternalTermination) -> Any:
@@ -169,7 +169,7 @@ def _recorded_execution(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _recorded_input(original: Callable[..., Any]) -> Callable[..., Any]:
-    """The later steps were made for what the person said the first time."""
+    """Make a person's input a step, since the later steps depend on what they said the first time."""
 
     async def get_input(self: UserProxyAgent, *arguments: Any, **options: Any) -> Any:
         turn = current_context()

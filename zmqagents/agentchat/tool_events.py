@@ -16,12 +16,12 @@ from autogen_agentchat.messages import ModelClientStreamingChunkEvent as Chunk
 from zmqagents.agentchat.wire import read, write
 
 _GIVEN_FIELDS = {"content", "source", "full_message_id"}
-"""All that AgentChat sets in a chunk. Its id and time are generated, in a replayed model call too."""
+"""The fields that AgentChat sets in a chunk. Its id and time are generated, in a replayed model call too."""
 _SURROGATE = re.compile("[\ud800-\udfff]")  # JSON can hold half of a pair, but not both halves side by side
 
 
 def dump_events(events: Sequence[Any]) -> dict[str, Any]:
-    """The members that they add to the tool's record."""
+    """Return the members that these events add to the tool's record."""
     written: list[list[str]] = []
     lengths: dict[str, list[int]] = {}
     for origin, group in groupby(events, _origin_of):
@@ -35,7 +35,7 @@ def dump_events(events: Sequence[Any]) -> dict[str, Any]:
 
 
 def load_events(record: Mapping[str, Any]) -> Iterator[Any]:
-    """The inverse of ``dump_events``."""
+    """Yield the events in a tool's record."""
     for index, event in enumerate(map(read, record.get("events", ()))):
         lengths = record.get("chunk_lengths", {}).get(str(index))
         if lengths is None:
@@ -46,7 +46,7 @@ def load_events(record: Mapping[str, Any]) -> Iterator[Any]:
 
 
 def _origin_of(event: Any) -> tuple[str, str | None] | None:
-    """The source and the message of a chunk; None for an event that is stored as it is."""
+    """Return the source and the message of a chunk; None for an event that is stored as it is."""
     is_plain_chunk = type(event) is Chunk and event.model_fields_set <= _GIVEN_FIELDS and not event.metadata
     if not is_plain_chunk or _SURROGATE.search(event.content):
         return None

@@ -53,11 +53,11 @@ class ChatTask:
     is_job: bool
     messages: list[Written] = field(compare=False)
     has_random_id: bool = field(default=False, compare=False)
-    """If so, nobody will send it again once its job has expired, and the conversation needn't cache its response."""
+    """Whether the id is random. Nobody then resends the turn after its job expires, so its response isn't cached."""
 
     @classmethod
     def of(cls, turn_id: str, messages: Sequence[BaseChatMessage], *, is_job: bool) -> ChatTask:
-        """Raises SerializationError."""
+        """Create a task from chat messages. Raises SerializationError."""
         written = list(map(write, messages))
         contents = [split_state(text.encode())[0] | dict.fromkeys(_GENERATED) for _, text in written]
         return cls(turn_id, digest_of(contents), is_job, written)
@@ -80,17 +80,17 @@ class ChatTurnAnswer:
 
 @dataclass
 class ChatControl:
-    """``reset``, ``pause`` or ``resume``."""
+    """A request to ``reset``, ``pause`` or ``resume`` the agent."""
 
     action: str
 
 
 RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [JsonSerializer(ChatTurnPart), JsonSerializer(ChatTurnAnswer)]
-"""For a process that reads a job without having sent anything."""
+"""The serializers for a process that reads a job without having sent anything."""
 
 
 def write(message: BaseModel) -> Written:
-    """Raises SerializationError, which names the field."""
+    """Serialize a message as its class's key and its JSON. Raises SerializationError, which names the field."""
     cls: Any = type(message)
     plain, tagged = _serializers(cls)
     if cls in _PLAIN:
@@ -101,7 +101,7 @@ def write(message: BaseModel) -> Written:
 
 
 def read(written: Sequence[str], base: type[BaseModel] = BaseMessage) -> Any:
-    """The inverse of ``write``. Raises SerializationError."""
+    """Deserialize the result of ``write``. Raises SerializationError."""
     key, text = written
     plain, tagged = _serializers(_class_of(key, base))
     value, document = split_state(text.encode()) if '"$types"' in text else (None, None)
@@ -117,7 +117,10 @@ def _serializers(cls: Any) -> tuple[JsonSerializer[Any], TaggedJsonSerializer[An
 
 
 def _class_of(key: str, base: type[BaseModel]) -> Any:
-    """``StructuredMessage[X]`` exists only in processes that have evaluated it, so it is built from its parts."""
+    """Return the message class with this key.
+
+    ``StructuredMessage[X]`` exists only in processes that have evaluated it, so it is built from its parts.
+    """
     origin_key, bracket, argument_key = key.removesuffix("]").partition("[")
     if bracket:
         origin: Any = loaded_subclass(base, origin_key)
