@@ -27,7 +27,7 @@ from pydantic import BaseModel
 from zmqagents.agent_framework import checkpoints
 from zmqagents.agent_framework.sessions import read_state, write_state
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.replay.survivors import current_survivors
+from zmqagents.conversations.replay.changed_objects import current_changed_objects
 from zmqagents.conversations.replay.values import MUTABLE_CONTAINERS, Packed, pack, refill, unpack
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import SerializationError
@@ -93,7 +93,7 @@ class StepEffects:
         self._holders = holders
         self._before: dict[str | None, dict[Any, Any]] = {}
         self._lost: list[str] = []
-        self._survivors = current_survivors()
+        self._changed_objects = current_changed_objects()
         for label in holders.keys() - self._attempt.initial.keys():
             self._attempt.initial[label] = {
                 name: _digests_of(member) for name, member in holders[label].members().items()
@@ -123,7 +123,7 @@ class StepEffects:
     def _dump_holder(self, record: dict[str, Any], label: str) -> None:
         changed, dropped = self._changes(label)
         if changed or dropped:
-            record.setdefault("tokens", {})[label] = self._survivors.token_of(self._holders[label].value)
+            record.setdefault("tokens", {})[label] = self._changed_objects.token_of(self._holders[label].value)
         for name in (*changed, *dropped):
             try:
                 value = [checkpoints.dump(changed[name])] if name in changed else []
@@ -144,7 +144,7 @@ class StepEffects:
         for label, name, initial, value in record.get("objects", ()):
             if (holder := self._holders.get(label)) is None:
                 continue
-            has_survived = self._survivors.has_survived(record.get("tokens", {}).get(label, ""), holder.value)
+            has_survived = self._changed_objects.has_survived(record.get("tokens", {}).get(label, ""), holder.value)
             if initial in self._initial(label, name):
                 self._apply(label, holder, name, checkpoints.load(value), record["order"])
             elif not has_survived and not holder.is_shared:

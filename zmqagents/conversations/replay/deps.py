@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel
 
 from zmqagents.conversations.replay.aliases import aliases_in, restore_alias
-from zmqagents.conversations.replay.survivors import Survivors, current_survivors
+from zmqagents.conversations.replay.changed_objects import ChangedObjects, current_changed_objects
 from zmqagents.conversations.replay.values import (
     MAX_ITEMS,
     MUTABLE_CONTAINERS,
@@ -100,7 +100,7 @@ class DepsWatcher:
 
     def __init__(self, roots: dict[str, Any]) -> None:
         self._roots = roots
-        self._survivors = current_survivors()
+        self._changed_objects = current_changed_objects()
         self._running = 0
         self._last = _Snapshot(None, {}, None)
         self.uncertain: list[str] = []
@@ -130,7 +130,7 @@ class DepsWatcher:
     def take_changes(self) -> list[dict[str, Any]]:
         """Return the changes since the last call, as JSON data."""
         before, self._last = self._last, _Snapshot.of(self._roots, earlier=self._last)
-        changes = [_record_of(difference, self._survivors) for difference in _differences(before, self._last, [])]
+        changes = [_record_of(difference, self._changed_objects) for difference in _differences(before, self._last, [])]
         self._note(changes)
         if changes and (aliases := aliases_in(self._roots, {tuple(change["path"]) for change in changes})):
             changes[-1]["aliases"] = [list(map(list, places)) for places in aliases]
@@ -143,7 +143,7 @@ class DepsWatcher:
             if change["is_uncertain"]:
                 self.uncertain.append(".".join(change["path"]))
             try:
-                _apply(self._roots, change, self._survivors)
+                _apply(self._roots, change, self._changed_objects)
             except (LookupError, ValueError) as error:
                 warn_of_tool_change(
                     f"a replayed tool's change of {'.'.join(change['path'])} is not made again: {error}"
@@ -196,7 +196,7 @@ def _differences(before: _Snapshot, after: _Snapshot, path: list[str]) -> Iterat
         yield _Difference([*path, name], after.value, old, new, is_same_object)
 
 
-def _record_of(difference: _Difference, survivors: Survivors) -> dict[str, Any]:
+def _record_of(difference: _Difference, changed_objects: ChangedObjects) -> dict[str, Any]:
     path, owner, old, new, is_same_object = difference
     change: dict[str, Any] = {"path": path, "before": old and old.digest(), "after": new and new.digest()}
     value = new and new.value
@@ -210,18 +210,18 @@ def _record_of(difference: _Difference, survivors: Survivors) -> dict[str, Any]:
     if "lost" in change:  # release 0.4.0 takes a change without a value for a deletion, if a digest matches
         change["before"] = change["after"] = ""
     change["is_in_place"] = is_same_object and (isinstance(value, MUTABLE_CONTAINERS) or "lost" in change)
-    change["object"] = survivors.token_of(value if change["is_in_place"] else owner)
+    change["object"] = changed_objects.token_of(value if change["is_in_place"] else owner)
     return change
 
 
-def _apply(roots: dict[str, Any], change: dict[str, Any], survivors: Survivors) -> None:
+def _apply(roots: dict[str, Any], change: dict[str, Any], changed_objects: ChangedObjects) -> None:
     """Apply a recorded change to ``roots``. Raises LookupError or ValueError if it can't."""
     *outer, name = change["path"]
     owner: Any = roots
     for part in outer:
         owner = _member(owner, part)
     current = _member(owner, name)
-    if survivors.has_survived(change["object"], current if change["is_in_place"] else owner):
+    if changed_objects.has_survived(change["object"], current if change["is_in_place"] else owner):
         return
     if "lost" in change:
         raise LookupError(f"{change['lost']}; keep data there, or make the attribute private if that doesn't matter")

@@ -20,12 +20,12 @@ from typing import Any, Generic, TypeVar
 
 from zmqagents.conversations.history.message_log import MessageLog
 from zmqagents.conversations.messages import Usage
+from zmqagents.conversations.replay.changed_objects import ChangedObjects, attempt_changed_objects
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.ledger import Kind, Ledger, Unsettled
 from zmqagents.conversations.replay.notes import TurnNotes
 from zmqagents.conversations.replay.recorded import Path, text_of
 from zmqagents.conversations.replay.step_names import StepNames
-from zmqagents.conversations.replay.survivors import Survivors, attempts_survivors
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.errors import JobError, MessageTooLargeError, SerializationError
 from zmqagents.runtime.api.current_job import warn_of_tool_change
@@ -146,18 +146,18 @@ class Recording:
         self._names.restore(self._notes.keys)
         for names in self._ledger.fatal:
             self._notes.forget_failure(names)
-        survivors = Survivors()
+        changed_objects = ChangedObjects()
         try:
-            with self._token.sharing(_scope, self._root), self._token.sharing(attempts_survivors, survivors):
+            with self._token.sharing(_scope, self._root), self._token.sharing(attempt_changed_objects, changed_objects):
                 result = await work()
         except BaseException as error:
             is_failed_call = isinstance(error, Exception) and self._journal is None and not self._notes.answers
             if is_failed_call:  # nothing replays it
-                survivors.release()
+                changed_objects.release()
             else:
-                survivors.hold_for_replay()
+                changed_objects.hold_for_replay()
             raise
-        survivors.release()
+        changed_objects.release()
         return result
 
     # -- the caller's place --------------------------------------------------------------------------------------

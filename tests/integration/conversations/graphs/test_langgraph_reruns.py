@@ -24,7 +24,7 @@ from tests.integration.conversations.graphs.support import Model, Notes, calling
 from tests.timeouts import DEADLINE_S
 from zmqagents import QuestionChangedError, Retry, step
 from zmqagents.conversations import ask, host
-from zmqagents.langgraph import LangGraphAdapter, settling
+from zmqagents.langgraph import LangGraphAdapter, error_delay
 from zmqagents.langgraph.run import GraphRun
 
 pytestmark = pytest.mark.integration
@@ -691,7 +691,7 @@ async def test_tool_in_a_thread_is_not_repeated_if_a_parallel_node_fails(hosted,
 
 
 async def test_call_that_outlasts_the_wait_gives_a_warning(hosted, monkeypatch):
-    monkeypatch.setattr(settling, "MAX_SETTLE_S", 0.05)
+    monkeypatch.setattr(error_delay, "MAX_SETTLE_S", 0.05)
     may_end = asyncio.Event()
 
     async def slow():

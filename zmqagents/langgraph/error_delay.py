@@ -35,7 +35,7 @@ class _PausedWithItsCallerError(GraphInterrupt):
     """
 
 
-class Settler(AsyncCallbackHandler):
+class ErrorDelay(AsyncCallbackHandler):
     """A callback handler that delays a graph task's exception until concurrent tools and subgraphs have finished.
 
     Only async graphs need this, since a sync graph waits for its threads anyway. In the list of handlers, this handler

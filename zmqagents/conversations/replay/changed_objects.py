@@ -26,7 +26,7 @@ class _Box:
     contents: list[object]
 
 
-class Survivors:
+class ChangedObjects:
     """The objects that the tools of one attempt have changed."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Survivors:
         if not isinstance(known, _Box):
             return known is not None and known is candidate
         self._boxes.append(known)  # so that it is released with this attempt's own
-        return any(one is candidate for one in known.contents)
+        return any(held is candidate for held in known.contents)
 
     def release(self) -> None:
         """Release the held objects at the end of the turn."""
@@ -61,9 +61,9 @@ class Survivors:
             asyncio.get_running_loop().call_later(HOLD_S, self._boxes.clear, context=Context())
 
 
-attempts_survivors: ContextVar[Survivors] = ContextVar("zmqagents_survivors")
+attempt_changed_objects: ContextVar[ChangedObjects] = ContextVar("zmqagents_changed_objects")
 
 
-def current_survivors() -> Survivors:
+def current_changed_objects() -> ChangedObjects:
     """Return the running attempt's changed objects. Outside an attempt, the caller owns the result."""
-    return attempts_survivors.get(None) or Survivors()
+    return attempt_changed_objects.get(None) or ChangedObjects()
