@@ -29,7 +29,7 @@ POLL_S = 0.05  # how often pending probes are checked
 QUICK_ROUNDS = 3  # a helper that has not noticed a death yet vouches for the dead member, so ask again soon
 QUICK_S = 0.2
 SLOW_S = 1.0  # then the wait doubles
-SLOWEST_S = 8.0
+MAX_DOUBLINGS = 3
 MAX_PENDING_PROBES = 256  # further probes get an immediate response, from the evidence at hand
 HELPER_HEARD_S = 3.0  # three heartbeats: a helper that was heard so recently is likely to respond
 _NO_TIME_S = float("inf")
@@ -189,8 +189,8 @@ class Suspicions:
         """Mark a member unreachable that a helper is connected with, and ask again later: it may just have died."""
         suspicion.unanswered.clear()
         suspicion.unasked.clear()
-        quick = suspicion.rounds <= QUICK_ROUNDS
-        wait_s = QUICK_S if quick else min(SLOW_S * 2.0 ** (suspicion.rounds - QUICK_ROUNDS - 1), SLOWEST_S)
+        doublings = min(suspicion.rounds - QUICK_ROUNDS - 1, MAX_DOUBLINGS)
+        wait_s = QUICK_S if doublings < 0 else SLOW_S * 2.0**doublings
         suspicion.ends_s, suspicion.again_s = _NO_TIME_S, now_s + wait_s
         self._state.wake_by(suspicion.again_s)
         if suspicion.is_vouched_for:

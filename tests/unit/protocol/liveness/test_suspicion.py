@@ -211,6 +211,12 @@ class TestSupport:
         assert waits == pytest.approx([0.2, 0.2, 1.0, 2.0, 4.0, 8.0, 8.0, 8.0])
         assert bench.state.peers[SUSPECT].link.session == session, "it is reset once"
 
+    def test_supported_suspect_stays_a_member_for_hours(self, bench: Bench) -> None:
+        for _ in range(1_100):
+            self.support(bench)
+            bench.pass_time(8.0)
+        assert bench.buried == []
+
     def test_other_helpers_are_asked_in_the_next_round(self, bench: Bench) -> None:
         first = bench.accuse()
         for helper, probe in first.items():
