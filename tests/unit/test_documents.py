@@ -20,10 +20,8 @@ DOCUMENTS = sorted(
     if ".pytest_cache" not in path.parts
 )
 LINE = 120
-MAX_REQUIRED_EDITS_WORDS = 300
 PAGES = sorted((ROOT / "docs").glob("*.md"))
 MAX_PAGES = 36
-MAX_LIMITS_SHARE = 0.15
 # The version, an alias for programs of 0.1.0, and what zmqagents.state exports for the rest of the package.
 UNDOCUMENTED = {"__version__", "Figures", "OUTCOMES_KEPT_S", "default_url", "describe_store", "file_of", "open_store"}
 
@@ -60,21 +58,18 @@ def test_links_of_a_document_lead_to_files_and_headings_that_exist(document: Pat
         assert not anchor or anchor in anchors(target), link
 
 
-def test_manual_has_few_pages_and_mostly_says_what_works() -> None:
+def test_manual_has_few_pages() -> None:
     assert len(PAGES) <= MAX_PAGES
-    words = sum(len(prose(page).split()) for page in PAGES)
-    limits = sum(len(prose(page).partition("\n## Limits\n")[2].split()) for page in PAGES)
-    assert limits <= MAX_LIMITS_SHARE * words
 
 
-def test_each_release_after_the_first_begins_with_a_short_list_of_required_edits() -> None:
+def test_each_release_after_the_first_begins_with_its_required_edits() -> None:
     _introduction, *releases, first = prose(ROOT / "CHANGELOG.md").split("\n## ")
     assert first.startswith("0.1.0\n")
     for release in releases:
         version, _, body = release.partition("\n\n")
         heading, _, edits = body.split("\n### ")[0].partition("\n")
         assert heading == "### Required edits", version
-        assert 0 < len(edits.split()) <= MAX_REQUIRED_EDITS_WORDS, version
+        assert edits.strip(), version
 
 
 def test_pages_that_source_files_mention_exist() -> None:

@@ -97,14 +97,24 @@ def test_help_explains_the_script_when_called_from_anywhere(script: str, tmp_pat
     assert shown.stdout.startswith(f"Usage: {script}")
 
 
-@pytest.mark.parametrize(("option", "for_pytest"), [("--full", ""), ("--all", " --all")])
-def test_full_run_takes_every_step_and_sums_up(tree: Path, tmp_path: Path, option: str, for_pytest: str) -> None:
-    ran = run([str(tree / "tools/test"), option], tmp_path)
+def test_full_run_takes_every_step_and_sums_up(tree: Path, tmp_path: Path) -> None:
+    ran = run([str(tree / "tools/test"), "--full"], tmp_path)
 
     assert ran.returncode == 0, ran.stderr
-    steps = [*CHECKS, f"python -m pytest {BESIDE}{for_pytest}", "mypy ", "python tools/docs"]
+    steps = [*CHECKS, f"python -m pytest {BESIDE}", "mypy ", "python tools/docs"]
     assert called(ran.stdout) == steps
     assert ran.stdout.count("passed") == 2 * len(steps)
+
+
+@pytest.mark.parametrize(("options", "for_pytest"), [(["--all"], " --all"), (["--full", "--coverage"], "")])
+def test_coverage_is_measured_beside_every_other_step(tree: Path, options: list[str], for_pytest: str) -> None:
+    ran = run(["tools/test", *options], tree)
+
+    assert ran.returncode == 0, ran.stderr
+    steps = called(ran.stdout)
+    assert steps[: len(CHECKS) + 1] == [*CHECKS, f"python -m coverage run -m pytest {BESIDE}{for_pytest}"]
+    assert [step.split()[3] for step in steps if "-m coverage" in step] == ["run", "combine", "html", "json"]
+    assert steps[-2:] == ["mypy ", "python tools/docs"]
 
 
 def test_default_run_takes_the_checks_and_selects_paths_that_exist(tree: Path) -> None:

@@ -42,7 +42,13 @@ async def order(agent):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting_s", "options", "is_kept"),
-    [(7 * DAY_S, {}, True), (2 * DAY_S, {}, False), (None, {}, False), (7 * DAY_S, {"retention_s": 86_400.0}, False)],
+    [
+        (7 * DAY_S, {}, True),
+        (7 * DAY_S, {"retention_s": None}, True),
+        (2 * DAY_S, {}, False),
+        (None, {}, False),
+        (7 * DAY_S, {"retention_s": 86_400.0}, False),
+    ],
 )
 async def test_retained_failure_can_be_resumed_three_days_later(wired, start_host, setting_s, options, is_kept):
     host, client = await start_host(Actor, Soloist, failed_retention_s=setting_s), await wired.host()
