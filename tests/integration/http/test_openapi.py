@@ -1,6 +1,7 @@
 """The OpenAPI document, read by us and by Schemathesis."""
 
 import asyncio
+import re
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -18,6 +19,8 @@ EXISTING_IDS = """
 include-method = "GET"
 parameters = { key = "k", job = "j", id = "c", turn = "m1" }
 """
+UNDOCUMENTED = ("/a2a/", "/.well-known/", "/ag-ui/", "/healthz", "/readyz", "/openapi.json")
+"""Protocols with specifications of their own, probes, and the document itself."""
 CHECKS = (
     "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,"
     "response_schema_conformance,negative_data_rejection,ignored_auth,unsupported_method"
@@ -41,6 +44,21 @@ async def test_document_has_the_schemas_of_messages_responses_and_parts(client, 
     assert schemas["shop.Refund.part.Progress"]["properties"]["step"]["type"] == "integer"
     assert "shop.Refund.part.Progress" in str(document["paths"]["/agents/shop/{key}/jobs/{job}/events"])
     assert await worker.save_state() == {}, "describing a type activates no agent"
+
+
+async def test_document_has_exactly_the_routes_of_the_app(serve):
+    routes = []
+
+    def note_routes(app):
+        routes.extend(route for route in app.routes if not route.path.startswith(UNDOCUMENTED))
+        return app
+
+    client = await serve(agents=["shop"], allow_delete_me=True, wrap=note_routes)
+    documented = set()
+    for path, operations in (await client.get("/openapi.json")).json()["paths"].items():
+        template = re.sub("/calls/.*", "/calls/{message}", path.replace("shop", "{type}").replace("support", "{name}"))
+        documented.update((method.upper(), template) for method in operations)
+    assert documented == {(method, route.path) for route in routes for method in route.methods - {"HEAD"}}
 
 
 @pytest.mark.slow
