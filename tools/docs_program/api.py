@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import zmqagents
+from zmqagents.conversations.context import HOST_MEMBERS
 
 _MODULE_ROW = re.compile(r"^\| `(zmqagents[\w.]*)` \|(.*)", re.MULTILINE)
 
@@ -27,15 +28,24 @@ Types used in Stats
    :exclude-members: Stats, Figures, Asked
 """
 
+# Continues the directive of zmqagents.conversations. The parentheses hide the arguments, which only the host passes.
+_TURN_CONTEXT = f"""\
+   :exclude-members: TurnContext
+
+.. autoclass:: TurnContext()
+   :members:
+   :exclude-members: {", ".join(HOST_MEMBERS)}
+"""
+
 
 def _module_page(name: str, contents: str) -> str:
-    """Describes the names in the module's row; everything if there are none, and for the package itself."""
+    """Return a page for the names in the module's row; for all names if it has none, or is the package itself."""
     members = [] if name == "zmqagents" else re.findall(r"`(\w+)`", contents)
     return f"{name}\n{'=' * len(name)}\n\n.. automodule:: {name}\n   :members: {', '.join(members)}\n"
 
 
 def api_pages(overview: str) -> dict[str, str]:
-    """The overview with links to the modules' pages, and those pages, by file name."""
+    """Return the overview with links to the modules' pages, and those pages, by file name."""
     modules = dict(_MODULE_ROW.findall(overview))
     pages = {f"api/{name}.rst": _module_page(name, contents) for name, contents in modules.items()}
     # Sphinx allows one description per object, so re-exported names link to the page of their module.
@@ -43,6 +53,7 @@ def api_pages(overview: str) -> dict[str, str]:
     elsewhere = [name for name, home in homes.items() if home in modules]
     links = ", ".join(f":obj:`~{homes[name]}.{name}`" for name in elsewhere)
     pages["api/zmqagents.rst"] += _PACKAGE.format(excluded=", ".join(elsewhere), links=links)
+    pages["api/zmqagents.conversations.rst"] += _TURN_CONTEXT
     entries = "\n".join(pages)
     linked = _MODULE_ROW.sub(r"| [`\1`](api/\1.rst) |\2", overview)
     return {**pages, "api.md": f"{linked}\n```{{toctree}}\n:hidden:\n\n{entries}\n```\n"}

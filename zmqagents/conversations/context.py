@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Literal, TypeVar
 
 from autogen_core import CancellationToken
+from typing_extensions import assert_never
 
 from zmqagents._awaiting import must_be_awaited
 from zmqagents._tasks import create_task, try_set_result
@@ -85,7 +86,28 @@ class PausedError(Exception):
     """The turn was cancelled because it waits for answers."""
 
 
-class TurnContext:
+HOST_MEMBERS = (
+    "__init__",
+    "has_ended",
+    "has_finished_tools",
+    "messages",
+    "notes",
+    "notes_after_failure",
+    "requests",
+    "run",
+    "tool_errors",
+)
+"""The members of ``TurnContext`` that are for the host and the built-in adapters, and that its documentation omits."""
+
+
+class _HidesHostMembers(type):
+    """Keeps ``HOST_MEMBERS`` out of ``help()``. They can't become private, since earlier releases documented them."""
+
+    def __dir__(cls) -> list[str]:
+        return [name for name in super().__dir__() if name not in HOST_MEMBERS]
+
+
+class TurnContext(metaclass=_HidesHostMembers):
     """One attempt at a turn. Its methods also work from the event loop of a synchronous tool's thread."""
 
     def __init__(
@@ -224,12 +246,16 @@ class TurnContext:
         """
         if not self._is_on_loop():
             return await _run_on(self._loop, lambda: self.emit(part))
-        if isinstance(part, ReasoningDelta) and not (self.shows_reasoning and part.text):
-            return None
-        is_delta = isinstance(part, TextDelta | ReasoningDelta)
-        if is_delta and (source := self._recording.own_source(part.source)) != part.source:
-            part = replace(part, source=source)
-        is_repeat = self._note_tool_part(part) if isinstance(part, ToolCall | ToolResult) else self.is_catching_up
+        is_repeat = self.is_catching_up
+        if isinstance(part, (TextDelta, ReasoningDelta)):
+            if isinstance(part, ReasoningDelta) and not (self.shows_reasoning and part.text):
+                return None
+            if (source := self._recording.own_source(part.source)) != part.source:
+                part = replace(part, source=source)
+        elif isinstance(part, ToolCall | ToolResult):
+            is_repeat = self._note_tool_part(part)
+        elif not isinstance(part, CustomEvent | TextEdit):
+            assert_never(part)
         if is_repeat:
             return None
         if self._send is not None and not isinstance(part, TextEdit):

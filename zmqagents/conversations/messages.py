@@ -18,6 +18,7 @@ from typing import Any, Literal, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 import msgspec
+from typing_extensions import assert_never
 
 from zmqagents.runtime.api.serialization import JsonSerializer
 from zmqagents.runtime.api.serialization import to_json as to_json  # noqa: PLC0414 - adapters import it from here
@@ -319,6 +320,7 @@ class TextEdit:
 
 
 TurnPart: TypeAlias = TextDelta | ReasoningDelta | ToolCall | ToolResult | CustomEvent
+"""A streamed part. Code that tells the kinds apart ends in ``assert_never``, so mypy lists what a new kind needs."""
 EmittedPart: TypeAlias = TurnPart | TextEdit
 
 SHARED_STATE = "zmqagents.state"
@@ -339,7 +341,6 @@ def unstreamed_message(text: str, source: str) -> CustomEvent:
 
 
 _PARTS: dict[str, type[TurnPart]] = {"text": TextDelta, "tool_call": ToolCall, "tool_result": ToolResult}
-_KINDS = {cls: kind for kind, cls in _PARTS.items()}
 
 
 def dump(message: TurnInput | TurnResponse | InputRequest) -> dict[str, Any]:
@@ -421,7 +422,9 @@ class ConversationPart:
         members = to_json({name: value for name, value in vars(part).items() if name != "source"})
         if isinstance(part, CustomEvent):
             return cls("text", {"text": ""}, part.source, custom=members)
-        return cls(_KINDS[type(part)], members, part.source)
+        if isinstance(part, ToolCall | ToolResult):
+            return cls("tool_call" if isinstance(part, ToolCall) else "tool_result", members, part.source)
+        assert_never(part)
 
     def read(self) -> TurnPart:
         """Unwrap it."""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from typing import Any
+from typing import Any, get_args
 
 from autogen_core import UnknownPayload
 from msgspec import UNSET, Struct, UnsetType
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
+from typing_extensions import assert_never
 
 from zmqagents.conversations import (
     Conversation,
@@ -25,6 +26,7 @@ from zmqagents.conversations import (
     TurnInput,
     TurnResponse,
 )
+from zmqagents.conversations.messages import TurnPart
 from zmqagents.errors import JobNotFoundError
 from zmqagents.http.access import check_id
 from zmqagents.http.bodies import invalid_field, json_response, read_struct
@@ -44,13 +46,24 @@ from zmqagents.http.turns import (
 
 ENTRIES_PER_TURN = 2
 MAX_LAST = 999_999_999  # nine digits
-PART_EVENTS = {
-    TextDelta: "text",
-    ReasoningDelta: "reasoning",
-    ToolCall: "tool_call",
-    ToolResult: "tool_result",
-    CustomEvent: "custom",
-}
+
+
+def _event_name_of(kind: type[TurnPart]) -> str:
+    if issubclass(kind, TextDelta):
+        return "text"
+    if issubclass(kind, ReasoningDelta):
+        return "reasoning"
+    if issubclass(kind, ToolCall):
+        return "tool_call"
+    if issubclass(kind, ToolResult):
+        return "tool_result"
+    if issubclass(kind, CustomEvent):
+        return "custom"
+    assert_never(kind)
+
+
+PART_EVENTS = {kind: _event_name_of(kind) for kind in get_args(TurnPart)}
+"""The name of each kind's server-sent event. ``static/transcript.js`` has a listener for each."""
 
 
 class Attachment(Struct, forbid_unknown_fields=True):

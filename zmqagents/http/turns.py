@@ -12,13 +12,17 @@ from typing import Any, TypeVar
 import msgspec
 from autogen_core import AgentId, UnknownPayload
 from starlette.requests import Request
+from typing_extensions import assert_never
 
 from zmqagents.conversations import (
     Conversation,
+    CustomEvent,
     File,
     HistoryEntry,
     InputRequest,
+    ReasoningDelta,
     TextDelta,
+    ToolCall,
     ToolResult,
     TurnInput,
     TurnMessage,
@@ -250,9 +254,11 @@ def part_of(message: UnknownPayload) -> TurnPart | None:
     sent = _decode(message, ConversationPart)
     sent.part, sent.custom, sent.reasoning = masked([sent.part, sent.custom, sent.reasoning], sent.tool_errors or ())
     part = sent.read()
-    if isinstance(part, ToolResult) and part.is_error:  # an exception's text, or even its traceback
-        return replace(part, result=MASK)
-    return part
+    if isinstance(part, (TextDelta, ReasoningDelta, ToolCall, CustomEvent)):
+        return part
+    if isinstance(part, ToolResult):  # an error is an exception's text, or even its traceback
+        return replace(part, result=MASK) if part.is_error else part
+    assert_never(part)
 
 
 def _decode(message: UnknownPayload, cls: type[T]) -> T:

@@ -1,12 +1,15 @@
 """tools/docs on a small manual. tools/test --full builds the real one."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tools.docs_program.api import api_pages
 from tools.docs_program.sources import SourceTree
+from zmqagents.conversations.context import HOST_MEMBERS
 
 pytestmark = pytest.mark.integration
 
@@ -35,3 +38,18 @@ def test_build_fails_on_broken_links_and_an_unlisted_page(tmp_path):
     assert "no-such-heading" in built.stderr
     assert "no-such-file" in built.stderr
     assert "unlisted.md" in built.stderr
+
+
+@pytest.mark.slow
+def test_reference_of_turn_context_omits_the_members_for_the_host(tmp_path):
+    (tmp_path / "index.rst").write_text(
+        api_pages((ROOT / "docs/api.md").read_text())["api/zmqagents.conversations.rst"]
+    )
+    options = ["--quiet", "--fail-on-warning", "--conf-dir", ROOT / "tools/docs_program"]
+    subprocess.run([sys.executable, "-m", "sphinx", *options, tmp_path, tmp_path / "site"], cwd=ROOT, check=True)
+    page = (tmp_path / "site/index.html").read_text()
+    members = set(re.findall(r'id="zmqagents\.conversations\.TurnContext\.(\w+)"', page))
+    assert members >= {"emit", "step", "input", "state"}
+    assert members.isdisjoint(HOST_MEMBERS)
+    assert 'id="zmqagents.conversations.Adapter.run"' in page
+    assert "store_step" not in page

@@ -6,8 +6,17 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeGuard
 
 from msgspec import Struct, json
+from typing_extensions import assert_never
 
-from zmqagents.conversations.messages import ConversationPart, ReasoningDelta, TextDelta, TurnPart
+from zmqagents.conversations.messages import (
+    ConversationPart,
+    CustomEvent,
+    ReasoningDelta,
+    TextDelta,
+    ToolCall,
+    ToolResult,
+    TurnPart,
+)
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.runtime.api.agents import running_handler, send_part
 from zmqagents.runtime.api.records import Codec, Payload
@@ -47,6 +56,8 @@ async def send_text(_: ToolErrors, part: TurnPart) -> None:
     """Stream a part to a caller that has sent a plain string, and takes only text."""
     if isinstance(part, TextDelta) and part.text != "":
         await (_send_piece(part.text, str) if _is_plain_text(part) else send_part(part.text))
+    elif not isinstance(part, (TextDelta, ReasoningDelta, ToolCall, ToolResult, CustomEvent)):
+        assert_never(part)
 
 
 def _send_piece(text: str, wrap: Callable[[str], Any]) -> Awaitable[None]:

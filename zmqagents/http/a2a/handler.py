@@ -23,9 +23,19 @@ from a2a.utils.task import (
 )
 from autogen_core import AgentId
 from starlette.requests import Request
+from typing_extensions import assert_never
 
 from zmqagents._logging import get_logger
-from zmqagents.conversations import Conversation, TextDelta, TurnInput, TurnResponse
+from zmqagents.conversations import (
+    Conversation,
+    CustomEvent,
+    ReasoningDelta,
+    TextDelta,
+    ToolCall,
+    ToolResult,
+    TurnInput,
+    TurnResponse,
+)
 from zmqagents.conversations.messages import dump
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import JobConflictError, JobNotFoundError, UnsupportedError
@@ -368,7 +378,12 @@ class ArtifactStream:
 
     def _update_for(self, sent: JobPart) -> Event | None:
         part = part_of(sent.message)
-        text = part.text if isinstance(part, TextDelta) else ""
+        if isinstance(part, TextDelta):
+            text = part.text
+        elif part is None or isinstance(part, (ReasoningDelta, ToolCall, ToolResult, CustomEvent)):
+            text = ""
+        else:
+            assert_never(part)
         is_retracted = sent.restarted and self._exists
         if is_retracted:  # a new attempt starts over, and its first chunk replaces the artifact
             self._text = TextDigest()

@@ -8,12 +8,14 @@ from itertools import takewhile
 from typing import Any, NamedTuple
 
 import msgspec
+from typing_extensions import assert_never
 
 from zmqagents.conversations import (
     HistoryEntry,
     InputRequest,
     TextDelta,
     ToolCall,
+    ToolResult,
     TurnMessage,
     TurnResponse,
     Usage,
@@ -154,16 +156,19 @@ class RunStream:
         )
 
     def _part_events(self, part: TurnPart) -> Iterator[bytes]:
-        if isinstance(part, CustomEvent) and isinstance(part.data, dict) and SHARED_STATE in part.data:
+        if isinstance(part, (TextDelta, ReasoningDelta)):
+            yield from self._text_events(part)
+        elif isinstance(part, CustomEvent) and isinstance(part.data, dict) and SHARED_STATE in part.data:
             yield self._state_event({**(self._state or {}), **part.data[SHARED_STATE]})
         elif isinstance(part, CustomEvent):
             yield encode_event("CUSTOM", name=part.source or "custom", value=part.data)
-        elif isinstance(part, TextDelta | ReasoningDelta):
-            yield from self._text_events(part)
         elif isinstance(part, ToolCall):
             yield self._end_text(self._speaker_of(part)) + self._call_events(self._thread.add_call(part))
-        elif (card := self._thread.add_result(part)) is not None:
-            yield self._end_text(self._speaker_of(part)) + self._result_event(card)
+        elif isinstance(part, ToolResult):
+            if (card := self._thread.add_result(part)) is not None:
+                yield self._end_text(self._speaker_of(part)) + self._result_event(card)
+        else:
+            assert_never(part)
 
     def _speaker_of(self, part: TurnPart) -> str:
         """As in the history, the sources that don't mark their messages take turns: they are one speaker."""
