@@ -31,7 +31,7 @@ class ReleaseLag(Struct):
 
 
 def release_lags(peers: Sequence[PeerInfo]) -> dict[str, list[ReleaseLag]]:
-    """By node id; empty for a process that lacks nothing."""
+    """Return each process's lags by node id. The list is empty for a process that lacks nothing."""
     by_type: defaultdict[str, list[tuple[str, HostedAgents]]] = defaultdict(list)
     for peer in peers:
         for hosted in peer.hosted:
@@ -48,17 +48,17 @@ def release_lags(peers: Sequence[PeerInfo]) -> dict[str, list[ReleaseLag]]:
 
 
 def describe_lags(process: str, lags: Iterable[ReleaseLag]) -> str:
-    """One sentence."""
+    """Return a sentence that says for which types a process runs older code."""
     return f"{process} lags behind other hosts of {', '.join(map(str, lags))}"
 
 
 def status_of(peer: PeerInfo, state: str) -> str:
-    """``state``, which is the connection's, unless that is healthy and the process is draining or has withdrawn."""
+    """Return "draining" or "withdrawn" for such a process if its connection is healthy, or else ``state``."""
     if state not in ("up", "known"):
         return state
     return "draining" if peer.draining else "withdrawn" if peer.withdrawn else state
 
 
 def served_types(peer: PeerInfo) -> set[str]:
-    """The agent types for which a process accepts new agents, named as in its statistics."""
+    """Return the agent types for which a process accepts new agents, named as in its statistics."""
     return set() if peer.draining else set(map(without_uuids, set(peer.agent_types).difference(peer.withdrawn)))

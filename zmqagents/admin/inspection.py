@@ -33,11 +33,11 @@ STORE_TIMEOUT_S = 10.0
 MAX_STORE_ATTEMPTS = 3
 
 StoreOpener: TypeAlias = Callable[[], AbstractAsyncContextManager[tuple[GroupCommit, str]]]
-"""Yields a store and its name. Raises StoreError or ConfigError."""
+"""A context manager factory that yields a store and its name. It raises StoreError or ConfigError."""
 
 
 class NoStoreError(StoreError):
-    """Raised by a ``StoreOpener`` if nothing has been stored yet."""
+    """The error of a ``StoreOpener`` if nothing has been stored yet."""
 
 
 class HostView(Struct):
@@ -45,7 +45,7 @@ class HostView(Struct):
 
     process: str
     live: LiveReport | None
-    """None if it did not respond."""
+    """The host's report, or None if it did not respond."""
 
 
 class AgentView(Struct):
@@ -55,7 +55,7 @@ class AgentView(Struct):
     location: str
     """Where the agent is, as a sentence."""
     hosts: list[HostView]
-    """Those that have the agent or its messages, and those that did not respond."""
+    """The hosts that have the agent or its messages, or did not respond."""
     store: str | None = None
     stored: StoredReport | None = None
     job: JobDetails | None = None
@@ -66,7 +66,7 @@ class InspectingRuntime(ZmqAgentRuntime):
     """A guest that sends INSPECT."""
 
     async def inspect(self, peer: PeerInfo, request: InspectRequest, timeout_s: float) -> Inspection:
-        """Raises one of ``POLL_ERRORS``, or StoreError."""
+        """Send INSPECT to a peer and return its response. Raises one of ``POLL_ERRORS``, or StoreError."""
         operations = self._lifecycle.require_running().operations
         return await operations.ask(bytes.fromhex(peer.node_id), INSPECT, request, timeout_s=timeout_s)
 
@@ -80,7 +80,10 @@ class ClusterInspector:
         self._payload_chars = payload_chars
 
     async def view(self, agent: str, job: str | None = None) -> AgentView:
-        """``agent`` is ``type/key``, or a type alone. Failures of hosts and of the store are part of the view."""
+        """Return the view of an agent, given as ``type/key``, or of a whole type.
+
+        Failures of hosts and of the store are part of the view.
+        """
         view, responsive = await self._locate(agent, job)
         request = InspectRequest(agent, stored=True, job=job, payload_chars=self._payload_chars)
         try:
@@ -94,12 +97,15 @@ class ClusterInspector:
         return view
 
     async def list_page(self, request: ListRequest) -> Inspection:
-        """Its ``listing`` is None if there is no store. Raises StoreError or ConfigError."""
+        """Return a page of a listing; ``listing`` is None without a store. Raises StoreError or ConfigError."""
         inspect = InspectRequest("", stored=True, listing=request, payload_chars=self._payload_chars)
         return await self._read_whole_store(inspect, request.agent)
 
     async def summary(self) -> Inspection:
-        """As ``list_page``. Its ``due_since`` has only the types that no process hosts."""
+        """Return the store's summary; ``summary`` is None without a store.
+
+        Its ``due_since`` has only the types that no process hosts. Raises StoreError or ConfigError.
+        """
         found = await self._read_whole_store(InspectRequest("", stored=True, summary=True), "")
         if found.summary is not None:
             hosted = {name for peer in self._runtime.peers() for name in peer.agent_types}
@@ -119,11 +125,11 @@ class ClusterInspector:
         return await self._read_store(hosts, request)
 
     async def location(self, agent: str) -> str:
-        """Where an agent is, as a sentence."""
+        """Return where an agent is, as a sentence."""
         return (await self._locate(agent))[0].location
 
     async def _locate(self, agent: str, job: str | None = None) -> tuple[AgentView, list[PeerInfo]]:
-        """The view without the store's part, and the hosts that have responded."""
+        """Return the view without the store's part, and the hosts that have responded."""
         agent_type, peers = agent.partition("/")[0], self._runtime.peers()
         hosts = [peer for peer in peers if agent_type in peer.agent_types]
         if not hosts:
@@ -134,7 +140,7 @@ class ClusterInspector:
             return AgentView(agent, f"{agent} is hosted by {_names(host.instance_id for host in hosts)}", []), hosts
         reports = await asyncio.gather(*(self._live(peer, agent, job) for peer in hosts))
         views = [HostView(peer.instance_id, live) for peer, live in zip(hosts, reports, strict=True)]
-        views = [one for one in views if one.live not in (LiveReport(), LiveReport(queued=None))]
+        views = [host for host in views if host.live not in (LiveReport(), LiveReport(queued=None))]
         responsive = [peer for peer, live in zip(hosts, reports, strict=True) if live is not None]
         return AgentView(agent, _location(agent, views), views), responsive
 
@@ -157,7 +163,7 @@ class ClusterInspector:
         user = "" if request.listing is None else request.listing.user
         hosts_store = ""
         failed_attempts = 0
-        for peer in sorted(hosts, key=lambda one: bool(one.withdrawn)):
+        for peer in sorted(hosts, key=lambda host: bool(host.withdrawn)):
             if failed_attempts == MAX_STORE_ATTEMPTS:
                 break
             try:
@@ -188,10 +194,12 @@ class ClusterInspector:
 
 
 def _add_running_steps(job: JobDetails, hosts: list[HostView]) -> None:
-    """The journal has a step only once it has ended, so its host reports the others."""
+    """Add the running steps that hosts report to a job's timeline. The journal has a step only once it has ended."""
     if job.state != "running" and not job.cleaning_up:
         return
-    handlers = [one for host in hosts if host.live for one in host.live.handlers if one.message_id == job.id]
+    handlers = [
+        handler for host in hosts if host.live for handler in host.live.handlers if handler.message_id == job.id
+    ]
     for step in (step for handler in handlers for step in handler.steps):
         rows = [row for row in job.timeline if (row.kind, row.name) == ("step", step.name)]
         # The store was read after the host, so the step may have ended since.
@@ -207,12 +215,12 @@ def _add_running_steps(job: JobDetails, hosts: list[HostView]) -> None:
 
 
 def _location(agent: str, views: list[HostView]) -> str:
-    active = [one.process for one in views if one.live and one.live.is_active]
+    active = [view.process for view in views if view.live and view.live.is_active]
     if active:
         return f"{agent} is active on {_names(active)}"
-    if activating := [one.process for one in views if one.live and one.live.is_activating]:
+    if activating := [view.process for view in views if view.live and view.live.is_activating]:
         return f"{agent} is being activated on {_names(activating)}: its factory or load_state has not returned"
-    if silent := [one.process for one in views if one.live is None]:
+    if silent := [view.process for view in views if view.live is None]:
         return f"{agent} may be on {_names(silent)}, which did not respond: its event loop may be blocked"
     return f"{agent} is not active: its next message activates it"
 

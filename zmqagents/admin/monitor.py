@@ -34,29 +34,31 @@ class TrafficSummary(Struct):
     """Messages that have ended, since the processes started, and recently."""
 
     handled: int = 0
-    """By agents; for an agent type, also calls that have reached none."""
+    """The number of messages that agents have handled. For a type, it includes calls that reached no agent."""
     failed: int = 0
-    """How many of those raised an exception or timed out. A cancellation is not a failure."""
+    """The number of handled messages that raised or timed out. A cancellation is not a failure."""
     per_s: float = 0.0
-    """Since the previous sample."""
+    """The rate of handled messages since the previous sample."""
     failed_per_s: float = 0.0
     median_s: float = 0.0
     p99_s: float = field(default=0.0, name="most_s")
     """The 99th percentile. Like the median, it covers up to ``WINDOW_S`` and excludes cancelled messages."""
     running: int = 0
     waiting: int = 0
-    """For delivery, or for a concurrency limit."""
+    """The number of messages that wait for delivery or for a concurrency limit."""
     cancelled: int = 0
 
 
 class ProcessSummary(Struct):
-    """One process."""
+    """The state and statistics of one process."""
 
     process: str
     node: str
     state: str
-    """As in ``PeerInfo``, or ``"draining"``, ``"withdrawn"``, or ``"blocked"`` if it does not respond, and then
-    the rest is as it was, without rates."""
+    """A state of ``PeerInfo``, or ``"draining"``, ``"withdrawn"`` or ``"blocked"``.
+
+    A blocked process does not respond, so the other fields keep their last values, without rates.
+    """
     traffic: TrafficSummary
     agents: dict[str, int] = field(default_factory=dict)
     cpu: float = 0.0
@@ -75,9 +77,9 @@ class TypeSummary(Struct):
     traffic: TrafficSummary
     agents: int = 0
     processes: int = 0
-    """Its hosts, with or without an active agent, but not those that are draining or have withdrawn."""
+    """The number of hosts, with or without an active agent, that are neither draining nor withdrawn."""
     failure_ratio: float = 0.0
-    """Of the messages that ended within ``WINDOW_S``."""
+    """The fraction of failures among the messages that ended within ``WINDOW_S``."""
 
 
 class HandlerSummary(Struct):
@@ -94,7 +96,7 @@ class QueueSummary(Struct):
     depth: int
     running: int
     limit: int
-    """0 if a host has no limit."""
+    """The sum of the hosts' concurrency limits, or 0 if a host has no limit."""
     oldest_s: float
     median_wait_s: float
     p99_wait_s: float
@@ -109,11 +111,11 @@ class ClusterSummary(Struct):
 
     processes: list[ProcessSummary]
     types: list[TypeSummary]
-    """The busiest first."""
+    """The agent types, busiest first."""
     calls: list[HandlerSummary]
-    """The failed and the slowest ones of the last minute, alternating, each the slowest first."""
+    """The last minute's failed and slow handlers, alternating, each kind slowest first."""
     queues: list[QueueSummary] = field(default_factory=list)
-    """The longest first."""
+    """The queues, longest first."""
 
 
 class _Samples(Struct):
@@ -143,12 +145,12 @@ class _Samples(Struct):
 
 
 class ClusterMonitor:
-    """The processes that ``runtime`` knows, without itself and other guests."""
+    """Polls the processes that ``runtime`` knows, except itself and other guests."""
 
     def __init__(self, runtime: ZmqAgentRuntime) -> None:
         self._runtime = runtime
         self._samples: dict[str, _Samples] = {}
-        """By node id."""
+        """The latest samples by node id."""
         self._failed: deque[HandlerSummary] = deque(maxlen=10 * MAX_CALLS)
         self._slow: deque[HandlerSummary] = deque(maxlen=10 * MAX_CALLS)
 
@@ -220,14 +222,14 @@ class ClusterMonitor:
         names.update(
             row.to for samples in self._samples.values() for row in samples.now.called if row.error in CALLER_ERRORS
         )
-        names.update(one.to for samples in self._samples.values() for one in samples.now.waiting if one.to)
+        names.update(waiting.to for samples in self._samples.values() for waiting in samples.now.waiting if waiting.to)
         found = []
         for name in names:
             counts = [samples.now.agents[name] for samples in self._samples.values() if name in samples.now.agents]
             traffic = _traffic(self._samples.values(), name)
             self._add_unhandled(traffic, name)
             found.append(TypeSummary(name, traffic, sum(counts), hosts[name], self._failure_ratio(name)))
-        return sorted(found, key=lambda one: (-one.traffic.per_s, -one.traffic.handled, one.type))
+        return sorted(found, key=lambda summary: (-summary.traffic.per_s, -summary.traffic.handled, summary.type))
 
     def _add_unhandled(self, traffic: TrafficSummary, name: str) -> None:
         failed, cancelled = _caller_failures((samples.now for samples in self._samples.values()), name)
@@ -265,7 +267,7 @@ class ClusterMonitor:
         names.update(
             jobs.to for samples in self._samples.values() for jobs in samples.now.backlogs if jobs.depth or jobs.blocked
         )
-        return sorted(map(self._queue, names), key=lambda one: (-one.depth - one.jobs, one.type))
+        return sorted(map(self._queue, names), key=lambda queue: (-queue.depth - queue.jobs, queue.type))
 
     def _queue(self, name: str) -> QueueSummary:
         processes = self._samples.values()
@@ -318,7 +320,7 @@ def _is_failure(error: str) -> bool:
 
 
 def _caller_failures(samples: Iterable[Stats], name: str) -> tuple[int, int]:
-    """How many calls to the type failed only for their callers, and how many of those count as cancelled handlers.
+    """Count the calls to a type that failed only for their callers, and the cancelled handlers among them.
 
     A handler may raise the same exception that its caller sees. Release 0.1.0 counts a timeout as a cancellation.
     """
@@ -340,7 +342,7 @@ def _to(rows: Iterable[StatsRow], name: str | None) -> list[StatsRow]:
 
 
 def _traffic(processes: Iterable[_Samples], name: str | None) -> TrafficSummary:
-    """The traffic of these processes to one agent type, or to all."""
+    """Return the traffic of these processes to one agent type, or to all."""
     traffic = TrafficSummary()
     latencies: Counter[int] = Counter()
     for samples in processes:

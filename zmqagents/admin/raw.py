@@ -24,30 +24,36 @@ DEFAULT = "default"  # AutoGen's default for an agent's key and a topic's source
 
 
 def parse_agent(text: str) -> AgentId:
-    """The agent ``type/key``, or ``type`` with AutoGen's default key. Raises ValueError if AutoGen refuses the id."""
+    """Parse ``type/key``, or ``type`` with AutoGen's default key. Raises ValueError if AutoGen refuses the id."""
     return agent_id(text if "/" in text else f"{text}/{DEFAULT}")
 
 
 def parse_topic(text: str) -> TopicId:
-    """The topic ``type/source``, or ``type`` with AutoGen's default source. Raises ValueError as ``parse_agent``."""
+    """Parse ``type/source``, or ``type`` with AutoGen's default source. Raises ValueError if AutoGen refuses the id."""
     topic_type, _, source = text.partition("/")
     return TopicId(topic_type, source or DEFAULT)
 
 
 def json_message(type_name: str, text: str) -> UnknownPayload:
-    """The message with this JSON text. Raises ValueError if it is invalid, SerializationError if the name is."""
+    """Return the message with this JSON text. Raises ValueError if it is invalid, SerializationError if the name is."""
     json.loads(text, parse_constant=_refuse_constant)
     return UnknownPayload(check_text("the message type", type_name), content_types.JSON, text.encode())
 
 
 def json_payload(text: str, type_name: str | None = None) -> tuple[str, str, bytes]:
-    """A signal's or an answer's value. Without ``type_name`` it is plain JSON. Raises as ``json_message``."""
+    """Return the payload of a signal or an answer.
+
+    Without ``type_name`` it is plain JSON. Raises the errors of ``json_message``.
+    """
     content = json_message(type_name or NULL_NAME, text).payload
     return type_name or VALUE_NAMES[type(json.loads(content))], JSON, content
 
 
 def describe_response(response: Any) -> dict[str, Any]:
-    """A response as JSON: ``type`` and ``content_type`` if known, and ``reply``, or ``base64`` if it isn't JSON."""
+    """Describe a response in JSON.
+
+    The result has ``type`` and ``content_type`` if known, and ``reply``, or ``base64`` if the response isn't JSON.
+    """
     if not isinstance(response, UnknownPayload):  # a plain value, such as a text or a number
         if isinstance(response, bytes):
             return {"type": "bytes", "content_type": content_types.OCTETS, "base64": _base64(response)}
@@ -69,12 +75,15 @@ def describe_response(response: Any) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    """The value in JSON's types; ``repr`` for what JSON can't represent."""
+    """Convert a value to JSON's types, with ``repr`` for what JSON can't represent."""
     return json.loads(json.dumps(value, default=_as_json, skipkeys=True))
 
 
 def _as_json(value: Any) -> Any:
-    """AutoGen's own classes arrive decoded, because they need no registration."""
+    """Convert a value that ``json`` can't encode.
+
+    AutoGen's own classes arrive decoded, because they need no registration.
+    """
     if isinstance(value, Image):
         return {"data": value.to_base64()}
     if isinstance(value, BaseModel) or is_dataclass(value):

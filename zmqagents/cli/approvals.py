@@ -86,25 +86,25 @@ async def _list(target: StoreTarget, prefix: str, group: str | None, *, as_json:
     async with target.opened() as (store, name):
         await store.open()  # reads its clock
         found = await read_all(MessageStore(store), [kind.of_agents(prefix) for kind in APPROVALS])
-    requests = [one for one in map(request_summary_of, found) if group in (None, one.approvers)]
+    requests = [request for request in map(request_summary_of, found) if group in (None, request.approvers)]
     if as_json:
         print_json({"store": name, "approvals": to_builtins(requests)})
     elif requests:
         rows = [
             (
-                one.id,
-                one.approvers or "",
-                one.user or "-",
-                format_time(one.created or ""),
-                one.agent,
-                abridged(one.description, MAX_REQUEST_CHARS),
+                request.id,
+                request.approvers or "",
+                request.user or "-",
+                format_time(request.created or ""),
+                request.agent,
+                abridged(request.description, MAX_REQUEST_CHARS),
             )
-            for one in requests
+            for request in requests
         ]
         print_table(("ID", "GROUP", "USER", "ASKED", "AGENT", "REQUEST"), rows)
-        for one in requests:
-            if one.note is not None:
-                print_note(f"{one.id}: {one.note}")
+        for request in requests:
+            if request.note is not None:
+                print_note(f"{request.id}: {request.note}")
     else:
         print_note(f"no open approvals in {name}")
 

@@ -42,7 +42,7 @@ MAX_ATTEMPTS = 20  # to write an agent that others activate meanwhile
 
 
 async def export_states(target: StoreTarget, prefix: str) -> None:
-    """Print the lines. Raises CommandError afterwards if damaged rows had to be skipped."""
+    """Print the lines of an export. Raises CommandError afterwards if damaged rows had to be skipped."""
     damaged: list[str] = []
     with progress("exported", shown=not sys.stdout.isatty()) as done:
         async with target.opened() as (store, _):
@@ -55,7 +55,7 @@ async def export_states(target: StoreTarget, prefix: str) -> None:
 
 
 async def _documents(store: GroupCommit, prefix: str, damaged: list[str]) -> AsyncIterator[dict[str, Any]]:
-    """The object of each line. The keys of rows that can't be read are added to ``damaged``."""
+    """Yield the object of each line. The keys of rows that can't be read are added to ``damaged``."""
     # Records come first: a job that finishes during the export is then repeated after an import, and not lost.
     async for record in administration.export_records(store, prefix):
         yield {"record": record}
@@ -124,7 +124,7 @@ def _open(path: str) -> BinaryIO:
 
 
 def _spool() -> BinaryIO:
-    """Where the checked lines wait, compressed: a temporary file, or memory if the file system is read-only."""
+    """Open a temporary file for the checked lines, or a buffer in memory if the file system is read-only."""
     try:
         return tempfile.TemporaryFile()
     except OSError:
@@ -153,7 +153,7 @@ async def _check(file: BinaryIO, checked: io.BufferedIOBase, *, partial: bool, m
 
 
 def _batches(lines: Iterable[bytes]) -> Iterator[tuple[dict[str, bytes], dict[str, StoredRecord]]]:
-    """The rows and records of checked lines, in batches."""
+    """Yield the rows and records of checked lines, in batches."""
     rows: dict[str, bytes] = {}
     records: dict[str, StoredRecord] = {}
     size_bytes = 0
@@ -173,7 +173,7 @@ def _batches(lines: Iterable[bytes]) -> Iterator[tuple[dict[str, bytes], dict[st
 
 
 def _row(document: Any) -> tuple[str, bytes | StoredRecord]:
-    """Key and value of a row, or a record. Raises ValueError, TypeError or KeyError."""
+    """Return a line's key, and its row value or record. Raises ValueError, TypeError or KeyError."""
     if "record" in document:
         record = administration.parse_record(document["record"])
         return record.key, record

@@ -22,7 +22,7 @@ _READ_BYTES = 1 << 20
 
 
 async def marked(documents: AsyncIterator[dict[str, Any]]) -> AsyncIterator[str]:
-    """The lines of an export."""
+    """Yield the lines of an export."""
     first = await anext(documents, None)
     latest = {**(first or {}), "begin": {"format": FORMAT}}  # held back, since the last line gets the end mark
     count = 1
@@ -44,7 +44,10 @@ class Marks:
         """Begin marks minus end marks."""
 
     def read(self, line: str) -> dict[str, Any] | None:
-        """The line's object; None if it has only marks. Raises ValueError, TypeError or KeyError."""
+        """Count a line and return its object, or None if it has only marks.
+
+        Raises ValueError, TypeError or KeyError.
+        """
         document = json.loads(line)
         if not isinstance(document, dict) or len(document) == 0:
             raise TypeError("a line is an object with an agent or a record")
@@ -73,7 +76,10 @@ class Marks:
 
 
 async def read_lines(file: BinaryIO, max_chars: int) -> AsyncIterator[tuple[int, str]]:
-    """The numbered lines that aren't blank. Raises CommandError for one that is too long, before it fills memory."""
+    """Yield the numbered lines that aren't blank.
+
+    Raises CommandError for one that is too long, before it fills memory.
+    """
     parts: list[str] = []
     number = 1
     length = 0
@@ -92,7 +98,7 @@ async def read_lines(file: BinaryIO, max_chars: int) -> AsyncIterator[tuple[int,
 
 
 async def _decoded(file: BinaryIO) -> AsyncIterator[str]:
-    """The text, and a final newline."""
+    """Yield the file's text in chunks, and a final newline."""
     chunk = b""
     # A pipe may deliver fewer bytes than it takes to tell the encoding.
     while len(chunk) < len(codecs.BOM_UTF32) and (more := await _read(file.fileno())):

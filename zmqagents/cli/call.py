@@ -52,7 +52,7 @@ def call_agent(
 
 
 def _hint(peers: list[PeerInfo], agent_type: str, message_type: str, error: BaseException) -> str:
-    """A hint for a failed call."""
+    """Return a hint for a failed call."""
     if any(agent_type in peer.agent_types for peer in peers):
         # A Python host reads plain values without announcing them.
         was_read = message_type in VALUE_NAMES.values() and not isinstance(error, SerializationError)

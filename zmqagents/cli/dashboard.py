@@ -44,15 +44,15 @@ async def serve_dashboard(
         host, port = split_bind(bind, "127.0.0.1:8090")
     host = "127.0.0.1" if host is None else host
     token = secrets.token_urlsafe(16)
-    shown = [f"[{one}]" if ":" in one else one for one in _reachable_at(host)]
+    shown = [f"[{address}]" if ":" in address else address for address in _reachable_at(host)]
     hosts = {*LOOPBACK, *shown, *allowed_hosts}
     if host in WILDCARDS:
         hosts.add(socket.gethostname())
     with _listen(host, port or 0, is_bind=bind is not None) as listener:
         async with InspectingRuntime(**target.guest_settings()) as runtime:
             cluster = runtime.config.cluster
-            for one in shown:
-                typer.echo(f"http://{one}:{listener.getsockname()[1]}/?token={token}")
+            for address in shown:
+                typer.echo(f"http://{address}:{listener.getsockname()[1]}/?token={token}")
             which = "this address" if len(shown) == 1 else "one of these addresses"
             print_note(f"open {which} to see cluster {cluster!r}; Ctrl-C stops the dashboard")
             if actions:
@@ -70,16 +70,16 @@ async def serve_dashboard(
 
 
 def _reachable_at(host: str) -> list[str]:
-    """The host itself; for a wildcard, the addresses of this machine, those that others can reach first."""
+    """Return the addresses for the page's URL: ``host``, or for a wildcard this machine's, with loopback last."""
     if host not in WILDCARDS:
         return [host]
     found = [ipaddress.ip_address(address) for adapter in list_adapters() for address in adapter.addresses]
-    usable = [one for one in found if not one.is_link_local and (one.version == 4 or host == "::")]
-    return [str(one) for one in sorted(usable, key=lambda one: (one.is_loopback, one.version))]
+    usable = [ip for ip in found if not ip.is_link_local and (ip.version == 4 or host == "::")]
+    return [str(ip) for ip in sorted(usable, key=lambda ip: (ip.is_loopback, ip.version))]
 
 
 def _listen(host: str, port: int, *, is_bind: bool) -> socket.socket:
-    """A socket that listens there. Raises CommandError if that is impossible."""
+    """Return a socket that listens on the host and port. Raises CommandError."""
     host_option, port_option = ("--bind", "port in --bind") if is_bind else ("--host", "--port")
     try:
         family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]

@@ -29,7 +29,7 @@ from zmqagents.state.urls import url_of
 
 
 def develop(setup: str, bind: str, app_dir: Path, env_file: Path | None, user: str | None, *, verbose: bool) -> None:
-    """Run until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
+    """Run the development server until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
     log_to_stderr("%(asctime)s %(levelname)s %(message)s", verbose=verbose)
     try:
         parse_reference(setup)

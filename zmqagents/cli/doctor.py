@@ -43,7 +43,7 @@ async def diagnose(target: Target, *, wait_s: float, as_json: bool, frameworks: 
 
 
 async def find(target: Target, wait_s: float) -> list[Finding]:
-    """The findings on this host and its cluster. Checks that depend on something that is missing are skipped."""
+    """Check this host and its cluster, and return the findings. A check whose prerequisite is missing is skipped."""
     findings = [key.check_cluster_key(target), host.check_open_files(), host.check_clock()]
     try:
         config = target.config()

@@ -17,7 +17,7 @@ from zmqagents.errors import ConfigError
 
 
 def serve(target: Target, *, verbose: bool, **settings: Any) -> None:
-    """Run until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
+    """Run a gateway until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("zmqagents.gateway").setLevel(logging.INFO)
     if verbose:

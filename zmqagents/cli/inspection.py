@@ -57,8 +57,8 @@ def _print_live(live: LiveReport, where: str) -> None:
         _heading(f"Queued{where}", "unknown: a host of an earlier release reports neither its queue nor stacks")
         return
     _heading(f"Queued{where}", counted(live.queued, "message") if live.queued else "nothing")
-    for one in live.queue:
-        _line(f"  {one.message_type}, for {format_duration(one.waited_s)}")
+    for queued in live.queue:
+        _line(f"  {queued.message_type}, for {format_duration(queued.waited_s)}")
     _print_omitted(live.queued - len(live.queue))
 
 
@@ -79,8 +79,8 @@ def _print_stored(report: StoredReport, store: str) -> None:
     if report.requests:
         _heading("Waits for", counted(len(report.requests), "answer"))
         rows = [
-            (one.id, one.kind, one.approvers or "its owner", abridged(one.description, MAX_ERROR_CHARS))
-            for one in report.requests
+            (request.id, request.kind, request.approvers or "its owner", abridged(request.description, MAX_ERROR_CHARS))
+            for request in report.requests
         ]
         print_table(("ID", "KIND", "FROM", "REQUEST"), rows)
     for kind, title in (("job", "Jobs"), ("reminder", "Reminders"), ("event", "Stored events")):
@@ -88,30 +88,37 @@ def _print_stored(report: StoredReport, store: str) -> None:
         if counts or kind != "event":
             text = ", ".join(f"{count:,} {state}" for state, count in counts.items()) or "none"
             _heading(title, text if report.is_complete or not counts else f"at least {text}")
-        if messages := [one for one in report.messages if one.kind == kind]:
+        if messages := [message for message in report.messages if message.kind == kind]:
             print_table(("ID", "MESSAGE", "STATE", "ATTEMPTS", "SUBMITTED", "NOTE"), [*map(_row, messages)])
             _print_omitted(sum(counts.values()) - len(messages))
 
 
-def _row(one: MessageSummary) -> tuple[str, ...]:
-    state = "dead letter" if one.dead else one.state
-    return one.id, one.message_type, state, str(one.attempts), format_time(one.submitted), "; ".join(_notes(one)) or "-"
+def _row(message: MessageSummary) -> tuple[str, ...]:
+    state = "dead letter" if message.dead else message.state
+    return (
+        message.id,
+        message.message_type,
+        state,
+        str(message.attempts),
+        format_time(message.submitted),
+        "; ".join(_notes(message)) or "-",
+    )
 
 
-def _notes(one: MessageSummary) -> Iterable[str]:
-    until = f" until {format_time(one.due)}" if one.due and one.state != "running" else ""
-    if one.cleaning_up:
+def _notes(message: MessageSummary) -> Iterable[str]:
+    until = f" until {format_time(message.due)}" if message.due and message.state != "running" else ""
+    if message.cleaning_up:
         yield "cleaning up"
-    if one.waits_for:
-        yield f"waits for {one.waits_for}{until}"
-    elif one.state == "queued" and one.due and datetime.fromisoformat(one.due) > datetime.now(timezone.utc):
-        yield f"due {format_time(one.due)}"
-    if one.cron:
-        yield f"cron {one.cron} ({one.timezone})"
-    if one.every_s:
-        yield f"every {format_duration(one.every_s)}"
-    if one.last_error and one.state not in ("succeeded", "waiting"):
-        yield one.last_error if one.waits_for else abridged(one.last_error, MAX_ERROR_CHARS)
+    if message.waits_for:
+        yield f"waits for {message.waits_for}{until}"
+    elif message.state == "queued" and message.due and datetime.fromisoformat(message.due) > datetime.now(timezone.utc):
+        yield f"due {format_time(message.due)}"
+    if message.cron:
+        yield f"cron {message.cron} ({message.timezone})"
+    if message.every_s:
+        yield f"every {format_duration(message.every_s)}"
+    if message.last_error and message.state not in ("succeeded", "waiting"):
+        yield message.last_error if message.waits_for else abridged(message.last_error, MAX_ERROR_CHARS)
 
 
 def _heading(title: str, text: str) -> None:

@@ -81,25 +81,26 @@ class Actions:
         newest: list[tuple[int, int, DurableMessage]] = []
         total = 0
         async with self._target.opened() as (store, name):
-            async for one in self._select(store, selection):
+            async for message in self._select(store, selection):
                 total += 1
-                heapq.heappush(newest, (one.created_us, total, one))
+                heapq.heappush(newest, (message.created_us, total, message))
                 if 0 < limit < total:
                     heapq.heappop(newest)
-            found = [one for _, _, one in sorted(newest)]
+            found = [message for _, _, message in sorted(newest)]
             users = (
                 await administration.users_of(store, found) if self._subject is Subject.JOBS else [UNSET] * len(found)
             )
         if self._as_json:
             summaries = [
-                msgspec.to_builtins(replace(summary_of(one), user=user)) for one, user in zip(found, users, strict=True)
+                msgspec.to_builtins(replace(summary_of(message), user=user))
+                for message, user in zip(found, users, strict=True)
             ]
             print_json({"store": name, "total": total, self._subject.name.lower(): summaries})
             return
         if found:
             status = "KIND" if self._subject is Subject.DEAD_LETTERS else "STATE"
             headings = ["SUBMITTED", "AGENT", "ID", "MESSAGE", status, "ATTEMPTS", "LAST ERROR"]
-            rows = [self._row(one) for one in found]
+            rows = [self._row(message) for message in found]
             if any(users):  # last, so that scripts find the other columns in their places
                 headings.append("USER")
                 rows = [(*row, user or "-") for row, user in zip(rows, users, strict=True)]
@@ -117,38 +118,42 @@ class Actions:
             candidates = administration.pending_messages(store, selection.prefix)
         else:
             candidates = administration.messages_of(store, selection.prefix)
-        matches = (one async for one in candidates if self._subject.covers(one) and selection.matches(one, now_ms))
+        matches = (
+            candidate
+            async for candidate in candidates
+            if self._subject.covers(candidate) and selection.matches(candidate, now_ms)
+        )
         async for message in (
             matches if selection.user is None else administration.of_user(store, selection.user, matches)
         ):
             yield message
 
-    def _row(self, one: DurableMessage) -> tuple[str, ...]:
-        submitted = format_time(iso_time(one.created_us // 1_000))
-        status = one.kind.value if self._subject is Subject.DEAD_LETTERS else one.status
-        error = textwrap.shorten(one.error or "-", MAX_DETAIL_CHARS, placeholder=" ...")
-        if one.is_cleaning_up:
+    def _row(self, message: DurableMessage) -> tuple[str, ...]:
+        submitted = format_time(iso_time(message.created_us // 1_000))
+        status = message.kind.value if self._subject is Subject.DEAD_LETTERS else message.status
+        error = textwrap.shorten(message.error or "-", MAX_DETAIL_CHARS, placeholder=" ...")
+        if message.is_cleaning_up:
             status = "cancelled, cleaning up"
-        elif one.is_blocked:  # the reason ends with the class or the version
-            status, error = "blocked", (one.error or "").removeprefix("blocked: ")
-        if one.warnings:
-            status += f", {counted(len(one.warnings), 'warning')}"
-        return submitted, one.agent, one.id, one.type_name, status, str(one.attempts), error
+        elif message.is_blocked:  # the reason ends with the class or the version
+            status, error = "blocked", (message.error or "").removeprefix("blocked: ")
+        if message.warnings:
+            status += f", {counted(len(message.warnings), 'warning')}"
+        return submitted, message.agent, message.id, message.type_name, status, str(message.attempts), error
 
     async def change_all(self, change: OperatorAction, selection: MessageFilter, *, children: bool = False) -> None:
-        """Change the selected messages to which that applies. Raises typer.Exit at the end if it is refused for any."""
+        """Change the selected messages that are eligible. Raises typer.Exit at the end if it is refused for any."""
         repeated = _RepeatedSteps(change)
         async with self._target.opened() as (store, name):
 
-            def is_eligible(one: DurableMessage) -> bool:
-                return change.applies(self._subject, one) and selection.matches(one, start_ms)
+            def is_eligible(message: DurableMessage) -> bool:
+                return change.applies(self._subject, message) and selection.matches(message, start_ms)
 
             is_pending = change is CANCEL and not children  # a finished job may have unfinished children
-            matches = [one async for one in self._select(store, selection, is_pending=is_pending)]
+            matches = [message async for message in self._select(store, selection, is_pending=is_pending)]
             records, start_ms = MessageStore(store), store.now_ms()
-            found = sorted(filter(is_eligible, matches), key=lambda one: one.created_us)
+            found = sorted(filter(is_eligible, matches), key=lambda message: message.created_us)
             changed, refused = await self._change_each(records, repeated.change, found, is_eligible)
-            ancestors = [*changed, *(one for one in matches if one.has_outcome)] if children else []
+            ancestors = [*changed, *(message for message in matches if message.has_outcome)] if children else []
             descendants = await administration.cancel_descendants(records, ancestors)
             if change is CANCEL:  # only now, or a parent that is about to be cancelled could act on its child's end
                 await administration.wake_parents(records, changed)
@@ -175,16 +180,16 @@ class Actions:
         messages: Sequence[DurableMessage],
         is_eligible: Callable[[DurableMessage], bool],
     ) -> tuple[Sequence[DurableMessage], Sequence[dict[str, str]]]:
-        """The messages that were changed, and the refusals. Those that are queued again keep their order."""
+        """Change each message, and return the changed ones and the refusals. Requeued messages keep their order."""
         changed: list[DurableMessage] = []
         refused: list[dict[str, str]] = []
 
-        async def change_or_refuse(one: DurableMessage, now_ms: int) -> None:
+        async def change_or_refuse(message: DurableMessage, now_ms: int) -> None:
             try:
-                if await administration.change(records, one, is_eligible, change.rewrite, now_ms):
-                    changed.append(one)
+                if await administration.change(records, message, is_eligible, change.rewrite, now_ms):
+                    changed.append(message)
             except JobError as refusal:
-                refused.append({"agent": one.agent, "id": one.id, "reason": str(refusal)})
+                refused.append({"agent": message.agent, "id": message.id, "reason": str(refusal)})
 
         page_ms = 0
         with progress(change.done, shown=not self._as_json) as advance:
@@ -192,7 +197,7 @@ class Actions:
                 # Hosts restore the order of submission only among a page of messages with one due time.
                 page_ms = max(records.clock.now_ms(), page_ms + 1)
                 batch = messages[start : start + administration.PAGE]
-                await asyncio.gather(*(change_or_refuse(one, page_ms) for one in batch))
+                await asyncio.gather(*(change_or_refuse(message, page_ms) for message in batch))
                 advance(len(batch))
         return changed, refused
 

@@ -29,7 +29,7 @@ from zmqagents.runtime.api.job_check import DryRun, Group, IsolatedRuntime, JobC
 from zmqagents.state import open_store
 from zmqagents.state.urls import url_of
 
-SAMPLE_S = 0.25  # between two looks at which handler has the event loop
+SAMPLE_S = 0.25  # between checks of which handler holds the event loop
 _ADVICE = 'Guard changed steps with `if await patched("name", replaces=["old step"])`, and give new fields defaults.'
 _ROLLBACK_ADVICE = "Before a rollback, let the jobs that took a patch finish, or keep its guard and new branch."
 _HEADINGS = {"error": "error", "note": "note", "unchecked": "not checked"}
@@ -83,7 +83,9 @@ async def check_jobs(
         print_json({"store": export or name, "jobs": counts.total(), **counts, "findings": list(map(asdict, groups))})
     else:
         summary = "{passed:,} passed, {broken:,} would break, {unchecked:,} not checked".format_map(counts)
-        advice = sorted({_ROLLBACK_ADVICE if one.is_rollback else _ADVICE for one in groups if one.level == "error"})
+        advice = sorted(
+            {_ROLLBACK_ADVICE if group.is_rollback else _ADVICE for group in groups if group.level == "error"}
+        )
         typer.echo("\n\n".join([*map(_paragraph, groups), *advice, f"{_jobs(counts.total())}: {summary}"]))
     if counts["broken"]:
         raise typer.Exit(FAILED)

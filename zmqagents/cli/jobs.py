@@ -71,7 +71,7 @@ class Filters:
     until: Annotated[str | None, typer.Option(metavar="TIME", help="Only if submitted before then.")] = None
 
     def select(self, prefix: str, *, agent: str | None = None) -> MessageFilter:
-        """The filter of these options and arguments. Raises typer.BadParameter."""
+        """Return the filter of these options and arguments. Raises typer.BadParameter."""
         from zmqagents.runtime.api.administration import MessageFilter
         from zmqagents.runtime.api.records import Kind
 
@@ -340,7 +340,7 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
     """Add a command on one message, or on all that match."""
     examples = "researcher/alice r-17", "researcher --message-type Report --since 2h", "researcher/alice --all"
 
-    @app.command(name, help=text, epilog=_examples(*(f"{_SUBJECTS[app]} {name} {one}" for one in examples)))
+    @app.command(name, help=text, epilog=_examples(*(f"{_SUBJECTS[app]} {name} {example}" for example in examples)))
     @takes_options("filters", narrowed)
     def command(
         *,

@@ -33,7 +33,7 @@ def _unused_options(
     state: Annotated[str | None, typer.Option(hidden=True, expose_value=False)] = None,
     seed: Annotated[list[str] | None, typer.Option(hidden=True)] = None,
 ) -> None:
-    """Only declares them: the constructor of typer's options differs between its releases."""
+    """Declare the hidden options through a signature, since their constructor differs between typer's releases."""
 
 
 def _commands_in(group: TyperGroup) -> Iterator[Any]:

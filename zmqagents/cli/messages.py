@@ -27,7 +27,7 @@ _MAX_NAMES = 20  # message types in a hint
 
 
 def read_message(text: str, type_name: str, argument: str = "MESSAGE") -> Any:
-    """The message from the arguments; "-" reads the standard input. Raises typer.BadParameter."""
+    """Parse a message from an argument, or from the standard input for "-". Raises typer.BadParameter."""
     try:
         content = read_text(sys.stdin.buffer, DEFAULT_MESSAGE_BYTES) if text == "-" else text.lstrip(BOM)
         if content is None:
@@ -42,7 +42,7 @@ def read_message(text: str, type_name: str, argument: str = "MESSAGE") -> Any:
 
 
 def read_signal(name: str, text: str, type_name: str | None, signal_id: str | None) -> Signal:
-    """The signal from the arguments. Without ``type_name``, its value is plain JSON. Raises typer.BadParameter."""
+    """Parse a signal from arguments. Without ``type_name``, its value is plain JSON. Raises typer.BadParameter."""
     content = read_message(text, type_name or NULL_NAME, "VALUE").payload
     value = json_payload(content.decode(), type_name)
     if signal_id == "":
@@ -52,7 +52,7 @@ def read_signal(name: str, text: str, type_name: str | None, signal_id: str | No
 
 
 def read_id(parse: Callable[[str], T], text: str, hint: str) -> T:
-    """An argument, parsed. Raises typer.BadParameter."""
+    """Parse an argument. Raises typer.BadParameter."""
     try:
         return parse(text)
     except ValueError as error:
@@ -60,7 +60,7 @@ def read_id(parse: Callable[[str], T], text: str, hint: str) -> T:
 
 
 def incompatible_hosts_hint(peers: Iterable[PeerInfo], agent_types: set[str], type_name: str) -> str:
-    """Which hosts of the agent types don't read this message type as JSON, and what they read; "" if all do."""
+    """Describe the types' hosts that don't read a message type as JSON, and what they read. Returns "" if all do."""
     hints = []
     for peer in peers:
         if agent_types.isdisjoint(peer.agent_types) or JSON in read_as(peer.reads, type_name):

@@ -64,7 +64,7 @@ Command = Callable[..., None]
 
 
 def takes_options(name: str, group: type) -> Callable[[Command], Command]:
-    """A decorator that gives a command the fields of a dataclass as options, in place of its parameter ``name``."""
+    """Return a decorator that replaces a command's parameter ``name`` with a dataclass's fields, as options."""
     options = signature(group, eval_str=True).parameters
 
     def decorate(command: Command) -> Command:
@@ -74,10 +74,10 @@ def takes_options(name: str, group: type) -> Callable[[Command], Command]:
             command(**{name: grouped}, **given)
 
         parameters: list[Parameter] = []
-        for one in signature(command, eval_str=True).parameters.values():
-            parameters += options.values() if one.name == name else [one]
+        for parameter in signature(command, eval_str=True).parameters.values():
+            parameters += options.values() if parameter.name == name else [parameter]
         with_options.__signature__ = Signature(parameters)  # type: ignore[attr-defined]
-        with_options.__annotations__ = {one.name: one.annotation for one in parameters}
+        with_options.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
         return with_options
 
     return decorate

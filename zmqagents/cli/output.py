@@ -46,7 +46,7 @@ def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]], *, needs
 
 
 def format_duration(seconds: float) -> str:
-    """In the largest unit that leaves two digits or so."""
+    """Format a duration in the largest unit that leaves about two digits."""
     for unit, unit_s in (("d", 86_400), ("h", 3_600), ("min", 60)):
         if seconds >= 2 * unit_s:
             return f"{seconds / unit_s:.{seconds < 10 * unit_s:d}f} {unit}".replace(".0 ", " ")
@@ -54,7 +54,7 @@ def format_duration(seconds: float) -> str:
 
 
 def format_time(iso_time: str) -> str:
-    """A time in ISO 8601 as local time, to the second."""
+    """Format an ISO 8601 time as local time, to the second."""
     return datetime.fromisoformat(iso_time).astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 
@@ -102,7 +102,7 @@ def _draw(headings: Sequence[str], rows: Sequence[Sequence[str]], *, needs_label
             typer.echo("\n".join(_record(headings, row, console.width, needs_labels=needs_labels)))
         return
     wrapped = [index for index in range(len(widths)) if widths[index] < wanted[index]]
-    for done, index in enumerate(sorted(wrapped, key=lambda one: wanted[one] - widths[one])):
+    for done, index in enumerate(sorted(wrapped, key=lambda position: wanted[position] - widths[position])):
         added = min(wanted[index] - widths[index], free_chars // (len(wrapped) - done))
         widths[index] += added
         free_chars -= added
@@ -115,7 +115,7 @@ def _draw(headings: Sequence[str], rows: Sequence[Sequence[str]], *, needs_label
 
 
 def _record(headings: Sequence[str], row: Sequence[str], width: int, *, needs_labels: bool) -> list[str]:
-    """The lines of a row. The terminal wraps an id that is wider, so it can still be copied."""
+    """Format a row as the lines of a record. The terminal itself wraps an overlong id, so it can still be copied."""
     lines: list[str] = []
     used = width
     for heading, value in zip(headings, row, strict=True):

@@ -37,7 +37,7 @@ async def show_peers(target: Target, *, wait_s: float, as_json: bool) -> None:
 
 
 async def settled_peers(runtime: ZmqAgentRuntime, wait_s: float) -> list[PeerInfo]:
-    """The peers, once nothing about them has changed for QUIET_S, but at the latest after ``wait_s``."""
+    """Return the peers once their connections have been stable for QUIET_S, or after ``wait_s``."""
     loop = asyncio.get_running_loop()
     until_s = loop.time() + wait_s
     found, since_s = runtime.peers(), loop.time()
@@ -51,7 +51,7 @@ async def settled_peers(runtime: ZmqAgentRuntime, wait_s: float) -> list[PeerInf
 
 
 def as_document(peer: PeerInfo, lags: list[ReleaseLag]) -> dict[str, Any]:
-    """The peer as JSON."""
+    """Return the peer as JSON."""
     return {
         "instance_id": peer.instance_id,
         "node_id": peer.node_id,
@@ -64,7 +64,7 @@ def as_document(peer: PeerInfo, lags: list[ReleaseLag]) -> dict[str, Any]:
         "source": peer.source,
         "endpoints": list(peer.endpoints),
         "gossip_endpoints": list(peer.gossip_endpoints),
-        "agents": [_hosting(one) for one in peer.hosted],
+        "agents": [_hosting(hosted) for hosted in peer.hosted],
         "pinned": list(peer.pinned),
         "reads": {name: list(content_types) for name, content_types in sorted(peer.reads.items())},
         "protocol": {"lowest": peer.protocol[0], "highest": peer.protocol[1]},
@@ -74,14 +74,14 @@ def as_document(peer: PeerInfo, lags: list[ReleaseLag]) -> dict[str, Any]:
     }
 
 
-def _hosting(one: HostedAgents) -> dict[str, Any]:
+def _hosting(hosted: HostedAgents) -> dict[str, Any]:
     return {
-        "type": one.type,
-        "policy": one.policy,
-        "weight": one.weight,
-        "store": one.store or None,
-        "state_version": one.state_version,
-        "messages": one.messages,
+        "type": hosted.type,
+        "policy": hosted.policy,
+        "weight": hosted.weight,
+        "store": hosted.store or None,
+        "state_version": hosted.state_version,
+        "messages": hosted.messages,
     }
 
 
@@ -90,7 +90,7 @@ def _connections(peers: list[PeerInfo]) -> list[tuple[str, str, str]]:
 
 
 def _row(peer: PeerInfo) -> tuple[str, ...]:
-    agents = [f"{one.type} ({one.policy} {one.weight})" for one in peer.hosted] + [*peer.pinned]
+    agents = [f"{hosted.type} ({hosted.policy} {hosted.weight})" for hosted in peer.hosted] + [*peer.pinned]
     return (
         peer.instance_id or "-",
         status_of(peer, peer.state),

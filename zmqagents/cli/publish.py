@@ -52,10 +52,12 @@ def publish_event(
                 print_note(hint)
             await runtime.publish_message(sent, topic_id, durable=durable)
             handled = await _handled(runtime, timeout_s)
-        if any(not one.recipient for one in dead):
+        if any(not letter.recipient for letter in dead):
             raise no_subscribers
         if dead:
-            raise CommandError("\n".join(f"the event did not reach {one.recipient}: {one.reason}" for one in dead))
+            raise CommandError(
+                "\n".join(f"the event did not reach {letter.recipient}: {letter.reason}" for letter in dead)
+            )
         if not handled:
             print_note(f"its handlers have not all ended within {timeout_s:g} s; they keep running")
         if as_json:
@@ -70,7 +72,7 @@ def publish_event(
 
 
 async def _subscribers(runtime: ZmqAgentRuntime, topic_id: Any, wait_s: float) -> list[Any]:
-    """The agents that the event will go to now. Waits up to ``wait_s`` for the first."""
+    """Return the agents that the event will go to now. Waits up to ``wait_s`` for the first."""
     loop = asyncio.get_running_loop()
     until_s = loop.time() + wait_s
     while not (agents := await runtime.recipients(topic_id)):
@@ -81,7 +83,7 @@ async def _subscribers(runtime: ZmqAgentRuntime, topic_id: Any, wait_s: float) -
 
 
 async def _handled(runtime: ZmqAgentRuntime, timeout_s: float) -> bool:
-    """Whether the event's handlers have ended within the time; then the runtime has stopped."""
+    """Stop the runtime once the event's handlers have ended, and return whether they did so in time."""
     try:
         await asyncio.wait_for(runtime.stop_when_idle(), timeout_s)
     except asyncio.TimeoutError:

@@ -49,7 +49,7 @@ def serve(
     stall_timeout_s: float,
     health: str | None,
 ) -> None:
-    """Run until SIGINT or SIGTERM. Raises typer.Exit unless the workers start, and stop cleanly."""
+    """Supervise workers until SIGINT or SIGTERM. Raises typer.Exit unless they start, and stop cleanly."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logger.setLevel(logging.INFO)
     try:
@@ -92,7 +92,10 @@ async def _supervise(supervisor: Supervisor, health: str | None) -> bool:
 
 
 def _handle_signals(supervisor: Supervisor, running: asyncio.Task[None]) -> None:
-    """Unlike those of ``signals_handled``, these handlers stay: no signal may find the default action in between."""
+    """Install the signal handlers that stop, kill and reload the workers.
+
+    Unlike those of ``signals_handled``, they stay installed, so that no later signal triggers its default action.
+    """
     loop = asyncio.get_running_loop()
     first_s: float | None = None
 

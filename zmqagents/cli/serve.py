@@ -89,7 +89,7 @@ class ServeOptions:
 
 
 def serve_agents(options: ServeOptions, target: Target, *, verbose: bool) -> None:
-    """Run until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
+    """Serve agents over HTTP until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
     log_to_stderr("%(asctime)s %(levelname)s %(message)s", verbose=verbose)
     try:
         with importing_extra("http"):
@@ -167,7 +167,7 @@ def _authenticate(options: ServeOptions) -> Any:
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """A listening socket for ``--bind``. Raises ZmqAgentsError."""
+    """Return a listening socket for ``--bind``. Raises ZmqAgentsError."""
     try:
         family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         both = host == "::" and socket.has_dualstack_ipv6()

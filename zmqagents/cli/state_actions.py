@@ -29,7 +29,7 @@ PAGE = 100  # rows read at a time; each may have megabytes
 
 
 async def rows_of(store: Store, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
-    """The rows whose keys have this prefix, if they have a value."""
+    """Yield the rows whose keys have this prefix, if they have a value."""
     async for page in by_prefix(store.rows, prefix, PAGE):
         for row in page:
             if row.value:
@@ -37,7 +37,7 @@ async def rows_of(store: Store, prefix: str) -> AsyncIterator[tuple[str, bytes]]
 
 
 async def agents_of(store: Store, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
-    """The agents that have a state, with that state as JSON."""
+    """Yield the agents that have a state, with that state as JSON."""
     async for key, value in rows_of(store, prefix):
         if not key.startswith("@"):
             yield key, value
@@ -50,7 +50,10 @@ def _note_damage(key: str) -> None:
 async def reminders_of(
     store: GroupCommit, prefix: str, damaged: Callable[[str], None] = _note_damage
 ) -> AsyncIterator[reminders.ReminderRow]:
-    """The reminders of agents whose ids have this prefix. ``damaged`` is called with the key of each unreadable one."""
+    """Yield the reminders of agents whose ids have this prefix.
+
+    ``damaged`` is called with the key of each unreadable one.
+    """
     rows = set()
     async for key, value in rows_of(store, REMINDER_ROWS + prefix):
         rows.add(key)
@@ -79,7 +82,9 @@ async def list_reminders(target: StoreTarget, prefix: str, *, as_json: bool) -> 
     """Print the pending reminders. Raises typer.Exit if that fails."""
     async with target.opened() as (store, name):
         messages = administration.messages_of(store, prefix)
-        by_key = {one.key: one async for one in messages if one.kind is Kind.REMINDER and one.is_pending}
+        by_key = {
+            message.key: message async for message in messages if message.kind is Kind.REMINDER and message.is_pending
+        }
         rows = [row.reminder() async for row in reminders_of(store, prefix)]
     by_key |= {row.key: row for row in rows}
     found = sorted(by_key.values(), key=lambda row: row.due_ms)
@@ -165,7 +170,7 @@ async def claim_store(target: StoreTarget, cluster: str | None, *, release: bool
         print_json({"owner": owner, "previous": earlier, "live": live})
         return
     typer.echo(f"{name} is not claimed" if owner is None else f"{name} is claimed by cluster {owner!r}")
-    if owner is not None and (others := [repr(one) for one in live if one != owner]):
+    if owner is not None and (others := [repr(other) for other in live if other != owner]):
         # After a misspelt name, no cluster would run the stored work.
         absent = "" if owner in live else f", and no process of {owner!r} is running"
         print_note(f"the running processes of {', '.join(others)} leave its stored work alone{absent}")

@@ -26,7 +26,7 @@ class StoreTarget:
     cluster: str | None
 
     def url(self) -> str:
-        """The store's URL. Raises ConfigError."""
+        """Return the store's URL. Raises ConfigError."""
         if self.state:
             return self.state
         config = make_config({} if self.cluster is None else {"cluster": self.cluster})
@@ -39,7 +39,7 @@ class StoreTarget:
 
     @asynccontextmanager
     async def opened(self, *, new: bool = False, read_only: bool = False) -> AsyncIterator[tuple[GroupCommit, str]]:
-        """The store, and its name without credentials. An SQLite file must exist already, unless ``new``.
+        """Yield the store, and its name without credentials. An SQLite file must exist already, unless ``new``.
 
         Raises ConfigError, or MissingStoreError.
         """

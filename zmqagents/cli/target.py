@@ -29,23 +29,26 @@ class Target:
     key_file: KeyFile = None
 
     def keys(self) -> dict[str, str]:
-        """The keys by setting, from file or environment, not validated. Raises ConfigError for an invalid file."""
+        """Return the unvalidated keys by setting, from the key file or the environment.
+
+        Raises ConfigError for an invalid file.
+        """
         if self.key_file is not None:
             return keys_from_file(self.key_file, "--key-file")
         return keys_from_environment(os.environ)
 
     def settings(self) -> Settings:
-        """The settings from the options. Raises ConfigError for an invalid key file."""
+        """Return the settings from the options. Raises ConfigError for an invalid key file."""
         names = "cluster", "seeds", "discovery", "interfaces", "listen"
         given = {name: value for name in names if (value := getattr(self, name)) is not None}
         return cast("Settings", given if self.key_file is None else given | self.keys())
 
     def config(self) -> RuntimeConfig:
-        """All settings, as a program in this environment would have them. Raises ConfigError if one is wrong."""
+        """Return the configuration that a program would have in this environment. Raises ConfigError."""
         return make_config(self.settings())
 
     def guest_settings(self) -> Settings:
-        """The settings for a guest process, without those that belong to another process.
+        """Return the settings for a guest process, without those that belong to another process.
 
         Those are its ports, its advertised addresses and its label: a second process with that label would
         replace it.

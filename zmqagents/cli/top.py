@@ -76,8 +76,8 @@ def _print(summary: ClusterSummary, cluster: str, *, as_json: bool) -> None:
 
 
 def _render(summary: ClusterSummary, cluster: str, width: int, height: int) -> Group:
-    """All sections, sharing the height of the terminal."""
-    agents = sum(one.agents for one in summary.types)
+    """Render all sections within the terminal's height."""
+    agents = sum(agent_type.agents for agent_type in summary.types)
     processes, types = counted(len(summary.processes), "process"), counted(len(summary.types), "type")
     title = f"{cluster}: {processes}, {counted(agents, 'agent')} of {types}. Ctrl-C to quit"
     sections = _sections(summary, max(width - OTHER_COLUMNS_CHARS, MIN_NAME_CHARS))
@@ -103,22 +103,32 @@ def _render(summary: ClusterSummary, cluster: str, width: int, height: int) -> G
 def _notes(summary: ClusterSummary) -> list[str]:
     processes = summary.processes
     return [
-        *(f"{one.process} is split from {', '.join(one.split_from)}" for one in processes if one.split_from),
-        *(f"{one.process} can't reach the store" for one in processes if not one.store_reachable),
         *(
-            f"{one.type} has {counted(one.blocked, 'blocked message')} that no live host can handle"
-            for one in summary.queues
-            if one.blocked
+            f"{process.process} is split from {', '.join(process.split_from)}"
+            for process in processes
+            if process.split_from
         ),
-        *(describe_lags(one.process, one.behind) for one in processes if one.behind),
+        *(f"{process.process} can't reach the store" for process in processes if not process.store_reachable),
+        *(
+            f"{queue.type} has {counted(queue.blocked, 'blocked message')} that no live host can handle"
+            for queue in summary.queues
+            if queue.blocked
+        ),
+        *(describe_lags(process.process, process.behind) for process in processes if process.behind),
     ]
 
 
 def _table(headings: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> list[list[Text]]:
-    """The lines of the heading, and of each row. ``inspect`` needs the first cell whole, so a long one gets its own."""
+    """Return the lines of the heading and of each row.
+
+    A long first cell gets lines of its own, since ``inspect`` needs it whole.
+    """
     cells = [[printable(cell) for cell in row] for row in (headings, *rows)]
     widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)][1:]
-    widths = [one if name == "ON" else min(one, MAX_CELL_CHARS) for name, one in zip(headings[1:], widths, strict=True)]
+    widths = [
+        needed if name == "ON" else min(needed, MAX_CELL_CHARS)
+        for name, needed in zip(headings[1:], widths, strict=True)
+    ]
     first_chars = max(width - sum(widths) - len(widths), 0)
     table = []
     for first, *others in cells:
@@ -143,8 +153,10 @@ def _style(cell: str) -> str:
 
 
 def _sections(summary: ClusterSummary, name_chars: int) -> list[_Section]:
-    processes = sorted(summary.processes, key=lambda one: (one.state != "blocked", -one.cpu, one.process))
-    labels = _labels({one.process for one in processes} | {call.process for call in summary.calls}, name_chars)
+    processes = sorted(
+        summary.processes, key=lambda process: (process.state != "blocked", -process.cpu, process.process)
+    )
+    labels = _labels({process.process for process in processes} | {call.process for call in summary.calls}, name_chars)
     queues = _Section(
         ("QUEUE", "SLOTS", "DEPTH", "OLDEST", "WAIT P50", "WAIT P99", "REFUSED", "JOBS", "JOB AGE"),
         [*map(_queue, summary.queues)],
@@ -152,7 +164,7 @@ def _sections(summary: ClusterSummary, name_chars: int) -> list[_Section]:
     return [
         _Section(
             ("PROCESS", "STATE", "AGENTS", "MSG/S", "RUN", "WAIT", "CPU", "MEMORY", "LAG"),
-            [_process(one, labels[one.process]) for one in processes],
+            [_process(process, labels[process.process]) for process in processes],
         ),
         _Section(
             ("AGENT TYPE", "AGENTS", "HOSTS", "MSG/S", "RUN", "WAIT", "P50", "P99", "FAILED"),
@@ -161,7 +173,7 @@ def _sections(summary: ClusterSummary, name_chars: int) -> list[_Section]:
         *([queues] if queues.rows else []),
         _Section(
             ("SLOW AND FAILED", "MESSAGE", "ON", "TIME", "STATUS"),
-            [_call(one, labels[one.process]) for one in summary.calls],
+            [_call(call, labels[call.process]) for call in summary.calls],
         ),
     ]
 
@@ -183,34 +195,54 @@ def _labels(names: Iterable[str], chars: int) -> dict[str, str]:
     return labels
 
 
-def _queue(one: QueueSummary) -> tuple[str, ...]:
-    slots = f"{one.running:,}/{one.limit:,}" if one.limit else "-"
-    waits = map(_time, (one.oldest_s, one.median_wait_s, one.p99_wait_s))
-    return (one.type, slots, f"{one.depth:,}", *waits, f"{one.refused:,}", f"{one.jobs:,}", _time(one.oldest_job_s))
+def _queue(queue: QueueSummary) -> tuple[str, ...]:
+    slots = f"{queue.running:,}/{queue.limit:,}" if queue.limit else "-"
+    waits = map(_time, (queue.oldest_s, queue.median_wait_s, queue.p99_wait_s))
+    return (
+        queue.type,
+        slots,
+        f"{queue.depth:,}",
+        *waits,
+        f"{queue.refused:,}",
+        f"{queue.jobs:,}",
+        _time(queue.oldest_job_s),
+    )
 
 
-def _process(one: ProcessSummary, label: str) -> tuple[str, ...]:
-    traffic = one.traffic
-    counts = f"{sum(one.agents.values()):,}", f"{traffic.per_s:,.0f}", f"{traffic.running:,}", f"{traffic.waiting:,}"
-    return (label, one.state, *counts, f"{one.cpu:.0%}", f"{one.memory_bytes >> 20:,} M", _time(one.lag_s))
-
-
-def _type(one: TypeSummary) -> tuple[str, ...]:
-    traffic = one.traffic
+def _process(process: ProcessSummary, label: str) -> tuple[str, ...]:
+    traffic = process.traffic
     counts = (
-        f"{one.agents:,}",
-        str(one.processes),
+        f"{sum(process.agents.values()):,}",
         f"{traffic.per_s:,.0f}",
         f"{traffic.running:,}",
         f"{traffic.waiting:,}",
     )
-    return (one.type, *counts, _time(traffic.median_s), _time(traffic.p99_s), f"{one.failure_ratio:.1%}")
+    return (
+        label,
+        process.state,
+        *counts,
+        f"{process.cpu:.0%}",
+        f"{process.memory_bytes >> 20:,} M",
+        _time(process.lag_s),
+    )
 
 
-def _call(one: HandlerSummary, label: str) -> tuple[str, ...]:
-    error = one.run.error.partition(":")[0]
-    status = "cancelled" if error == CANCELLED else error or ("ok" if one.run.number else "running")
-    return one.run.agent, one.run.message, label, _time(one.run.taken_s), status
+def _type(summary: TypeSummary) -> tuple[str, ...]:
+    traffic = summary.traffic
+    counts = (
+        f"{summary.agents:,}",
+        str(summary.processes),
+        f"{traffic.per_s:,.0f}",
+        f"{traffic.running:,}",
+        f"{traffic.waiting:,}",
+    )
+    return (summary.type, *counts, _time(traffic.median_s), _time(traffic.p99_s), f"{summary.failure_ratio:.1%}")
+
+
+def _call(call: HandlerSummary, label: str) -> tuple[str, ...]:
+    error = call.run.error.partition(":")[0]
+    status = "cancelled" if error == CANCELLED else error or ("ok" if call.run.number else "running")
+    return call.run.agent, call.run.message, label, _time(call.run.taken_s), status
 
 
 def _time(seconds: float) -> str:

@@ -28,11 +28,11 @@ class _Action(Struct, tag_field="action", forbid_unknown_fields=True):
 
 
 class ChangeAction(_Action, tag="change"):
-    """As ``zmqagents jobs``, ``reminders`` or ``dead-letters``, with this command."""
+    """Runs the subcommand ``change`` of ``zmqagents jobs``, ``reminders`` or ``dead-letters``."""
 
     change: Literal["resume", "retry", "cancel", "delete"]
     submitted: str
-    """As the page has shown it. An id may be used again, and another store may have it too."""
+    """The time of submission that the page has shown. An id may be used again, and another store may have it too."""
     kind: Kind = Kind.JOB
     children: bool = False
 
@@ -48,7 +48,7 @@ class RedoAction(_Action, tag="redo"):
 
 
 class SignalAction(_Action, tag="signal"):
-    """As ``zmqagents jobs signal``."""
+    """Sends a signal, as ``zmqagents jobs signal`` does."""
 
     submitted: str
     name: str
@@ -59,7 +59,7 @@ class SignalAction(_Action, tag="signal"):
 
 
 class AnswerAction(_Action, tag="answer"):
-    """As ``zmqagents approvals answer``."""
+    """Decides a request, as ``zmqagents approvals answer`` does."""
 
     value: str
     user: Name
@@ -78,7 +78,10 @@ class StoreActions:
         self._log = log
 
     async def perform(self, action: Action, client: str) -> str:
-        """Returns what was done. Raises ZmqAgentsError, or ValueError for invalid input."""
+        """Perform and log an action, and return what was done.
+
+        Raises ZmqAgentsError, or ValueError for invalid input.
+        """
         outcome = "interrupted, so it may or may not have happened"
         try:
             outcome = await self._with_operator(_apply, action)

@@ -38,12 +38,12 @@ class ProcessSample(Struct, omit_defaults=True):
     state: str
     path: str
     types: list[str] = []
-    """Those for which it accepts new agents, named as in its statistics."""
+    """The types for which the process accepts new agents, named as in its statistics."""
     withdrawn: list[str] = []
     behind: list[str] = []
     """The types in which it lags behind other hosts, each with what it lacks."""
     late_s: float = 0.0
-    """For how long its response is overdue; 0 if it has responded."""
+    """How long the process's response is overdue, or 0 if it has responded."""
     stats: Stats | None = msgspec.field(default=None, name="figures")
 
 
@@ -69,7 +69,7 @@ class SampleFeed:
         self._history: deque[tuple[int, bytes]] = deque(maxlen=HISTORY)
         self._updated = asyncio.Condition()
         self._pending: dict[str, tuple[float, asyncio.Task[Stats | None]]] = {}
-        """By node id: when the poll started, and its task."""
+        """The start time and the task of each pending poll, by node id."""
         self._last_run: dict[str, int] = {}
         self._closed = False
 
@@ -80,7 +80,7 @@ class SampleFeed:
             self._updated.notify_all()
 
     async def samples(self) -> AsyncIterator[bytes]:
-        """Each sample as JSON, for one viewer: those of the last minute first. One that is too slow misses some."""
+        """Yield each sample as JSON for one viewer, starting with the last minute's. A slow viewer misses some."""
         self._viewers += 1
         if self._polling is None:
             self._polling = create_task(self._poll_forever())
@@ -104,7 +104,10 @@ class SampleFeed:
         return self._history[-1][0] if self._history else 0
 
     def _stop_polling(self) -> None:
-        """Not async: the server cancels the task of a viewer that leaves, which would end at the first ``await``."""
+        """Cancel all polls and clear the history.
+
+        This is synchronous: the server cancels the task of a viewer that leaves, so it would end at an ``await``.
+        """
         if self._polling is not None:
             self._polling.cancel()
             self._polling = None
@@ -123,11 +126,11 @@ class SampleFeed:
             await self._until_due(sample, started_s)
 
     async def _until_due(self, sample: ClusterSample, started_s: float) -> None:
-        """Return when it is time for the sample after this one."""
+        """Wait until the next sample is due."""
         loop = asyncio.get_running_loop()
         pause_s = IDLE_INTERVAL_S if _is_idle(sample) else INTERVAL_S
         await asyncio.sleep(max(0.0, started_s + min(pause_s, INTERVAL_S) - loop.time()))
-        states = {(one.node, one.state) for one in sample.processes}
+        states = {(process.node, process.state) for process in sample.processes}
         while loop.time() < started_s + pause_s:
             if states != {(peer.node_id, status_of(peer, peer.state)) for peer in self._others()}:
                 return
@@ -163,7 +166,7 @@ class SampleFeed:
         return process
 
     async def _stats_of(self, peer: PeerInfo) -> Stats | None:
-        """None for a process that can't report: it has just left, or is of another version or language."""
+        """Return a process's statistics, or None if it has just left, or its release or language can't report them."""
         stats = None
         with contextlib.suppress(*POLL_ERRORS):
             stats = await self._runtime.stats(
@@ -175,7 +178,7 @@ class SampleFeed:
 
 
 def _is_idle(sample: ClusterSample) -> bool:
-    """Whether all processes respond, and no handler has run since the last sample."""
+    """Return whether all processes respond, and no handler has run since the last sample."""
     runs = [process.stats.runs for process in sample.processes if process.stats is not None]
     return not any(process.late_s for process in sample.processes) and not any(
         run and (run.ended or run.running) for run in runs

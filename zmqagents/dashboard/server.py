@@ -118,7 +118,7 @@ class _Guard:
 
 
 def _name_of(host: str) -> str:
-    """A Host header without its port, in lower case."""
+    """Return a Host header without its port, in lower case."""
     name, _, port = host.lower().rpartition(":")
     return name if name and port.isdigit() else host.lower()
 
@@ -215,7 +215,7 @@ class Dashboard:
         return _json(found)
 
     def _prepare(self, requests: list[RequestSummary]) -> None:
-        """Hide what they ask, or else turn their arguments into text, since a browser would round large integers."""
+        """Hide what the requests ask, or else turn their arguments into text, since browsers round large integers."""
         for request in requests:
             if not self._shows_requests:
                 request.text = ""

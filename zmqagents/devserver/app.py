@@ -52,7 +52,10 @@ class DevRuntime(InspectingRuntime):
     last_edit: Callable[[], datetime]
 
     async def submit(self, message: Any, recipient: AgentId, *, job_id: str | None = None, **options: Any) -> Job:
-        """Raises ProblemError for the id of a job that finished before the last edit, as when a curl is repeated."""
+        """Submit a job, unless its id would return a stale result.
+
+        Raises ProblemError for the id of a job that finished before the last edit, as when a curl is repeated.
+        """
         if job_id is not None:
             with suppress(JobNotFoundError):
                 finished = (await self.job(recipient, job_id).status()).finished
@@ -62,15 +65,15 @@ class DevRuntime(InspectingRuntime):
         return await super().submit(message, recipient, job_id=job_id, **options)
 
     def endpoint(self) -> str:
-        """The seed of the workers."""
+        """Return this runtime's endpoint, which is the workers' seed."""
         return self._lifecycle.require_running().node.record.endpoints[0]
 
     async def approver(self, _: Request) -> User:
-        """The developer, as a member of every group that has an open request."""
+        """Return the developer, as a member of every group that has an open request."""
         return User(APPROVER, {request.approval.guard.group for request in await self.open_requests()})
 
     async def open_requests(self) -> list[OpenRequest]:
-        """Those of all agents that have approvers."""
+        """Return the open requests that have approvers, of all agents."""
         records = internals_of(self).records()
         return [] if records is None else await read_all(records, [kind.of_agents("") for kind in APPROVALS])
 
@@ -140,7 +143,10 @@ class DevApp:
         return self._inbox if first_segment == "approvals" else self._api
 
     async def _wait_for_hosted_types(self) -> None:
-        """A worker reports that it is ready over a pipe, which can be faster than the gossip of its types."""
+        """Wait until this process knows the worker's agent types.
+
+        A worker reports that it is ready over a pipe, which can be faster than the gossip of its types.
+        """
         inventory = self._supervisor.inventory
         for hosted in (*inventory.agents, *map(agent_type, inventory.conversations)):
             if (left_s := self._started_s + GOSSIP_S - monotonic()) > 0:
@@ -170,18 +176,21 @@ class DevApp:
         raise ProblemError("unavailable", "the application is not running", traceback=self._supervisor.error)
 
     async def _origins(self, _: Request) -> Response:
-        """What the inbox withholds from approvers: the agent and the job of each request, by its id."""
+        """Return the agent and the job of each request by its id, which the inbox withholds from approvers."""
         requests = map(request_summary_of, await self._runtime.open_requests())
-        return json_response({one.id: {"agent": one.agent, "job": one.job} for one in requests})
+        return json_response({request.id: {"agent": request.agent, "job": request.job} for request in requests})
 
     async def _agent(self, request: Request) -> Response:
-        """The agent under which the dashboard finds a conversation's steps."""
+        """Return the agent under which the dashboard finds a conversation's steps."""
         key = user_key(self._user, request.path_params["id"])
         agent = await Conversation(self._runtime, request.path_params["name"], key).agent_id()
         return json_response({"agent": str(agent)})
 
     async def _input(self, request: Request) -> Response:
-        """The schema of an agent that takes data instead of text. Only a conversation can be asked, so it makes one."""
+        """Return the input schema of an agent that takes data instead of text.
+
+        Only a conversation can be asked for it, so this creates a temporary one.
+        """
         probe = Conversation(self._runtime, request.path_params["name"], f"probe-{uuid4().hex}")
         try:
             view = await query(self._runtime, await probe.agent_id(), ConversationQuery(data_schema=True))
@@ -190,7 +199,7 @@ class DevApp:
         return json_response({"schema": view.data_schema})
 
     async def _steps(self, request: Request) -> Response:
-        """A job as the dashboard reports it, but with whole payloads, and the signals that no approver has to send."""
+        """Return a job as the dashboard does, but with whole payloads, and without the signals that approvers send."""
         agent, job_id = request.query_params.get("agent", ""), request.query_params.get("job", "")
         view = await self._inspector.view(agent, job_id)
         if view.store_error is not None:
@@ -201,11 +210,11 @@ class DevApp:
             return json_response({"job": None})
         job = await details_of(cast("GroupCommit", records.store), message, readable, brief=expanded, max_entries=None)
         # Only a host knows the steps that are running, and the first report has them.
-        payloads = {(one.kind, one.name, one.started): one.payload for one in job.timeline}
+        payloads = {(entry.kind, entry.name, entry.started): entry.payload for entry in job.timeline}
         job.timeline, job.omitted = view.job.timeline, view.job.omitted
-        for one in job.timeline:
-            one.payload = payloads.get((one.kind, one.name, one.started))
-        for approval in (one.approval for one in await self._runtime.open_requests()):
+        for entry in job.timeline:
+            entry.payload = payloads.get((entry.kind, entry.name, entry.started))
+        for approval in (open_request.approval for open_request in await self._runtime.open_requests()):
             if approval.job is not None and approval.job.key == message.key:
                 job.awaited_signals = [name for name in job.awaited_signals if name != approval.name]
         return json_response({"job": job})

@@ -32,7 +32,10 @@ class Project:
     store: Path
 
     def settings(self) -> Settings:
-        """Every setting that has a variable: the application may load a ``.env`` file that is meant for production."""
+        """Return a value for every setting that has an environment variable.
+
+        The application may load a ``.env`` file that is meant for production.
+        """
         return {
             "cluster": self.cluster,
             "state": url_of(self.store),
@@ -68,13 +71,16 @@ def clear_environment() -> list[str]:
 
 @contextmanager
 def open_project(directory: Path) -> Iterator[Project]:
-    """Raises ZmqAgentsError if the folder isn't writable, or another ``zmqagents dev`` runs in it."""
+    """Create and lock a project's data folder, and yield the project.
+
+    Raises ZmqAgentsError if the folder isn't writable, or another ``zmqagents dev`` runs in it.
+    """
     data = directory / DATA_DIRECTORY
     with ExitStack() as stack:
         try:
             data.mkdir(mode=0o700, exist_ok=True)
             (data / ".gitignore").write_text("*\n", encoding="utf-8")
-            # As `FileLock`, it ends with its process on every platform. But this one doesn't wait.
+            # Like `FileLock`, this lock ends with its process on every platform, but it doesn't wait.
             lock = stack.enter_context(closing(sqlite3.connect(data / "lock", timeout=0, isolation_level=None)))
             lock.execute("BEGIN EXCLUSIVE")
             cluster = _cluster_name(data / "cluster")
@@ -86,7 +92,10 @@ def open_project(directory: Path) -> Iterator[Project]:
 
 
 def _cluster_name(file: Path) -> str:
-    """Random, since another project's worker may get the port of an old one. Persisted, since the store records it."""
+    """Return the project's cluster name, creating it if necessary.
+
+    It is random, since another project's worker may reuse a port, and persisted, since the store records it.
+    """
     name = file.read_text(encoding="utf-8").strip() if file.exists() else ""
     if not name:
         name = f"dev-{secrets.token_hex(4)}"

@@ -121,7 +121,10 @@ class DevServer:
         self._supervisor.reload()
 
     async def _excuse_work(self, instance_id: str) -> None:
-        """The next worker would count the kill as a crash, and make a job a dead letter after the third."""
+        """Record a killed worker as stopped cleanly.
+
+        Otherwise the next worker would count a crash, and make a job a dead letter after the third.
+        """
         try:
             async with self._open_store() as (store, _):
                 await announce_stop_of(store, self._project.cluster, instance_id)
@@ -129,7 +132,7 @@ class DevServer:
             self._say(f"the reload counts as a crash for the jobs that were running: {error}")
 
     def _name_unread_env_file(self) -> None:
-        """Once, and with every failed start, whose likeliest cause is a missing key."""
+        """Point out an unread ``.env`` file once, and after each failed start, which a missing key often causes."""
         supervisor = self._supervisor
         if self._application.env_file is not None or (self._has_named_env_file and supervisor.phase != "failed"):
             return
@@ -159,7 +162,7 @@ class DevServer:
 
 
 def _without_job_traceback(record: logging.LogRecord) -> bool:
-    """The worker has printed it to the same terminal. The line with the error's id stays."""
+    """Remove a job's traceback from a log record, since the worker has printed it. The error's id stays."""
     if record.getMessage().partition(": ")[2].startswith("job "):
         record.exc_info = None
         record.exc_text = None

@@ -33,7 +33,7 @@ class _Scan(NamedTuple):
     names: dict[str, set[str]]
     """What each folder contains, without hidden files and editors' backups."""
     stamps: dict[str, Stamp]
-    """Of the files that matter whether or not the application opens them."""
+    """The stamps of the files that matter whether or not the application opens them."""
 
 
 class Sources:
@@ -66,7 +66,10 @@ class Sources:
         return max((time for time in times if time <= now), default=datetime.fromtimestamp(0, timezone.utc))
 
     async def watch(self) -> None:
-        """Until cancelled. Each folder is watched singly, so that a virtual environment costs no watches."""
+        """Watch for edits until cancelled.
+
+        Each folder is watched singly, so that a virtual environment costs no watches.
+        """
         while True:
             try:
                 await self._watch(set(self._names))
@@ -75,7 +78,7 @@ class Sources:
             await self.look()
 
     async def _watch(self, directories: set[str]) -> None:
-        """Until the project has other folders."""
+        """Watch these folders until the project's set of folders changes."""
         events = awatch(
             *directories,
             watch_filter=None,
@@ -117,7 +120,10 @@ class Sources:
         return path.relative_to(self._directory) if path.is_relative_to(self._directory) else path
 
     def discard_bytecode(self) -> None:
-        """Python reuses it if the new source has the same size, and was saved within the same second."""
+        """Delete the cached bytecode of edited files.
+
+        Python reuses it if the new source has the same size, and was saved within the same second.
+        """
         while self._uncompiled:
             with suppress(OSError):
                 Path(cache_from_source(self._uncompiled.pop())).unlink()

@@ -23,14 +23,14 @@ class GatewayClient:
         self.types: dict[str, None] = {}
         self.subscriptions: dict[str, Subscription] = {}
         self.worker: GrpcWorker | None = None
-        """None while it is disconnected."""
+        """The connected worker, or None while it is disconnected."""
         self.turn = asyncio.Lock()
-        """Held as long as it is connected."""
+        """The lock that a connection holds for as long as it lasts."""
         self.changing = asyncio.Lock()
-        """Held while it connects: what it registers meanwhile waits until its member has joined."""
+        """The lock on registrations. While the worker connects, they wait until its member has joined."""
 
     async def enter(self, worker: GrpcWorker) -> None:
-        """It is connected: register with its member what it had registered before. ``changing`` is held."""
+        """Restore earlier registrations on a newly connected worker's member. The caller holds ``changing``."""
         self.worker = worker
         for agent_type in self.types:
             await _host(worker, agent_type)
@@ -60,7 +60,7 @@ class GatewayClient:
             self.subscriptions[subscription.id] = subscription
 
     async def remove_subscription(self, identity: str) -> None:
-        """Raises ValueError if there is none with that id."""
+        """Remove a subscription. Raises ValueError if there is none with that id."""
         async with self.changing:
             subscription = self.subscriptions.get(identity)
             if subscription is None:
@@ -74,8 +74,8 @@ class GatewayClient:
                     await self.worker.runtime.add_subscription(equal)
 
     def _first_equal(self, subscription: Subscription) -> Subscription | None:
-        """The first of equal subscriptions, which is the one announced to the cluster."""
-        return next((one for one in self.subscriptions.values() if one == subscription), None)
+        """Return the first of equal subscriptions, which is the one announced to the cluster."""
+        return next((other for other in self.subscriptions.values() if other == subscription), None)
 
 
 def _check_count(count: int, what: str) -> None:
@@ -90,5 +90,5 @@ async def _host(worker: GrpcWorker, agent_type: str) -> None:
 
 @cache
 def _placed_by(policy: str) -> type[WorkerAgent]:
-    """A proxy class with that placement policy, because a policy applies to a whole class."""
+    """Return a proxy class with that placement policy, because a policy applies to a whole class."""
     return placement(policy)(type(WorkerAgent.__name__, (WorkerAgent,), {}))

@@ -25,7 +25,7 @@ class Gateway:
     """Lets gRPC workers join a cluster."""
 
     def __init__(self, settings: GatewaySettings, cluster: Settings) -> None:
-        """``cluster`` are the settings of the cluster to join. Raises ConfigError if one is wrong."""
+        """Create a gateway for the cluster with the settings ``cluster``. Raises ConfigError if one is wrong."""
         self._settings = settings
         self._cluster: Settings = {**cluster, "state": None}  # workers persist their agents' states themselves
         self._runtime = OpaqueRuntime((), settings.max_message_bytes, **self._cluster)

@@ -16,7 +16,7 @@ class OpaquePayload(UnknownPayload):
     """An encoded message. Agents receive it unchanged, whereas an ``UnknownPayload`` would be refused."""
 
     sent: asyncio.Future[None] | None = None
-    """Created when the message is queued, and done once it is sent. All recipients of an event share the message."""
+    """A future that is created when the message is queued, and done once it is sent. An event's recipients share it."""
 
 
 class OpaquePayloads(PayloadRegistry):
@@ -27,21 +27,21 @@ class OpaquePayloads(PayloadRegistry):
         self._content_types = content_types
 
     def readable(self) -> dict[str, tuple[str, ...]]:
-        """See PayloadRegistry."""
+        """Return the final reader's content types, for messages of any type."""
         return {"*": self._content_types} if self._content_types else {}
 
     def name_of_message(self, message: Any) -> str:
-        """See PayloadRegistry."""
+        """Return a message's type name, which an opaque payload carries."""
         return message.type_name if type(message) is OpaquePayload else super().name_of_message(message)
 
     def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, bytes | LongText]:
-        """See PayloadRegistry."""
+        """Encode a message, passing an opaque payload through unchanged."""
         if type(message) is OpaquePayload:
             message = UnknownPayload(message.type_name, message.data_content_type, message.payload)
         return super().encode(message, accepts)
 
     def decode(self, type_name: str, content_type: str, payload: MessagePayload) -> OpaquePayload:
-        """The message as it is. Raises SerializationError if its reader doesn't know the content type."""
+        """Wrap a payload without decoding it. Raises SerializationError if its reader doesn't know the content type."""
         if content_type not in self._content_types:
             known = ", ".join(self._content_types)
             raise SerializationError(f"{type_name!r} came as {content_type}, and its reader knows only {known}")

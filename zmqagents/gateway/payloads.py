@@ -24,7 +24,7 @@ _NO_SENDER = AgentId("unknown", "unknown")
 
 
 def agent_id(message: AgentIdMessage) -> AgentId:
-    """Raises ValueError if AutoGen allows no such id."""
+    """Convert an agent id from its gRPC form. Raises ValueError if AutoGen allows no such id."""
     return AgentId(message.type, message.key)
 
 
@@ -32,7 +32,7 @@ def agent_id(message: AgentIdMessage) -> AgentId:
 
 
 def request_to_worker(request_id: str, recipient: AgentId, message: OpaquePayload, sender: AgentId | None) -> bytes:
-    """A call of an agent of the worker."""
+    """Encode a call of an agent of the worker."""
     request = RpcRequest(
         request_id=request_id,
         target=AgentIdMessage(type=recipient.type, key=recipient.key),
@@ -45,20 +45,20 @@ def request_to_worker(request_id: str, recipient: AgentId, message: OpaquePayloa
 
 
 def response_to_worker(request_id: str, result: OpaquePayload) -> bytes:
-    """The response to a call that the worker has made."""
+    """Encode the response to a call that the worker has made."""
     response = RpcResponse(request_id=request_id, payload=_payload(result), metadata=current_headers())
     return Message(response=response).SerializeToString()
 
 
 def error_to_worker(request_id: str, error: BaseException) -> bytes:
-    """How a call that the worker has made failed. AutoGen raises the text as an ``Exception``."""
+    """Encode the failure of a call that the worker has made. AutoGen raises the text as an ``Exception``."""
     text = wire_text(f"{type(error).__name__}: {error}")
     response = RpcResponse(request_id=request_id, error=text, metadata=current_headers())
     return Message(response=response).SerializeToString()
 
 
 def read_payload(payload: Payload) -> OpaquePayload:
-    """A call's message, or a response."""
+    """Convert the payload of a call or a response from its gRPC form."""
     return OpaquePayload(payload.data_type, payload.data_content_type, payload.data)
 
 
@@ -70,7 +70,7 @@ def _payload(message: OpaquePayload) -> Payload:
 
 
 def event_to_worker(message: OpaquePayload, topic: TopicId, sender: AgentId | None, message_id: str) -> bytes:
-    """An event. The worker finds its subscribed agents by itself."""
+    """Encode an event. The worker finds its subscribed agents by itself."""
     event = CloudEvent(id=message_id, spec_version="1.0", type=topic.type, source=topic.source)
     attributes = {_CONTENT_TYPE: message.data_content_type, _TYPE_NAME: message.type_name, _KIND: _PUBLISH}
     if sender is not None:
@@ -85,12 +85,12 @@ def event_to_worker(message: OpaquePayload, topic: TopicId, sender: AgentId | No
 
 
 def attributes_of(event: CloudEvent) -> dict[str, str]:
-    """The event's string attributes, which include its trace context."""
+    """Return the event's string attributes, which include its trace context."""
     return {name: event.attributes[name].ce_string for name in list(event.attributes)}
 
 
 def read_event(event: CloudEvent) -> tuple[OpaquePayload, TopicId, AgentId | None]:
-    """Message, topic and sender of an event. Raises ValueError if one of them is invalid."""
+    """Return the message, topic and sender of an event. Raises ValueError if one of them is invalid."""
     attributes = attributes_of(event)
     sender = None
     if _SENDER_TYPE in attributes:

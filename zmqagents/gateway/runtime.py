@@ -24,7 +24,10 @@ class OpaqueRuntime(ZmqAgentRuntime):
     """A runtime whose messages and responses are all ``OpaquePayload``."""
 
     def __init__(self, readable: tuple[str, ...], largest_bytes: int, **settings: Unpack[Settings]) -> None:
-        """``readable`` are the content types of the final readers, best first, and ``largest_bytes`` what they read."""
+        """Create a runtime whose final readers take the content types ``readable``, best first.
+
+        ``largest_bytes`` is the size of the largest message that they read.
+        """
         self._readable = readable
         self._largest_bytes = largest_bytes
         settings["traces"] = "standard"  # the other styles describe payloads, which are opaque here
@@ -34,7 +37,7 @@ class OpaqueRuntime(ZmqAgentRuntime):
         return OpaquePayloads(self._readable)
 
     async def join(self) -> None:
-        """As ``start``, and announce the maximum message size."""
+        """Start the runtime, and announce the maximum message size."""
         await self.start()
         running = self._lifecycle.require_running()
         running.node.publish_record(replace(running.node.record, max_payload_bytes=self._largest_bytes))
@@ -51,7 +54,7 @@ class OpaqueRuntime(ZmqAgentRuntime):
         return self._lifecycle.joined is not None
 
     def policy_of(self, agent_type: str) -> str:
-        """How other processes place the agents of the type; a process of its own has to place them alike.
+        """Return the placement policy that other processes use for a type, which this one must match.
 
         Raises ConfigError if that takes agents that migrate their state.
         """
@@ -64,17 +67,17 @@ class OpaqueRuntime(ZmqAgentRuntime):
         return policy.value if isinstance(policy, Policy) else Policy.BY_KEY.value
 
     def enter(self, agent: AgentId) -> bool:
-        """Whether the agent is active here and may be called directly. If so, ``left`` has to follow."""
+        """Admit a direct call if the agent is active here, and return whether it is. If so, ``left`` must follow."""
         joined = self._lifecycle.joined
         return joined is not None and joined.node.agents.enter_active(agent_key(agent))
 
     def left(self, agent: AgentId) -> None:
-        """A call that ``enter`` admitted has ended."""
+        """End a call that ``enter`` has admitted."""
         running = self._lifecycle.running
         if running is not None:
             running.client.left(agent_key(agent))
 
     async def leave(self, drain_s: float, delivery_s: float = 0.0) -> None:
-        """As ``stop``, with time limits for handlers and for delivery. Does nothing if it is stopped."""
+        """Stop the runtime, with time limits for handlers and for delivery. Does nothing if it is stopped."""
         if self._lifecycle.started:
             await self._lifecycle.stop_quickly(drain_s, delivery_s)

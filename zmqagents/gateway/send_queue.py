@@ -29,11 +29,11 @@ class SendQueue:
         self._filled.set()
 
     def __len__(self) -> int:
-        """How many messages are queued, including the one being sent."""
+        """Return how many messages are queued, including the one being sent."""
         return len(self._waiting)
 
     async def below(self, limit_bytes: int) -> None:
-        """Return once fewer bytes are queued. A closed queue is empty."""
+        """Wait until fewer than ``limit_bytes`` are queued. A closed queue is empty."""
         while self.waiting_bytes >= limit_bytes:
             self._emptied.clear()
             await self._emptied.wait()

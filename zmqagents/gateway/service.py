@@ -45,19 +45,19 @@ class Service:
     """Handles the calls of gRPC clients."""
 
     def __init__(self, settings: GatewaySettings, member: Settings) -> None:
-        """``member`` are the settings with which workers join the cluster."""
+        """Create a service whose workers join the cluster with the settings ``member``."""
         self._settings = settings
         self._member = member
         self._clients: dict[str, GatewayClient] = {}
         self._ends: dict[GatewayClient, asyncio.Future[Reason]] = {}
-        """One per connection; setting it ends the connection."""
+        """A future for each connection. Setting it ends the connection."""
         self._hosts: dict[str, GrpcWorker] = {}
         """Connected workers by the agent types that they have registered."""
         self._leaving: set[asyncio.Task[None]] = set()
         self._stopping = False
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """What a gRPC server needs."""
+        """Return the handler of this service's methods, for a gRPC server."""
         unary = grpc.unary_unary_rpc_method_handler
         return grpc.method_handlers_generic_handler(
             SERVICE,
@@ -89,7 +89,7 @@ class Service:
     # -- authentication ----------------------------------------------------------------------------------------
 
     async def _client(self, context: Context) -> GatewayClient:
-        """The calling worker. Aborts the call if it is unauthenticated, or has no client-id."""
+        """Return the calling worker. Aborts the call if it is unauthenticated, or has no client-id."""
         metadata = _metadata(context)
         token = self._settings.token
         if token is not None and not _has_token(metadata, token):
@@ -237,7 +237,7 @@ class Service:
         return pb2.GetSubscriptionsResponse(subscriptions=map(_write_subscription, client.subscriptions.values()))
 
     def _owner(self, agent_type: str, client: GatewayClient) -> GatewayClient | None:
-        """The connected worker, other than this one, that has registered the type."""
+        """Return the connected worker, other than this one, that has registered the type."""
         return next((other for other in self._ends if other is not client and agent_type in other.types), None)
 
     # -- shutdown ----------------------------------------------------------------------------------------------
@@ -251,7 +251,7 @@ class Service:
             try_set_result(end, (grpc.StatusCode.UNAVAILABLE, STOPPED))
 
     async def stopped(self) -> None:
-        """Return when all members have left, after all connections have ended."""
+        """Wait until all members have left. Call it after all connections have ended."""
         await asyncio.gather(*self._leaving)
 
 
@@ -260,9 +260,9 @@ def _metadata(context: Context) -> dict[str, str]:
 
 
 def _has_token(metadata: dict[str, str], token: str) -> bool:
-    """Whether the token is in the metadata: by itself, or, as AutoGen's workers can send it, in the user agent."""
+    """Return whether the token is in ``authorization``, or in the user agent, where AutoGen's workers can put it."""
     given = [metadata.get("authorization", "").removeprefix("Bearer "), *metadata.get("user-agent", "").split()]
-    return any(hmac.compare_digest(one.encode(), token.encode()) for one in given)
+    return any(hmac.compare_digest(candidate.encode(), token.encode()) for candidate in given)
 
 
 async def _or_refuse(work: Awaitable[None], context: Context) -> None:

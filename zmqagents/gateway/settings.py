@@ -24,18 +24,17 @@ class GatewaySettings:
     """Where workers connect, who may, and how much they may use. Raises ConfigError, saying what to write."""
 
     bind: str = DEFAULT_BIND
-    """``host:port``; port 0 takes a free one."""
+    """The ``host:port`` to listen on. Port 0 selects a free one."""
     cert: str | None = None
     """Path of the certificate chain, in PEM."""
     tls_key: str | None = None
-    """Path of its private key."""
+    """Path of the certificate's private key."""
     token: str | None = field(default=None, repr=False)
-    """What workers have to send."""
+    """The secret that workers must send."""
     max_message_bytes: int = 4 << 20
     """The largest message that workers read. A gRPC client reads so much unless its program says otherwise."""
     answer_timeout_s: float = 600.0
-    """How long a call without a deadline waits for a worker's response: as long as the usual clients of language models
-    wait at most."""
+    """How long a call without a deadline waits for a worker's response. The default is that of usual model clients."""
     max_workers: int = 100
 
     def __post_init__(self) -> None:
@@ -59,11 +58,14 @@ class GatewaySettings:
 
     @property
     def address(self) -> tuple[str, int]:
-        """Host, an IPv6 address without its brackets, and port."""
+        """The host, without the brackets of an IPv6 address, and the port."""
         return split_bind(self.bind, DEFAULT_BIND)
 
     def certificate(self) -> tuple[bytes, bytes] | None:
-        """The private key and the certificate chain; None without TLS. Raises ConfigError if they can't be read."""
+        """Return the private key and the certificate chain, or None without TLS.
+
+        Raises ConfigError if they can't be read.
+        """
         if self.cert is None or self.tls_key is None:
             return None
         return _read("--tls-key", self.tls_key), _read("--cert", self.cert)

@@ -27,7 +27,7 @@ class _PassThroughProvider(trace.TracerProvider):
 
 
 def tracer_provider() -> trace.TracerProvider:
-    """The provider of this process if it is instrumented, else one that only passes context on."""
+    """Return the provider of this process if it is instrumented, else one that only passes context on."""
     provider = trace.get_tracer_provider()
     is_unset = isinstance(provider, (trace.NoOpTracerProvider, trace.ProxyTracerProvider))
     return _PassThroughProvider() if is_unset else provider
@@ -44,7 +44,7 @@ def continuing(headers: Mapping[str, str]) -> Iterator[None]:
 
 
 def current_headers() -> dict[str, str]:
-    """The current trace context, for a message to a worker."""
+    """Return the current trace context, for a message to a worker."""
     headers: dict[str, str] = {}
     if get_current():
         inject(headers)

@@ -81,7 +81,7 @@ class GrpcWorker:
         accepts_errors: bool,
         hosts: Mapping[str, GrpcWorker],
     ) -> None:
-        """``accepts_errors`` is False if an error would end the worker's connection.
+        """Connect a worker's queue to its member. ``accepts_errors`` is False if an error would disconnect the worker.
 
         ``hosts`` are the workers of this gateway by the agent types that they have registered.
         """
@@ -99,7 +99,7 @@ class GrpcWorker:
         """Calls that the worker has made."""
         self._calling_bytes = 0
         self._received: Counter[str | None] = Counter()
-        """How many messages of each kind."""
+        """The number of received messages of each kind."""
         self._is_leaving = self._is_gone = False
         self._events = SendQueue(self._publish)
         """Events that the worker publishes, one after the other, so that they stay in order."""
@@ -109,12 +109,15 @@ class GrpcWorker:
     # -- to the worker -----------------------------------------------------------------------------------------
 
     async def call(self, agent: AgentId, message: OpaquePayload, sender: AgentId | None) -> OpaquePayload:
-        """The worker's response. Raises RemoteCallError with what its handler raised, or how else the call ended."""
+        """Call one of the worker's agents and return its response.
+
+        Raises RemoteCallError if the handler raised, or another error if the call ended without a response.
+        """
         loop = asyncio.get_running_loop()
         request_id = str(next(self._numbers))
         request = payloads.request_to_worker(request_id, agent, message, sender)
         self._check_size(request)
-        while self._send_queue.waiting_bytes >= MAX_WAITING_BYTES:  # again: others have waited, too
+        while self._send_queue.waiting_bytes >= MAX_WAITING_BYTES:  # another waiter may have refilled it
             try:
                 await asyncio.wait_for(self._send_queue.below(MAX_WAITING_BYTES), SEND_S)
             except asyncio.TimeoutError:
@@ -130,7 +133,7 @@ class GrpcWorker:
             self._pending.pop(request_id, None)
 
     async def send_event(self, message: OpaquePayload, topic: TopicId, context: MessageContext) -> None:
-        """Returns once the event is sent: once for all recipients, as the worker finds its subscribers itself."""
+        """Send an event and wait until it is sent. One copy serves all recipients, which the worker finds itself."""
         if message.sent is None:
             event = payloads.event_to_worker(message, topic, context.sender, context.message_id)
             self._check_size(event)
@@ -139,7 +142,7 @@ class GrpcWorker:
         await asyncio.shield(message.sent)
 
     def _check_size(self, message: bytes) -> None:
-        """A larger one would end the worker's connection."""
+        """Raise MessageTooLargeError for a message whose size would end the worker's connection."""
         if len(message) > self._max_message_bytes:
             raise MessageTooLargeError(len(message), self._max_message_bytes)
 
@@ -289,7 +292,7 @@ class GrpcWorker:
         return PeerLost(text, peer=self.name)
 
     async def depart(self) -> None:
-        """The worker is gone: end all calls to it and by it, publish what it had sent, and leave the cluster."""
+        """End all calls to and from a disconnected worker, publish its remaining events, and leave the cluster."""
         self._end_calls()
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._events.below(1), DELIVERY_S)
@@ -323,7 +326,7 @@ class GrpcWorker:
             await asyncio.wait_for(self._send_queue.below(1), FLUSH_S)
 
     async def _wait_until_quiet(self, kind: str) -> None:
-        """Return when the worker has sent no message of that kind for a while, or after FLUSH_S."""
+        """Wait until the worker has sent no message of this kind for QUIET_S, or for at most FLUSH_S."""
         loop = asyncio.get_running_loop()
         until_s, received = loop.time() + FLUSH_S, -1
         while received != self._received[kind] and loop.time() < until_s:

@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeAlias
 import msgspec
 
 VARIABLE = "_ZMQAGENTS_RUNNER"
-"""Holds ``PORT:TOKEN``."""
+"""The environment variable that holds ``PORT:TOKEN``."""
 START = b"start\n"
 STOP = b"stop\n"
 HEARTBEAT_S = 1.0
@@ -28,15 +28,15 @@ class AppSpec(msgspec.Struct, frozen=True):
     """What every worker runs."""
 
     setup: str
-    """``module:function``."""
+    """The setup function, as ``module:function``."""
     factory: str
-    """Likewise: creates the runtime from keyword arguments."""
+    """The function that creates the runtime from keyword arguments, as ``module:function``."""
     directory: str
     verbose: bool = False
     monitored: bool = False
     """Whether to keep checking that the store is writable, which takes a write each time."""
     env_file: str | None = None
-    """For a worker of ``zmqagents dev``: the variables to load before it imports anything else."""
+    """The file of variables that a worker of ``zmqagents dev`` loads before it imports anything else."""
 
 
 class Launch(msgspec.Struct, frozen=True):
@@ -45,7 +45,7 @@ class Launch(msgspec.Struct, frozen=True):
     application: AppSpec
     settings: dict[str, Any]
     preload: tuple[str, ...] | None = None
-    """For a worker of ``zmqagents dev``: the modules to import while it waits for ``START``."""
+    """The modules that a worker of ``zmqagents dev`` imports while it waits for ``START``."""
 
 
 class Inventory(msgspec.Struct, frozen=True):
@@ -62,7 +62,7 @@ class Footprint(msgspec.Struct):
 
     inventory: Inventory | None = None
     modules: list[str] = []
-    """Those of frameworks, which the next worker can import ahead of time."""
+    """The frameworks' modules, which the next worker can import ahead of time."""
     read: dict[str, Stamp] = {}
     """The project's files that it has read while starting, as they were then."""
     listed: set[str] = set()
@@ -87,11 +87,11 @@ class Report(msgspec.Struct, frozen=True):
     """Why a running worker is not ready."""
     endpoint: str = ""
     error: str = ""
-    """Why it exits. The runner prints it, so that an error common to all workers appears once."""
+    """The reason why the worker exits. The runner prints it, so that an error common to all workers appears once."""
     footprint: Footprint | None = None
-    """If it is set, the other fields mean nothing."""
+    """An addition to the worker's footprint. If it is set, the other fields mean nothing."""
 
 
 def encode(message: Launch | Report) -> bytes:
-    """One line."""
+    """Encode a message as one line of JSON."""
     return msgspec.json.encode(message) + b"\n"

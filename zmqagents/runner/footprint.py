@@ -38,7 +38,7 @@ ENV_FILE = ".env"
 
 
 def stamp_of(path: str) -> Stamp:
-    """What changes when the file is edited."""
+    """Return a file's modification time and size, or None if they can't be read."""
     try:
         status = Path(path).stat()
     except (OSError, ValueError):
@@ -47,14 +47,14 @@ def stamp_of(path: str) -> Stamp:
 
 
 def is_tool_directory(directory: Path) -> bool:
-    """Whether it is hidden, a cache or a virtual environment, and so has no sources of the project."""
+    """Return whether a folder is hidden, a cache or a virtual environment, and so has none of the project's sources."""
     if directory.name.startswith(".") or directory.name in _TOOL_DIRECTORIES:
         return True
     return any(stamp_of(str(directory / marker)) for marker in ("pyvenv.cfg", "conda-meta"))
 
 
 def is_source(name: str) -> bool:
-    """Whether a file of this name matters even if the application hasn't opened it."""
+    """Return whether a file of this name matters even if the application hasn't opened it."""
     return name == ENV_FILE or (name.endswith(".py") and not name.startswith("."))  # editors have hidden lock files
 
 
@@ -80,7 +80,7 @@ class FootprintRecorder:
         self._imported: set[str] = set()
         """The application's code. A change of it is an edit, even if the application has made it."""
         self._folders: dict[str, bool] = {}
-        """Whether each belongs to the project."""
+        """Whether each folder belongs to the project."""
         sys.addaudithook(self._audit)
 
     def finish(self, inventory: Inventory | None) -> None:
@@ -150,7 +150,7 @@ class FootprintRecorder:
     def _is_project_folder(self, folder: str) -> bool:
         if folder not in self._folders:
             path = Path(folder)
-            below = [one for one in (path, *path.parents) if self._directory in one.parents]
+            below = [ancestor for ancestor in (path, *path.parents) if self._directory in ancestor.parents]
             self._folders[folder] = path.is_relative_to(self._directory) and not any(map(is_tool_directory, below))
         return self._folders[folder]
 

@@ -10,7 +10,10 @@ from zmqagents.runner.supervisor import Supervisor
 
 
 def health_pages(supervisor: Supervisor) -> Pages:
-    """``/healthz`` fails while a worker's event loop is stuck, ``/readyz`` while too few workers are ready."""
+    """Return the pages of the liveness and readiness probes.
+
+    ``/healthz`` fails while a worker's event loop is stuck, ``/readyz`` while too few workers are ready.
+    """
 
     def liveness() -> Response:
         workers = supervisor.workers

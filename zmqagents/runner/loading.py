@@ -18,7 +18,7 @@ _LAUNCHERS = ("__main__", "zmqagents.runner.", "zmqagents.cli.", "importlib.", "
 
 
 def parse_reference(reference: str) -> tuple[str, str]:
-    """Module and attribute of ``module:function``. Raises ConfigError."""
+    """Split ``module:function`` into its two names. Raises ConfigError."""
     module, _, name = reference.partition(":")
     if module.endswith(".py") or not name.isidentifier() or not all(module.split(".")) or {"/", "\\"} & set(module):
         raise ConfigError(
@@ -28,7 +28,10 @@ def parse_reference(reference: str) -> tuple[str, str]:
 
 
 def load(reference: str) -> Callable[..., Any]:
-    """The function. Raises ConfigError if there is none, or whatever importing its module raises."""
+    """Import and return ``module:function``.
+
+    Raises ConfigError if there is none, or whatever importing its module raises.
+    """
     module_name, name = parse_reference(reference)
     try:
         module = import_module(module_name)
@@ -54,7 +57,7 @@ async def enter_setup(stack: AsyncExitStack, setup: Callable[..., Any], runtime:
 
 
 def describe_error(error: BaseException) -> str:
-    """The traceback from the application's first frame on; only the message for an error of the set-up around it."""
+    """Format a traceback from the application's first frame on, or only the message if zmqagents alone raised it."""
     trace = error.__traceback__
     while trace is not None and f"{trace.tb_frame.f_globals.get('__name__')}.".startswith(_LAUNCHERS):
         trace = trace.tb_next

@@ -42,7 +42,7 @@ class Timeouts:
     start_s: float
     drain_s: float
     stall_s: float | None
-    """For which its event loop may be blocked; None for no limit."""
+    """How long the worker's event loop may be blocked, or None for no limit."""
 
 
 class WorkerProcess:
@@ -66,11 +66,11 @@ class WorkerProcess:
         self._reading: asyncio.Task[None] | None = None
         self._last_report_s = monotonic()
         self._missed_heartbeats = 0
-        """Counted instead of timed, so that a runner that was itself suspended accuses nobody."""
+        """The number of checks since the last report. A timer would blame the worker if the runner was suspended."""
         self._stopping_s: float | None = None
         self._killed = False
         self._memory_bytes = 0
-        """Its resident size when that was last read; 0 if that is unknown."""
+        """The worker's last known resident size, or 0."""
         self._is_released = False
         self._task = create_task(self._run())
 
@@ -79,17 +79,17 @@ class WorkerProcess:
 
     @property
     def pid(self) -> int | None:
-        """None until the process exists."""
+        """The process id, or None until the process exists."""
         return None if self._process is None else self._process.pid
 
     @property
     def has_exited(self) -> bool:
-        """Whether its ports and its id are free."""
+        """Whether the process has exited, so that its ports and its id are free."""
         return self.status is not None
 
     @property
     def state(self) -> str:
-        """``starting``, ``ready``, ``unready``, ``unresponsive`` or ``stopping``."""
+        """The worker's state: ``starting``, ``ready``, ``unready``, ``unresponsive`` or ``stopping``."""
         if self._stopping_s is not None or self.has_exited:
             return "stopping"
         if self.joined_s is None:
@@ -100,7 +100,7 @@ class WorkerProcess:
 
     @property
     def outcome(self) -> str:
-        """How it has ended, in words. The kernel sends SIGKILL when a container or the machine runs out of memory."""
+        """A description of the exit. The kernel sends SIGKILL when a container or the machine runs out of memory."""
         status = self.status or 0
         if self._killed or not is_sigkill(status):
             return describe_exit(status)
@@ -117,7 +117,7 @@ class WorkerProcess:
             self._writer.write(START)
 
     def stop(self) -> None:
-        """Ask it to drain. One that is still starting has no work to finish, and is killed."""
+        """Ask the worker to drain. One that is still starting has no work to finish, and is killed."""
         if self._stopping_s is not None or self.has_exited:
             return
         self._stopping_s = monotonic()
@@ -127,13 +127,13 @@ class WorkerProcess:
             self._writer.write(STOP)
 
     def kill(self) -> None:
-        """End it at once."""
+        """Kill the worker at once."""
         self._killed = True
         if self._process is not None:
             self._process.kill()
 
     async def wait(self) -> None:
-        """Wait until it has exited."""
+        """Wait until the worker has exited."""
         await asyncio.shield(self._task)
 
     async def _run(self) -> None:
@@ -160,7 +160,10 @@ class WorkerProcess:
         return subprocess.Popen(command, stdin=subprocess.PIPE, env=environment, **OWN_GROUP)  # noqa: S603
 
     async def _watch(self, process: subprocess.Popen[bytes]) -> int:
-        """A responsive runtime bounds its own drain, and may need longer to hand over many agents."""
+        """Wait for the worker's exit status, killing it only if it is unresponsive.
+
+        A responsive runtime bounds its own drain, and may need longer to hand over many agents.
+        """
         exited = create_task(in_daemon_thread(process.wait, "zmqagents-worker-exit"))
         while not exited.done():
             self._measure_memory()  # also without reports: it may fill its memory while starting, or in a blocking call

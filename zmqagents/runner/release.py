@@ -24,7 +24,9 @@ class ReleasePaths:
     def __init__(self, app_dir: Path) -> None:
         resolved = Path.cwd()
         spellings = (app_dir, Path(os.environ.get("PWD", "")))
-        self._directory = next((one for one in spellings if one.is_absolute() and _is_same(one, resolved)), resolved)
+        self._directory = next(
+            (path for path in spellings if path.is_absolute() and _is_same(path, resolved)), resolved
+        )
         self.app_dir = self._directory / app_dir
         self._python = Path(sys.executable)
         if self._directory != resolved:
@@ -47,9 +49,9 @@ class ReleasePaths:
             raise ConfigError(f"can't enter {self._directory}: {error.strerror}") from None
 
 
-def _is_same(one: Path, other: Path) -> bool:
+def _is_same(path: Path, other: Path) -> bool:
     with suppress(OSError):
-        return one.samefile(other)
+        return path.samefile(other)
     return False
 
 

@@ -55,9 +55,9 @@ class ReloadingSupervisor(Supervisor):
         self.error = ""
         """Why the phase is ``failed``."""
         self.inventory = Inventory()
-        """That of the latest worker that has started."""
+        """The inventory of the latest worker that has started."""
         self.footprint = Footprint()
-        """That of the latest worker."""
+        """The footprint of the latest worker."""
         self._before_start = before_start
         self._settled = settled
         self._killed = killed
@@ -124,7 +124,7 @@ class ReloadingSupervisor(Supervisor):
         return self._spare
 
     async def _follow(self, worker: WorkerProcess) -> None:
-        """Until it has failed, or is to be replaced."""
+        """Track a worker's phase until it has failed or is to be replaced."""
 
         def is_over() -> bool:
             return self._reload_requested.is_set() or worker.has_exited or bool(worker.report.error)

@@ -23,7 +23,10 @@ class Slots:
     """The settings of the slots 0 to ``workers``. Raises ConfigError unless all of them are valid."""
 
     def __init__(self, workers: int, shared: Callable[[], Mapping[str, Any]]) -> None:
-        """``shared`` is called for each new worker, so that a reload picks up a changed key file."""
+        """Assign the slots' ports.
+
+        ``shared`` is called for each new worker, so that a reload picks up a changed key file.
+        """
         self.workers = workers
         self._shared = shared
         self.config = config = make_config(shared()).labelled()
@@ -38,7 +41,7 @@ class Slots:
             raise ConfigError(f"each worker, and one more for reloads, needs its own id and ports: {error}") from None
 
     def settings(self, slot: int, siblings: Sequence[str] = ()) -> dict[str, Any]:
-        """The keyword arguments of a worker's runtime. ``siblings`` are the endpoints of running workers."""
+        """Return the keyword arguments of a worker's runtime. ``siblings`` are the endpoints of running workers."""
         config, offset = self.config, slot * self._stride
         own = {
             "instance_id": f"{config.instance_id}-{slot + 1}",

@@ -52,7 +52,7 @@ class Supervisor:
         self._changed = asyncio.Event()
         self._reload_requested = asyncio.Event()
         self._restarting = asyncio.Lock()
-        """Workers that restart together would not get each other as seeds."""
+        """The lock that serializes restarts. Workers that restart together would not get each other as seeds."""
         self._last_error = ""
 
     @property
@@ -89,7 +89,7 @@ class Supervisor:
             worker.kill()
 
     async def reap_orphans(self) -> None:
-        """Until cancelled, collect the exited descendants of workers, which a container's PID 1 inherits."""
+        """Reap the workers' exited descendants, which a container's PID 1 inherits, until cancelled."""
         while True:
             await asyncio.sleep(REAP_EVERY_S)
             reap_orphans({worker.pid for worker in self.workers})
@@ -135,7 +135,7 @@ class Supervisor:
 
     async def _replace(self, position: _Position) -> None:
         async with position.replacing:
-            [free] = set(range(self.slots.workers + 1)) - {one.worker.slot for one in self._positions}
+            [free] = set(range(self.slots.workers + 1)) - {other.worker.slot for other in self._positions}
             old, position.worker = position.worker, await self._start(free, must_be_ready=True)
         if not old.has_exited:
             logger.info("draining %s", old)

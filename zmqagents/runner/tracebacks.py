@@ -26,7 +26,7 @@ def _fold(record: logging.LogRecord) -> bool:
 
 
 def folded(traceback: str) -> str:
-    """With one line for each run of libraries' frames. The frame that has raised stays."""
+    """Replace each run of library frames in a traceback with one line. The frame that has raised stays."""
     return _STACK.sub(lambda stack: _folded_stack(stack[0]), traceback)
 
 

@@ -74,7 +74,10 @@ def _inventory_of(runtime: ZmqAgentRuntime) -> Inventory:
 
 
 class _Worker:
-    """Heartbeats come from the agents' event loop, so they cease when it is stuck."""
+    """Runs a runtime and reports its state.
+
+    Heartbeats come from the agents' event loop, so they cease when it is stuck.
+    """
 
     def __init__(self, runtime: ZmqAgentRuntime, send: Callable[[Report], None], *, monitored: bool) -> None:
         self._runtime = runtime
@@ -126,7 +129,10 @@ class _Worker:
             await asyncio.sleep(HEARTBEAT_S if problems else CHECK_S)
 
     async def _is_store_writable(self) -> bool:
-        """The error goes to the log only: the probes need no authentication."""
+        """Return whether the store accepts writes.
+
+        The error goes to the log only: the probes need no authentication.
+        """
         if self._store is None or not self._monitored:  # the start has checked it
             return True
         try:

@@ -52,14 +52,14 @@ __all__ = [
 
 @fixture
 async def agent_cluster() -> AsyncIterator[AgentCluster]:
-    """An ``AgentCluster`` that is closed after the test."""
+    """Provide an ``AgentCluster`` that is closed after the test."""
     async with AgentCluster() as cluster:
         yield cluster
 
 
 @fixture
 async def agent_runtime(agent_cluster: AgentCluster) -> AsyncIterator[ZmqAgentRuntime]:
-    """A runtime of ``agent_cluster`` that has a store. Register its agents, then start it."""
+    """Provide a runtime of ``agent_cluster`` that has a store. Register its agents, then start it."""
     yield agent_cluster.runtime(state=agent_cluster.store)
 
 

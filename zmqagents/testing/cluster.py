@@ -78,7 +78,7 @@ class AgentCluster:
         return runtime
 
     def now(self) -> datetime:
-        """The time for jobs and reminders, in UTC. It includes what ``advance`` has skipped."""
+        """Return the time for jobs and reminders, in UTC. It includes what ``advance`` has skipped."""
         return datetime.now(timezone.utc) + timedelta(microseconds=self._skipped.total_us)
 
     async def advance(self, duration: float | timedelta, *, timeout_s: float = 30.0) -> None:
@@ -108,7 +108,7 @@ class AgentCluster:
                 "advance() moves the clock of a built-in store, and no runtime has one: use the fixture agent_runtime,"
                 " or agent_cluster.runtime(state=agent_cluster.store)"
             )
-        records = next((one.records for one in self._services() if one.records is not None), None)
+        records = next((service.records for service in self._services() if service.records is not None), None)
         if records is None:  # all are stopped, so what falls due is missed
             self._skipped.skip_ms(duration_ms)
         else:
@@ -116,7 +116,11 @@ class AgentCluster:
 
     def _services(self) -> list[DurableService]:
         joined = [runtime._lifecycle.joined for runtime in self._runtimes]  # noqa: SLF001
-        return [one.durable for one in joined if one and one.durable.view.is_active and not one.driver.closed]
+        return [
+            services.durable
+            for services in joined
+            if services and services.durable.view.is_active and not services.driver.closed
+        ]
 
     @property
     def environment(self) -> dict[str, str]:
@@ -133,7 +137,7 @@ class AgentCluster:
     async def close(self) -> None:
         """Close all runtimes concurrently, then raise the first error, if any. Jobs' warnings become ReplayWarnings."""
         try:
-            outcomes = await asyncio.gather(*(one.close() for one in self._runtimes), return_exceptions=True)
+            outcomes = await asyncio.gather(*(runtime.close() for runtime in self._runtimes), return_exceptions=True)
         finally:
             for port in self._ports:
                 port.release()

@@ -16,7 +16,7 @@ class EffectLedger:
 
     def __init__(self) -> None:
         self.effects: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
-        """As in ``CrashOutcome``."""
+        """The details of each effect by name; see ``CrashOutcome.effects``."""
         self._requests: dict[tuple[str, Hashable], object] = {}
         self._conflict = ""
         self._repeatable: list[tuple[str, object]] = []

@@ -49,14 +49,14 @@ class Comparison:
         self._expected = expected
         self._ignored = [re.compile(re.escape(path).replace(r"\*", "[^]]*")) for path in ignore]
         self.varying: dict[str, Callable[[Any], object]] = {}
-        """For each path that varies without a crash, the function that gives what is still compared."""
+        """The function that gives what is still compared, for each path that varies without a crash."""
 
     def differences(self, actual: dict[str, Any]) -> list[Difference]:
         """Return the differences that are neither ignored nor known to occur without a crash."""
-        found = (one for name in actual for one in _differences(name, self._expected[name], actual[name]))
-        differences = [one for one in found if not self._is_tolerated(one)]
+        found = (difference for name in actual for difference in _differences(name, self._expected[name], actual[name]))
+        differences = [difference for difference in found if not self._is_tolerated(difference)]
         # Beside another difference, that in the number of ids is only a consequence.
-        return [one for one in differences if one.path != _ID_COUNT] or differences
+        return [difference for difference in differences if difference.path != _ID_COUNT] or differences
 
     def learn(self, undisturbed: dict[str, Any]) -> None:
         """Tolerate the texts and numbers that differ in another undisturbed run. A list's length must never vary."""
@@ -77,8 +77,8 @@ def _differences(path: str, expected: Any, actual: Any) -> Iterator[Difference]:
                 yield from _differences(f"{path}[{index}]", *pair)
         case dict(), dict() if _differ_in_random_keys(expected, actual):
             # The keys can't pair the items, so the contents do.
-            yield Difference(f"{path}.keys()", *(", ".join(sorted(one, key=masked)) for one in (expected, actual)))
-            items = (sorted(one.items(), key=masked) for one in (expected, actual))
+            yield Difference(f"{path}.keys()", *(", ".join(sorted(side, key=masked)) for side in (expected, actual)))
+            items = (sorted(side.items(), key=masked) for side in (expected, actual))
             for (key, value), (_, other) in zip(*items, strict=True):
                 yield from _differences(f"{path}[{masked(key)}]", value, other)
         case dict(), dict():
@@ -89,8 +89,8 @@ def _differences(path: str, expected: Any, actual: Any) -> Iterator[Difference]:
             yield Difference(path, expected, actual)
 
 
-def _differ_in_random_keys(one: dict[str, Any], other: dict[str, Any]) -> bool:
-    return one.keys() != other.keys() and sorted(map(masked, one)) == sorted(map(masked, other))
+def _differ_in_random_keys(expected: dict[str, Any], actual: dict[str, Any]) -> bool:
+    return expected.keys() != actual.keys() and sorted(map(masked, expected)) == sorted(map(masked, actual))
 
 
 def snapshot(outcome: CrashOutcome) -> dict[str, Any]:

@@ -68,7 +68,7 @@ class CrashRun(AgentCluster):
     outcome: CrashOutcome
     snapshot: dict[str, Any]
     has_conversations: bool
-    """These three are set by ``play``."""
+    """Whether the run has left conversations. ``play`` sets this, ``outcome`` and ``snapshot``."""
 
     def __init__(self, subject: CrashSubject, schedule: tuple[str, ...]) -> None:
         super().__init__()
@@ -136,7 +136,7 @@ class CrashRun(AgentCluster):
         ended = next((task for task in tasks if task.done()), None)
         if ended is None:
             frames = [*reversed(suspended_frames(tasks[1])), *self._workers[-1].frames()]
-            self._timeline.add("STUCK", "at the timeout", source_lines((one, one.f_lineno) for one in frames))
+            self._timeline.add("STUCK", "at the timeout", source_lines((frame, frame.f_lineno) for frame in frames))
             raise self.failure(
                 f"the run did not end within timeout_s={self._subject.timeout_s:g}",
                 f"Skip durable waits with cluster.advance().\n{KEPT_LOCKS}\nIts connections to a fake server stay open"
@@ -174,8 +174,8 @@ class CrashRun(AgentCluster):
         await self._settle(client)
         self._is_over = True
         states, histories = await read_states(self._client_store)
-        failed = [one for one in await read_messages(self._client_store) if one.status == "failed"]
-        failures = sorted(f"{one.kind.value} of {one.agent}: {one.error}" for one in failed)
+        failed = [message for message in await read_messages(self._client_store) if message.status == "failed"]
+        failures = sorted(f"{message.kind.value} of {message.agent}: {message.error}" for message in failed)
         self.outcome = CrashOutcome(result, self._ledger.effects.copy(), states | histories, failures)
         self.snapshot = snapshot(self.outcome)
         self.has_conversations = bool(histories)
@@ -185,7 +185,7 @@ class CrashRun(AgentCluster):
                 raise AssertionError(f"check returned False for {self.outcome}")
 
     async def advance(self, duration: float | timedelta, *, timeout_s: float = 30.0) -> None:
-        """As in ``AgentCluster``. No time is skipped while the worker is down, so a fault makes nothing late."""
+        """Skip time, but not while the worker is down, so that a fault makes nothing late."""
         await self._skip(duration.total_seconds() if isinstance(duration, timedelta) else duration, timeout_s)
         # The scenario's next call would otherwise fail because of a fault in the work that it has waited for.
         while not self._is_worker_reachable():

@@ -25,7 +25,7 @@ from zmqagents.testing.run import CrashRun, CrashSubject, has_cut
 from zmqagents.testing.timeline import advice_for, describe
 
 CONFIRMATIONS = 2  # further undisturbed runs, before a difference is blamed on the crash
-_DOUBTFUL_CUTS = ("cut@before-effect", "cut@after-effect")
+_INCONCLUSIVE_CUTS = ("cut@before-effect", "cut@after-effect")  # the lines that they skip may be a fake's
 
 
 class Search:
@@ -40,7 +40,7 @@ class Search:
         self._crashed_runs = 0
         self._unreached: list[str] = []
         self._gaps: list[str] = []
-        self._has_doubtful_finding = False
+        self._has_inconclusive_finding = False
         self.job_warnings: dict[str, str] = {}
         """The warnings that jobs got in any run, by their text without random ids."""
 
@@ -49,7 +49,9 @@ class Search:
         __tracebackhide__ = True
         untried = await self._play_baseline()
         for with_cuts, count in product((False, True), range(1, faults + 1)):
-            schedules = [one for one in untried if (has_cut(one), len(one)) == (with_cuts, count)]
+            schedules = [
+                candidate for candidate in untried if (has_cut(candidate), len(candidate)) == (with_cuts, count)
+            ]
             if (total := len(schedules)) > max_runs:  # cuts have a sample of their own, so they displace no other run
                 kind = f"faults={count}" + " that raise in effect()" * with_cuts
                 self._gaps.append(f"only {max_runs} of {total} runs with {kind} were tried: raise max_runs")
@@ -81,8 +83,8 @@ class Search:
     async def _try(self, schedule: tuple[str, ...]) -> list[tuple[str, ...]]:
         """Play and judge a schedule, and return the schedules that have one more fault."""
         __tracebackhide__ = True
-        is_doubtful = any(fault.startswith(_DOUBTFUL_CUTS) for fault in schedule)
-        if is_doubtful and self._has_doubtful_finding:
+        is_inconclusive = any(fault.startswith(_INCONCLUSIVE_CUTS) for fault in schedule)
+        if is_inconclusive and self._has_inconclusive_finding:
             return []
         run = CrashRun(self._subject, schedule)
         try:
@@ -90,10 +92,10 @@ class Search:
             if self._subject.check is None and not run.has_outlived_cut:
                 await self._compare(run)
         except Exception as error:  # also that of an undisturbed run, which the cut may have spoiled
-            if not (is_doubtful or run.has_outlived_cut):
+            if not (is_inconclusive or run.has_outlived_cut):
                 raise
             if not run.has_outlived_cut:
-                self._has_doubtful_finding = True
+                self._has_inconclusive_finding = True
                 self._gaps.append(
                     f"{error}\n\nThis is only a warning, since the kill may have skipped lines of your fake. Pass those"
                     " as effect(..., apply=lambda: ...), or apply=lambda: None if there are none. The test then passes"

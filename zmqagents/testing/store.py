@@ -43,7 +43,7 @@ class ObservedStore(SqliteStore):
         self.running_writes = 0
 
     async def transact(self, transactions: Sequence[Transaction]) -> list[bool]:
-        """As in ``RecordStore``."""
+        """Apply transactions, and call the observer before and after."""
         await self._observe("before", _describe(transactions))
         self.running_writes += 1
         try:
@@ -55,7 +55,7 @@ class ObservedStore(SqliteStore):
 
 
 def _describe(transactions: Iterable[Transaction]) -> str:
-    parts = dict.fromkeys(part for one in transactions for part in _parts_of(one))
+    parts = dict.fromkeys(part for transaction in transactions for part in _parts_of(transaction))
     return ", ".join(part for part in parts if part != _NOTE or len(parts) == 1)
 
 
@@ -99,7 +99,12 @@ def _history_in(state: dict[str, Any]) -> list[dict[str, Any]]:
     """Return what a conversation's user sees. The framework's own state is full of random ids, or opaque."""
     turns = Transcript.of(state[TRANSCRIPT_KEY]).latest(ALL, state)
     return [
-        {"role": entry.role, "text": entry.text, "data": entry.data, "requests": [one.text for one in entry.requests]}
+        {
+            "role": entry.role,
+            "text": entry.text,
+            "data": entry.data,
+            "requests": [request.text for request in entry.requests],
+        }
         for turn in turns
         for entry in entries_of(turn)
     ]

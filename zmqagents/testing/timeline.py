@@ -78,7 +78,7 @@ def _contrast(*values: object) -> list[str]:
     """Return a line for the expected value and one for the actual. Long ones start shortly before they diverge."""
     texts = ["(missing)" if value is ... else repr(value) for value in values]
     start = max(len(os.path.commonprefix(texts)) - 60, 0)  # noqa: RUF071 - these are no paths
-    expected, actual = ("..." * (start > 0) + one[start:][:200] + "..." * (len(one) > start + 200) for one in texts)
+    expected, actual = ("..." * (start > 0) + text[start:][:200] + "..." * (len(text) > start + 200) for text in texts)
     return [f"  undisturbed: {expected}", f"  this run:    {actual}"]
 
 

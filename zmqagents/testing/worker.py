@@ -35,7 +35,7 @@ _LOOPS = ("asyncio.base_events", "asyncio.runners", "uvloop")  # the frames beyo
 
 current_worker: ContextVar[Worker | None] = ContextVar("zmqagents_crash_worker", default=None)
 effect_caller: ContextVar[Worker | None] = ContextVar("zmqagents_crash_effect_caller", default=None)
-"""As ``current_worker``, but also set in the work of thread pools, which pass on no context."""
+"""The current worker, also in the work of thread pools, which don't inherit ``current_worker``."""
 is_cut_off: ContextVar[bool] = ContextVar("zmqagents_crash_is_cut_off", default=False)
 """Whether ``effect`` has raised in this task or thread, in a run with a cut."""
 
@@ -46,7 +46,7 @@ class Worker:
     def __init__(self, runtime: ZmqAgentRuntime, setup: Callable[..., Any]) -> None:
         self.internals = internals_of(runtime)
         self.started: asyncio.Future[set[str]] = asyncio.get_running_loop().create_future()
-        """Gives the worker's agent types once it has joined."""
+        """A future of the worker's agent types, which is done once it has joined."""
         self.is_dead = False
         """Whether it was killed or has stopped. A thread or a clean-up of a dead worker has no effects."""
         self._held: list[Callable[[], object]] | None = None
@@ -103,7 +103,7 @@ class Worker:
         """
         stacks = [suspended_frames(task) for task in list(self._tasks)]
         threads = sys._current_frames()  # noqa: SLF001 - there is no other way
-        for thread_id in sorted(threads, key=lambda one: one == threading.get_ident()):
+        for thread_id in sorted(threads, key=lambda ident: ident == threading.get_ident()):
             outwards = (frame for frame, _ in traceback.walk_stack(threads[thread_id]))
             stacks.append(list(takewhile(lambda frame: frame.f_globals.get("__name__") not in _LOOPS, outwards)))
         return [frame for stack in stacks for frame in reversed(stack)]

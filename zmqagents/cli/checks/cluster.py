@@ -40,7 +40,7 @@ class ClusterSurvey:
     log: tuple[str, ...]
     """The runtime's warnings and errors."""
     stats: tuple[Stats, ...] = ()
-    """Of the peers that have reported theirs."""
+    """The statistics of the peers that have responded."""
     neighbours: tuple[str, ...] = ()
     """What mDNS shows of clusters with other names."""
 
@@ -87,7 +87,7 @@ async def _stats_of(runtime: ZmqAgentRuntime, peer: PeerInfo) -> Stats | None:
 
 
 def check_cluster(config: RuntimeConfig, view: ClusterSurvey) -> Finding:
-    """Which processes are there."""
+    """Check that the cluster has other processes, and that this host reaches them."""
     other = [line for line in view.log if not line.startswith(REJECTED_PREFIX) and INCOMPATIBLE not in line]
     logged = f". The log says: {'; '.join(other[:MAX_NAMES])}" if other else ""
     if not view.peers:
@@ -109,7 +109,7 @@ def check_cluster(config: RuntimeConfig, view: ClusterSurvey) -> Finding:
 
 
 def check_pairs(view: ClusterSurvey) -> Finding:
-    """Whether any two members can't connect, although both reach others."""
+    """Check whether any two members can't connect, although both reach others."""
     pairs = {" and ".join(sorted((stats.process, other))) for stats in view.stats for other in stats.unreachable}
     if not pairs:
         return ok(PAIRS, "no process reports a member that it can't connect to")
@@ -122,7 +122,7 @@ def check_pairs(view: ClusterSurvey) -> Finding:
 
 
 def check_neighbours(config: RuntimeConfig, view: ClusterSurvey) -> Finding:
-    """Whether processes nearby have another cluster name, which is often a variable that was set in one shell only."""
+    """Check for nearby processes with another cluster name, often from a variable that was set in one shell only."""
     refused = [line for line in view.log if INCOMPATIBLE in line and OTHER_NAME in line]
     seen = "; ".join([*refused, *view.neighbours][:MAX_NAMES])
     if not seen:
@@ -135,7 +135,7 @@ def check_neighbours(config: RuntimeConfig, view: ClusterSurvey) -> Finding:
 
 
 def check_rejected_peers(view: ClusterSurvey) -> Finding:
-    """Connections that were refused, by us or by the others."""
+    """Check for connections that this process or a peer has refused."""
     lines = [line for line in view.log if line.startswith(REJECTED_PREFIX)]
     if not lines:
         return ok(REJECTED, "no peer with a different or missing key was seen")
@@ -148,7 +148,7 @@ def check_rejected_peers(view: ClusterSurvey) -> Finding:
 
 
 def check_versions(view: ClusterSurvey) -> Finding:
-    """Whether all processes speak the same protocol versions."""
+    """Check whether all processes speak the same protocol versions."""
     refused = [line for line in view.log if INCOMPATIBLE in line and OTHER_NAME not in line]
     here = f"{VERSIONS[0]} to {VERSIONS[1]}"
     if refused:
@@ -168,7 +168,7 @@ def check_versions(view: ClusterSurvey) -> Finding:
 
 
 def check_sizes(config: RuntimeConfig, view: ClusterSurvey) -> Finding:
-    """Whether all processes accept messages of the same size."""
+    """Check whether all processes accept messages of the same size."""
     sizes = {_label(peer): peer.max_message_bytes for peer in view.peers if peer.max_message_bytes}
     differing = [f"{name} {size:,}" for name, size in sizes.items() if size != config.max_message_bytes]
     here = f"max_message_bytes is {config.max_message_bytes:,} here"
@@ -180,7 +180,7 @@ def check_sizes(config: RuntimeConfig, view: ClusterSurvey) -> Finding:
 
 
 def check_others_clocks(view: ClusterSurvey, now_ms: int | None = None) -> Finding:
-    """Whether a process claims to have been started in the future. That is all that peers reveal of their clocks."""
+    """Check whether a peer claims to have started in the future. That is all that peers reveal of their clocks."""
     now_ms = int(time.time() * 1_000) if now_ms is None else now_ms
     ahead = [
         f"{_label(peer)} by at least {(peer.started_ms - now_ms) / 1_000:,.0f} s"
@@ -193,18 +193,20 @@ def check_others_clocks(view: ClusterSurvey, now_ms: int | None = None) -> Findi
 
 
 def check_policies(view: ClusterSurvey) -> Finding:
-    """Whether all hosts of a type have the same placement policy for it."""
-    return _check_agreement(view, POLICIES, lambda one: one.policy, "give the type the same policy in all processes")
+    """Check whether all hosts of a type have the same placement policy for it."""
+    return _check_agreement(
+        view, POLICIES, lambda hosted: hosted.policy, "give the type the same policy in all processes"
+    )
 
 
 def check_stores(view: ClusterSurvey) -> Finding:
-    """Whether all hosts of a type persist its agents in the same store, or all in memory."""
+    """Check whether all hosts of a type persist its agents in the same store, or all in memory."""
     advice = "give all processes that host the type the same setting `state` (ZMQAGENTS_STATE)"
-    return _check_agreement(view, STORES, lambda one: one.store, advice)
+    return _check_agreement(view, STORES, lambda hosted: hosted.store, advice)
 
 
 def check_store_access(view: ClusterSurvey) -> Finding:
-    """Whether all hosts can reach their store."""
+    """Check whether all hosts can reach their store."""
     withdrawn = {_label(peer): peer.withdrawn for peer in view.peers if peer.withdrawn}
     lost = sorted({*withdrawn, *(stats.process for stats in view.stats if not stats.store_reachable)})
     if not lost:
@@ -218,7 +220,7 @@ def check_store_access(view: ClusterSurvey) -> Finding:
 
 
 def check_split(view: ClusterSurvey) -> Finding:
-    """Whether processes of this cluster share a store, but can't reach each other."""
+    """Check whether processes of this cluster share a store, but can't reach each other."""
     splits = [f"{stats.process} can't reach {_names(stats.split_from)}" for stats in view.stats if stats.split_from]
     if not splits:
         return ok(SPLIT, "no process reports another that uses its store but is not a member")
@@ -227,10 +229,10 @@ def check_split(view: ClusterSurvey) -> Finding:
 
 
 def check_shared_store(view: ClusterSurvey) -> Finding:
-    """Whether another cluster has claimed the store, or hosts the same types on it."""
+    """Check whether another cluster has claimed the store, or hosts the same types on it."""
     advice = "give each cluster its own store (ZMQAGENTS_STATE), and name its owner: `zmqagents state claim CLUSTER`"
-    if ceded := sorted({item for stats in view.stats for item in stats.yields_to.items()}):
-        listed = _names(f"{agent_type} to cluster {cluster!r}" for agent_type, cluster in ceded)
+    if foreign_owners := sorted({item for stats in view.stats for item in stats.yields_to.items()}):
+        listed = _names(f"{agent_type} to cluster {cluster!r}" for agent_type, cluster in foreign_owners)
         return fail(SHARED_STORE, f"this cluster leaves the jobs, reminders and events of {listed}", advice)
     if shared := sorted({item for stats in view.stats for item in stats.shares_with.items()}):
         listed = _names(f"{agent_type} in cluster {cluster!r}" for agent_type, cluster in shared)
@@ -239,12 +241,12 @@ def check_shared_store(view: ClusterSurvey) -> Finding:
 
 
 def _check_agreement(view: ClusterSurvey, check: str, value_of: Callable[[HostedAgents], str], advice: str) -> Finding:
-    """Whether all hosts of a type announce the same value; those that announce none agree with all."""
+    """Check whether all hosts of a type announce the same value; those that announce none agree with all."""
     announced: dict[str, dict[str, str]] = {}
     for peer in view.peers:
-        for one in peer.hosted:
-            if value_of(one):
-                announced.setdefault(one.type, {}).setdefault(value_of(one), _label(peer))
+        for hosted in peer.hosted:
+            if value_of(hosted):
+                announced.setdefault(hosted.type, {}).setdefault(value_of(hosted), _label(peer))
     conflicts = [
         f"{name}: " + ", ".join(f"{text} at {label}" for text, label in by_text.items())
         for name, by_text in sorted(announced.items())

@@ -9,7 +9,7 @@ from zmqagents._secrets import redacted
 
 
 class Severity(Enum):
-    """``FAIL``: something will not work. ``WARN``: something may not work, or not as expected."""
+    """How serious a finding is. With ``FAIL`` something will not work; with ``WARN`` it may not, or not as expected."""
 
     OK = "ok"
     WARN = "warn"
@@ -27,7 +27,7 @@ class Finding:
     """What to do; empty if there is nothing to do."""
 
     def as_document(self) -> dict[str, str | None]:
-        """The finding as JSON."""
+        """Return the finding as JSON."""
         return {
             "check": self.check,
             "status": self.status.value,
@@ -37,15 +37,15 @@ class Finding:
 
 
 def ok(check: str, seen: str) -> Finding:
-    """Everything is fine."""
+    """Return a finding that all is well."""
     return Finding(check, Severity.OK, redacted(seen))
 
 
 def warn(check: str, seen: str, advice: str) -> Finding:
-    """This may or may not be intended."""
+    """Return a finding about something that may not be intended."""
     return Finding(check, Severity.WARN, redacted(seen), redacted(advice))
 
 
 def fail(check: str, seen: str, advice: str) -> Finding:
-    """Something will not work."""
+    """Return a finding about something that will not work."""
     return Finding(check, Severity.FAIL, redacted(seen), redacted(advice))

@@ -35,7 +35,7 @@ _PROGRAM = "import sys; sys.path[:] = sys.argv[2:]; from zmqagents.cli.checks.pr
 
 
 def select_frameworks(names: str | None) -> list[str]:
-    """The extras that ``--frameworks`` names; by default those whose framework is installed. Raises ConfigError."""
+    """Return the extras that ``--frameworks`` names, by default those of installed frameworks. Raises ConfigError."""
     installed = [extra for extra, package in _PACKAGES.items() if installed_version(FRAMEWORKS[package])]
     selected = installed if names is None else names.replace(",", " ").split()
     if not set(selected) <= {*installed, "none"}:
@@ -44,7 +44,7 @@ def select_frameworks(names: str | None) -> list[str]:
 
 
 async def check_framework(extra: str) -> Finding:
-    """Whether hosted agents of a framework ask, call their model and run their tools as often as they should."""
+    """Check that a framework's hosted agents ask, call their model and run their tools as often as they should."""
     try:
         with tempfile.TemporaryDirectory(prefix="zmqagents-doctor-", ignore_cleanup_errors=True) as folder:
             report = await _run_probe(_PACKAGES[extra], folder)
@@ -89,7 +89,10 @@ async def _run_probe(package: str, folder: str) -> ProbeReport:
 
 
 def _import_path() -> list[str]:
-    """Our own path without the working directory, whose files could shadow a framework, unless zmqagents is there."""
+    """Return ``sys.path`` for the probe.
+
+    It omits the working directory, whose files could shadow a framework, unless zmqagents is there.
+    """
     root = Path(__file__).resolve().parents[3]
     folders = [Path(entry).resolve() for entry in sys.path]
     return [str(folder) for folder in [*folders, root] if folder == root or folder != Path.cwd()]

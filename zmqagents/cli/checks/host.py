@@ -23,7 +23,7 @@ _TIMEDATECTL_S = 5.0  # it queries a service that may have to start first
 
 
 def check_open_files() -> Finding:
-    """Whether the limit on open files, raised as a runtime would, is enough for a full mesh of a usual size."""
+    """Check whether the limit on open files, raised as a runtime would, is enough for a full mesh of a usual size."""
     allowed = allow_descriptors(ENOUGH_DESCRIPTORS)
     if allowed == UNLIMITED:
         return ok(OPEN_FILES, "no limit")
@@ -35,7 +35,7 @@ def check_open_files() -> Finding:
 
 
 def check_clock(now_s: float | None = None) -> Finding:
-    """Whether this host's clock can be right.
+    """Check whether this host's clock can be right.
 
     The protocol needs it for one thing only: if two processes have the same instance id, the one with the later
     start wins. So clocks may differ, but must not go back.
@@ -61,7 +61,7 @@ def check_clock(now_s: float | None = None) -> Finding:
 
 
 def _synchronised() -> bool | None:
-    """What systemd says about it; None without systemd."""
+    """Return whether systemd reports the clock as synchronised, or None without systemd."""
     command = shutil.which("timedatectl")
     if command is None:
         return None

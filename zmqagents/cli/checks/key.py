@@ -15,7 +15,7 @@ CHECK = "key"
 
 
 def check_cluster_key(target: Target) -> Finding:
-    """Whether the configured key is valid. The key itself is never shown."""
+    """Check whether the configured key is valid. The key itself is never shown."""
     try:
         keys = target.keys()
         for setting, key in keys.items():
@@ -41,7 +41,7 @@ def check_cluster_key(target: Target) -> Finding:
 
 
 def check_exposure(config: RuntimeConfig) -> Finding | None:
-    """Whether anybody on the network can connect; None if not."""
+    """Return a warning if anybody on the network can connect, or else None."""
     exposed = config.exposed()
     if not exposed:
         return None

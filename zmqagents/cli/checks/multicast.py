@@ -29,7 +29,7 @@ _TYPE_PTR, _CLASS_IN = 12, 1  # RFC 1035 section 3.2
 
 
 def echo_error(local: LocalAddress) -> str:
-    """Why a packet from this address does not come back; "" if it does."""
+    """Return why a packet from this address does not come back, or "" if it does."""
     packet, family = unanswerable_query(), socket.AF_INET6 if local.is_ipv6 else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as listener, socket.socket(family, socket.SOCK_DGRAM) as sender:
@@ -42,14 +42,14 @@ def echo_error(local: LocalAddress) -> str:
 
 
 def unanswerable_query() -> bytes:
-    """A DNS query (RFC 1035 section 4) for an instance with a random name."""
+    """Return a DNS query (RFC 1035 section 4) for an instance with a random name."""
     labels = (secrets.token_hex(16).encode(), *_SERVICE)
     name = b"".join(bytes([len(label)]) + label for label in labels) + b"\0"
     return struct.pack("!6H", secrets.randbits(16), 0, 1, 0, 0, 0) + name + struct.pack("!2H", _TYPE_PTR, _CLASS_IN)
 
 
 def _receive(listener: socket.socket, packet: bytes) -> bool:
-    """Whether the packet arrives within ECHO_S; other packets are ignored."""
+    """Return whether the packet arrives within ECHO_S; other packets are ignored."""
     until_s = time.monotonic() + ECHO_S
     while (left_s := until_s - time.monotonic()) > 0:
         listener.settimeout(left_s)

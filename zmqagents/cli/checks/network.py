@@ -22,7 +22,7 @@ _SEEDS = "use seeds instead: --seed tcp://host:port, seeds=[...] or ZMQAGENTS_SE
 
 
 def check_interfaces(config: RuntimeConfig, adapters: Sequence[NetworkInterface], choice: Choice) -> Finding:
-    """Which interfaces there are, and which of them mDNS uses."""
+    """Check which interfaces there are, and which of them mDNS uses."""
     used = {local.interface for local in choice.addresses}
     there = "; ".join(
         _describe(adapter, used=adapter.name in used and config.discovery == "mdns") for adapter in adapters
@@ -55,7 +55,7 @@ def _describe(adapter: NetworkInterface, *, used: bool) -> str:
 
 
 def check_multicast(config: RuntimeConfig, addresses: Sequence[LocalAddress]) -> Finding:
-    """Whether mDNS packets from each address come back to this host."""
+    """Check whether mDNS packets from each address come back to this host."""
     if config.discovery != "mdns":
         return ok(MULTICAST, f"not used: discovery={config.discovery!r}")
     outcomes = {f"{local.interface} ({local.address})": echo_error(local) for local in addresses}
@@ -70,7 +70,7 @@ def check_multicast(config: RuntimeConfig, addresses: Sequence[LocalAddress]) ->
 
 
 def check_ports(config: RuntimeConfig, adapters: Sequence[NetworkInterface], peers: Sequence[PeerInfo]) -> Finding:
-    """Whether the two sockets of a process can be bound to the addresses in ``listen``.
+    """Check whether the two sockets of a process can be bound to the addresses in ``listen``.
 
     A port that a process of this cluster uses is fine: the settings are most likely its own.
     """
@@ -104,13 +104,13 @@ def check_ports(config: RuntimeConfig, adapters: Sequence[NetworkInterface], pee
 
 
 def _listens_beyond(config: RuntimeConfig) -> bool:
-    """Whether other hosts should be able to connect."""
-    addresses = [ip_or_none(one) for one in config.listen if one != "loopback"]
+    """Return whether other hosts should be able to connect."""
+    addresses = [ip_or_none(place) for place in config.listen if place != "loopback"]
     return any(address is None or not address.is_loopback for address in addresses)
 
 
 def bind_error(address: str, port: int) -> OSError | None:
-    """Why nothing can listen there; None if it is possible. Binds as ZeroMQ does, and closes at once."""
+    """Return the error of listening at an address, or None. Binds as ZeroMQ does, and closes at once."""
     try:
         socket.create_server((address, port), family=socket.AF_INET6 if ":" in address else socket.AF_INET).close()
     except OSError as error:
@@ -119,7 +119,7 @@ def bind_error(address: str, port: int) -> OSError | None:
 
 
 def _holder(peers: Sequence[PeerInfo], adapters: Sequence[NetworkInterface], port: int) -> str:
-    """The process of the cluster that listens on this port of this host; "" if none says so."""
+    """Return the process of the cluster that listens on this port of this host, or "" if none says so."""
     own = {str(Endpoint(address, port)) for adapter in adapters for address in adapter.addresses}
     for peer in peers:
         if own.intersection(peer.endpoints) or own.intersection(peer.gossip_endpoints):

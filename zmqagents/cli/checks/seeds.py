@@ -30,26 +30,26 @@ class _Probe(NamedTuple):
 
 
 async def check_seeds(config: RuntimeConfig, peers: Sequence[PeerInfo]) -> list[Finding]:
-    """One finding for the seeds and one for the forwarders, if there are any."""
+    """Check the seeds and the forwarders, with one finding for each kind that is configured."""
     members = {endpoint: peer.instance_id or peer.node_id[:8] for peer in peers for endpoint in peer.endpoints}
     wait_s = WAIT_S * stretch_of(config.zmtp_heartbeat_s)
     seeds = await asyncio.gather(*(_try(seed, wait_s) for seed in config.seeds))
     forwarders = await asyncio.gather(*(_try(forwarder, wait_s) for forwarder in config.forwarders()))
     findings = []
     if seeds:
-        seen = [f"{one.endpoint}: {_members_at(one, members)}" for one in seeds]
-        findings.append(_finding(SEEDS, seen, [bool(one.reached and peers) for one in seeds], "'kept out'"))
+        seen = [f"{probe.endpoint}: {_members_at(probe, members)}" for probe in seeds]
+        findings.append(_finding(SEEDS, seen, [bool(probe.reached and peers) for probe in seeds], "'kept out'"))
     if forwarders:
-        seen = [f"{one.endpoint}: {one.outcome}" for one in forwarders]
-        findings.append(_finding(FORWARDERS, seen, [bool(one.reached) for one in forwarders], "'cluster'"))
+        seen = [f"{probe.endpoint}: {probe.outcome}" for probe in forwarders]
+        findings.append(_finding(FORWARDERS, seen, [bool(probe.reached) for probe in forwarders], "'cluster'"))
     return findings
 
 
 def _members_at(seed: _Probe, members: Mapping[str, str]) -> str:
-    """The members at a seed; it may lead to one at an address that it doesn't advertise, so this may stay open."""
+    """Describe who listens at a seed. A member isn't named if the seed is an address that it doesn't advertise."""
     if seed.reached and not members:
         return "the process that listens there is not in this cluster, or responds too slowly"
-    return next((f"{members[one]} is there" for one in seed.reached if one in members), seed.outcome)
+    return next((f"{members[endpoint]} is there" for endpoint in seed.reached if endpoint in members), seed.outcome)
 
 
 def _finding(check: str, seen: Sequence[str], good: Sequence[bool], other: str) -> Finding:
@@ -72,7 +72,7 @@ async def _try(endpoint: str, wait_s: float) -> _Probe:
 
 
 async def _connect(address: str, port: int, wait_s: float) -> str:
-    """Why no ZeroMQ socket can be reached there; empty if one can."""
+    """Return why no ZeroMQ socket can be reached at an address, or "" if one can."""
     try:
         reader, writer = await asyncio.wait_for(asyncio.open_connection(address, port), wait_s)
     except ConnectionRefusedError:

@@ -37,7 +37,10 @@ class ToolCatalog:
         self._wait_s = wait_s
         self._tools: dict[str, Tool] = {}
         self._names: dict[tuple[str, str], str] = {}
-        """By agent type and message. Never reassigned: a client's stale list must not lead it to another agent."""
+        """The tools' names by agent type and message.
+
+        Never reassigned: a client's stale list must not lead it to another agent.
+        """
         self._announced: dict[str, Tool] | None = None
         """What the client has last listed, or was notified of."""
         self._hosts: set[tuple[str, str]] = set()
@@ -45,14 +48,14 @@ class ToolCatalog:
         self._refreshing = asyncio.Lock()
 
     async def list_tools(self) -> dict[str, Any]:
-        """The result of ``tools/list``."""
+        """Return the result of ``tools/list``."""
         await self._refresh()
         self._announced = self._tools
         tools = self._tools.values()
         return {"tools": [{"name": t.name, "description": t.description, "inputSchema": t.schema} for t in tools]}
 
     async def call_tool(self, name: str, arguments: dict[str, Any] | None) -> dict[str, Any]:
-        """The result of ``tools/call``. Raises UnknownToolError."""
+        """Return the result of ``tools/call``. Raises UnknownToolError."""
         if name not in self._tools:
             await self._refresh()
         tool = self._tools.get(name)
@@ -80,7 +83,7 @@ class ToolCatalog:
                 await notify()
 
     def _hosts_among(self, peers: Iterable[PeerInfo]) -> set[tuple[str, str]]:
-        """Node ids and their exposed types. A new host of a known type may run new code."""
+        """Return the pairs of node id and exposed type. A new host of a known type may run new code."""
         return {(peer.node_id, name) for peer in peers for name in _agents([peer]) if self._exposes(name)}
 
     def _exposes(self, agent_type: str) -> bool:
@@ -103,7 +106,8 @@ class ToolCatalog:
                 else:
                     text, schemas = found
                     tools += [
-                        Tool.of(self._name(agent, one), agent, one, text, schemas[one]) for one in sorted(schemas)
+                        Tool.of(self._name(agent, type_name), agent, type_name, text, schemas[type_name])
+                        for type_name in sorted(schemas)
                     ]
             self._tools = {tool.name: tool for tool in tools}
             self._hosts = self._hosts_among(peers)
@@ -116,7 +120,7 @@ class ToolCatalog:
         return self._names[key]
 
     async def _describe(self, agent: str) -> tuple[str, dict[str, dict[str, Any]]] | None:
-        """The agent's description and schemas; None, with the reason on the standard error, if that fails."""
+        """Return an agent's description and schemas. On failure, print the reason and return None."""
         try:
             identity = parse_agent(agent)
             metadata = await asyncio.wait_for(self._runtime.agent_metadata(identity), DESCRIBE_TIMEOUT_S)
@@ -125,12 +129,12 @@ class ToolCatalog:
             raise_if_interrupted(error)
             print_note(printable(f"could not list the tools of {agent}: {type(error).__name__}: {error}"))
             return None
-        return metadata["description"], {name: one.message for name, one in schemas.items()}
+        return metadata["description"], {name: schema.message for name, schema in schemas.items()}
 
 
 def _agents(peers: Iterable[PeerInfo]) -> dict[str, str]:
-    """An agent to ask for each hosted type: the default one, or the first of those that are pinned."""
+    """Return an agent to ask for each hosted type: the default agent, or else the first pinned one."""
     pinned = sorted((agent for peer in peers for agent in peer.pinned), reverse=True)
     agents = {agent.partition("/")[0]: agent for agent in pinned}
-    agents.update({one.type: f"{one.type}/{DEFAULT}" for peer in peers for one in peer.hosted})
+    agents.update({hosted.type: f"{hosted.type}/{DEFAULT}" for peer in peers for hosted in peer.hosted})
     return dict(sorted(agents.items()))

@@ -16,7 +16,10 @@ _SIGNATURES = re.compile(
 
 
 def result_of(response: Any) -> dict[str, Any]:
-    """Images become image content, and a placeholder in the text: base64 would only fill the model's context."""
+    """Convert a handler's response to a tool result.
+
+    Images become image content, and a placeholder in the text: base64 would only fill the model's context.
+    """
     shown = describe_response(response)
     if "reply" not in shown:
         text = f"the response is a {shown['type']} as {shown['content_type']}, in base64: {shown['base64']}"
@@ -31,7 +34,7 @@ def result_of(response: Any) -> dict[str, Any]:
 
 
 def error_result(error: BaseException) -> dict[str, Any]:
-    """A tool execution error, which the model gets to read."""
+    """Return a tool execution error, which the model gets to read."""
     return {"content": [_text(f"{type(error).__name__}: {error}")], "isError": True}
 
 
@@ -47,7 +50,7 @@ def _without_images(value: Any, images: list[dict[str, str]]) -> Any:
 
 
 def _image(text: str) -> dict[str, str] | None:
-    """Image content, if the string is an image in base64 or a data URI."""
+    """Return MCP image content for an image in base64 or a data URI, or None for any other string."""
     data = _DATA_URI.sub("", text).replace("-", "+").replace("_", "/")  # pydantic uses the URL-safe alphabet
     try:
         found = _SIGNATURES.match(base64.b64decode(data, validate=True))
@@ -61,5 +64,5 @@ def _text(text: str) -> dict[str, str]:
 
 
 def _encodable(text: str) -> str:
-    """Without lone surrogates, which the SDK can't write."""
+    """Replace lone surrogates, which the SDK can't write."""
     return text.encode(errors="replace").decode()

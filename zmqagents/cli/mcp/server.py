@@ -34,7 +34,7 @@ class ToolServer:
     def __init__(self, catalog: ToolCatalog) -> None:
         self._catalog = catalog
         self._send_list_changed: Callable[[], Awaitable[None]] | None = None
-        """Set when the client lists the tools."""
+        """The function that notifies the client of changed tools. It is set when the client lists them."""
         self._line_too_long = False
 
     async def run(self) -> None:
@@ -55,7 +55,10 @@ class ToolServer:
             raise CommandError(f"a request is over the limit of {DEFAULT_MESSAGE_BYTES:,} bytes (max_message_bytes)")
 
     async def _input_lines(self) -> AsyncIterator[str]:
-        """The standard input. The SDK's own reader can't be cancelled, so the process would outlive SIGTERM."""
+        """Yield the lines of the standard input.
+
+        The SDK's own reader can't be cancelled, so the process would outlive SIGTERM.
+        """
         # Not sys.stdin, and never closed: closing waits for a lock that the blocked thread holds.
         stream = open(sys.stdin.fileno(), "rb", closefd=False)  # noqa: ASYNC230, SIM115
         while line := await in_daemon_thread(partial(stream.readline, MAX_LINE_BYTES + 1), "zmqagents-mcp-input"):

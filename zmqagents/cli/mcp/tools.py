@@ -19,7 +19,7 @@ _KEY_SCHEMA = {"type": "string", "description": "Selects the agent instance; eac
 
 
 def tool_name(agent_type: str, type_name: str, taken: Container[str]) -> str:
-    """``type-Message`` in the characters that clients accept; with a digest at its end if that is taken."""
+    """Return ``type-Message`` in the characters that clients accept, with a digest appended if that name is taken."""
     name = re.sub(r"[^A-Za-z0-9_-]", "_", f"{agent_type}-{type_name}")[:MAX_NAME_CHARS]
     while name in taken:
         digest = hashlib.sha256(f"{name}/{agent_type}/{type_name}".encode()).hexdigest()[:8]
@@ -33,7 +33,7 @@ class Tool:
 
     name: str
     agent: str
-    """``type/key`` of the agent that is asked unless the caller gives a key."""
+    """The ``type/key`` of the agent that is called unless the caller gives a key."""
     type_name: str
     description: str
     schema: dict[str, Any]
@@ -44,7 +44,7 @@ class Tool:
 
     @classmethod
     def of(cls, name: str, agent: str, type_name: str, description: str, schema: dict[str, Any]) -> Tool:
-        """The tool for a message with this schema."""
+        """Return the tool for a message with this schema."""
         key = agent.partition("/")[2]
         is_object = "properties" in schema
         arguments = dict(schema)
@@ -63,7 +63,7 @@ class Tool:
         )
 
     def call(self, arguments: dict[str, Any]) -> tuple[str, Any]:
-        """The agent and the message that these arguments mean. Raises ValueError if they violate the schema."""
+        """Return the agent and the message for these arguments. Raises ValueError if they violate the schema."""
         agent_type, _, key = self.agent.partition("/")
         given: Any = copy.deepcopy(arguments)
         if self.has_key and type(given.get(KEY)) is int:
@@ -74,7 +74,7 @@ class Tool:
                 if isinstance(field, str):
                     reduce(getitem, parents, given).pop(field, None)
         if violations := self._violations(given):
-            problems = "; ".join(f"{one.json_path}: {one.message:.200}" for one in violations[:5])
+            problems = "; ".join(f"{error.json_path}: {error.message:.200}" for error in violations[:5])
             raise ValueError(f"invalid arguments: {problems}")
         if self.has_key:
             key = given.pop(KEY, key)

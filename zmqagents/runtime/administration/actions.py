@@ -39,7 +39,7 @@ class Subject(Enum):
     REMINDERS = "reminder"
 
     def covers(self, message: DurableMessage) -> bool:
-        """Whether the message is one of these."""
+        """Return whether a message belongs to this subject."""
         if self is Subject.EVENTS:
             return message.kind is Kind.EVENT and message.is_pending
         if self is Subject.REMINDERS:
@@ -52,11 +52,11 @@ class OperatorAction(NamedTuple):
 
     done: str
     states: tuple[str, ...]
-    """Those to which it applies, as applications see them."""
+    """The states to which the action applies, as applications see them."""
     rewrite: messages.Rewrite
 
     def applies(self, subject: Subject, message: DurableMessage) -> bool:
-        """Whether the message can be changed so."""
+        """Return whether this action can change a message."""
         return message.status in self.states and subject.covers(message)
 
 
@@ -71,7 +71,7 @@ CHANGES = {
 
 
 def change_for(name: str, subject: Subject, *, rerun: Collection[str] = ()) -> OperatorAction:
-    """The change with this name. A cancelled reminder leaves no outcome, as after ``cancel_reminder``."""
+    """Return the change with this name. A cancelled reminder leaves no outcome, as after ``cancel_reminder``."""
     change = CHANGES[name]
     if name == "resume":
         return change._replace(rewrite=partial(messages.resumed, rerun=rerun))
@@ -79,7 +79,7 @@ def change_for(name: str, subject: Subject, *, rerun: Collection[str] = ()) -> O
 
 
 def redo_from(step: str, *, force: bool, includes_succeeded: bool = True) -> OperatorAction:
-    """The change that redoes a job from a step, which is named as in its timeline."""
+    """Return the change that redoes a job from a step, which is named as in its timeline."""
     states = (*RETRY.states, "succeeded") if includes_succeeded else RETRY.states
     return RETRY._replace(states=states, rewrite=partial(messages.redone, start=FromStep(step), force=force))
 
@@ -90,7 +90,7 @@ class Changed(NamedTuple):
     message: DurableMessage
     is_changed: bool
     descendants: int
-    """How many were cancelled with it."""
+    """The number of descendants that were cancelled with the message."""
 
 
 class RedoPreview(Struct):
@@ -112,9 +112,9 @@ class Operator:
         self._store_name = store_name
 
     async def find(self, subject: Subject, agent: str, message_id: str, kind: Kind | None = None) -> DurableMessage:
-        """Raises JobNotFoundError."""
-        for one in Kind if kind is None else [kind]:
-            message = await self._records.get(key_of(agent, one, message_id))
+        """Return the message of this subject with this agent and id. Raises JobNotFoundError."""
+        for candidate in Kind if kind is None else [kind]:
+            message = await self._records.get(key_of(agent, candidate, message_id))
             if message is not None and subject.covers(message):
                 return message
         raise JobNotFoundError(f"{self._store_name} has no {subject.value} {message_id!r} of {agent}")
@@ -122,11 +122,14 @@ class Operator:
     async def change(
         self, change: OperatorAction, subject: Subject, message: DurableMessage, *, children: bool
     ) -> Changed:
-        """Raises JobError if it is refused. With ``children``, a job that has finished is no error."""
+        """Apply an action to one message.
+
+        Raises JobError if it is refused. With ``children``, a job that has finished is no error.
+        """
         records = self._records
 
-        def is_eligible(one: DurableMessage) -> bool:
-            return change.applies(subject, one)
+        def is_eligible(latest: DurableMessage) -> bool:
+            return change.applies(subject, latest)
 
         is_changed = await messages.change(records, message, is_eligible, change.rewrite, records.clock.now_ms())
         if not is_changed:
@@ -145,7 +148,10 @@ class Operator:
         return RedoPreview(Repeats(len(again), [label_of(entry) for entry in again[:MAX_PREVIEWED]]), cut.risks)
 
     async def signal(self, job: DurableMessage, signal: Signal) -> DurableMessage:
-        """Returns the job afterwards. Raises JobError, or NotApproverError if the wait has approvers."""
+        """Send a signal to a job, and return the updated job.
+
+        Raises JobError, or NotApproverError if the wait has approvers.
+        """
         job = await send_signal(self._records, job.key, signal)
         await messages.announce_woken(self._records, job)
         return job
@@ -156,7 +162,9 @@ class Operator:
         Without ``agent``, the requests of all agents are searched.
         """
         prefixes = [kind.prefix if agent is None else kind.of(agent) for kind in APPROVALS]
-        request = next((one for one in await read_all(self._records, prefixes) if one.approval.id == identifier), None)
+        request = next(
+            (pending for pending in await read_all(self._records, prefixes) if pending.approval.id == identifier), None
+        )
         if request is None:
             raise JobNotFoundError(
                 f"{self._store_name} has no open request {identifier!r}: it may have been decided or withdrawn"

@@ -51,14 +51,14 @@ class _Exported(msgspec.Struct):
 
 
 async def reminders_of(store: RecordStore, prefix: str) -> AsyncIterator[ReminderRow]:
-    """The pending reminders among them that a row can hold."""
+    """Yield the pending reminders that a row can hold, of the agents whose ids have this prefix."""
     async for record in _records(store, MESSAGE.of_agents(prefix), _is_reminder):
         if (row := _as_row(record)) is not None:
             yield row
 
 
 async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
-    """Records as JSON values, byte for byte: all of them, or those of the agents whose ids have this prefix."""
+    """Yield records as JSON values, byte for byte: all of them, or those of the agents whose ids have this prefix."""
     for start in [kind.of_agents(prefix) for kind in owned_by_agents()] if prefix else [""]:
         async for record in _records(store, start, partial(_is_exported, prefix)):
             if _as_row(record) is not None:  # such reminders have an export format of their own
@@ -79,14 +79,14 @@ def _is_exported(prefix: str, record: StoredRecord) -> bool:
 
 
 def parse_record(exported: Any) -> StoredRecord:
-    """The record for a value of ``export_records``. Raises ValueError."""
+    """Return the record for a value of ``export_records``. Raises ValueError."""
     try:
-        one = msgspec.convert(exported, _Exported)
+        record = msgspec.convert(exported, _Exported)
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from None
-    if not one.key or not one.queue.isprintable() or not 0 <= one.due_ms <= MAX_NUMBER:
+    if not record.key or not record.queue.isprintable() or not 0 <= record.due_ms <= MAX_NUMBER:
         raise ValueError("its key, queue or due time is invalid")
-    return StoredRecord(one.key, new_version(), one.queue, one.due_ms, one.header, one.body)
+    return StoredRecord(record.key, new_version(), record.queue, record.due_ms, record.header, record.body)
 
 
 async def import_records(store: RecordStore, records: Iterable[StoredRecord]) -> None:
@@ -103,7 +103,7 @@ def _index(record: StoredRecord) -> list[Write]:
 
 
 async def import_states(store: GroupCommit, changes: Sequence[Change]) -> list[bool]:
-    """As ``Store.commit``, with the summaries of the conversations among them."""
+    """Commit states together with their conversations' summaries, and return which commits succeeded."""
     if store.engine is None:
         return await store.commit(changes)
     agent_types = list({agent_type_of(change.key) for change in changes})
@@ -122,9 +122,9 @@ async def import_states(store: GroupCommit, changes: Sequence[Change]) -> list[b
 async def _records(
     store: RecordStore, prefix: str, is_wanted: Callable[[StoredRecord], bool]
 ) -> AsyncIterator[StoredRecord]:
-    """The wanted records whose keys have this prefix, with their bodies."""
+    """Yield the wanted records whose keys have this prefix, with their bodies."""
     async for page in by_prefix(store.list_records, prefix, PAGE):
-        for record in filter(None, await store.get_records([one.key for one in page if is_wanted(one)])):
+        for record in filter(None, await store.get_records([listed.key for listed in page if is_wanted(listed)])):
             yield record
 
 
@@ -134,7 +134,7 @@ def _is_reminder(record: StoredRecord) -> bool:
 
 
 def _as_row(record: StoredRecord) -> ReminderRow | None:
-    """The row of a pending reminder. None for any other record, and if a row would lose the schedule or the user."""
+    """Return a pending reminder's row, or None for another record or if a row would lose the schedule or the user."""
     reminder = message_of(record) if _is_reminder(record) else None
     if reminder is None or reminder.cron is not None:
         return None

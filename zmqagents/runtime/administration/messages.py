@@ -51,7 +51,7 @@ class Rewritten(NamedTuple):
 
 
 Rewrite: TypeAlias = Callable[[RecordStore, DurableMessage, int], Awaitable[Rewritten]]
-"""What a message becomes at this time; None deletes it. Raises JobError to refuse."""
+"""A function that returns what a message becomes at a given time; None deletes it. It raises JobError to refuse."""
 
 
 class Moment(NamedTuple):
@@ -61,7 +61,7 @@ class Moment(NamedTuple):
     is_age: bool = False
 
     def resolve_ms(self, now_ms: int) -> int:
-        """As a time since 1970."""
+        """Return this moment as a time since 1970."""
         return now_ms - self.ms if self.is_age else self.ms
 
 
@@ -76,16 +76,16 @@ class MessageFilter:
     state: str | None = None
     message_type: str | None = None
     error: str | None = None
-    """A part of the last error, in any case."""
+    """A substring of the last error, ignoring case."""
     contains: str = ""
-    """A part of the agent's key or of the message's id, in any case. With a slash, it may include the agent's type."""
+    """A substring of the agent's key or the message's id, ignoring case. With a slash, it may include the type."""
     submitted_before: Moment | None = None
     submitted_after: Moment | None = None
     user: str | None = None
-    """``matches`` only rules out the agents of other users; ``of_user`` does the rest."""
+    """The id of a user. ``matches`` only rules out the agents of other users; ``of_user`` does the rest."""
 
     def matches(self, message: DurableMessage, now_ms: int) -> bool:
-        """Whether the message is selected. ``now_ms`` is the store's time."""
+        """Return whether the message is selected. ``now_ms`` is the store's time."""
         submitted_ms = message.created_us // 1_000
         agent = message.agent if "/" in self.contains else message.agent.partition("/")[2]
         return (
@@ -96,14 +96,14 @@ class MessageFilter:
             and self.state in (None, message.status)
             and self.message_type in (None, message.type_name)
             and (self.error is None or self.error.casefold() in (message.error or "").casefold())
-            and any(self.contains.casefold() in one.casefold() for one in (agent, message.id))
+            and any(self.contains.casefold() in text.casefold() for text in (agent, message.id))
             and (self.submitted_before is None or submitted_ms < self.submitted_before.resolve_ms(now_ms))
             and (self.submitted_after is None or submitted_ms >= self.submitted_after.resolve_ms(now_ms))
         )
 
 
 async def users_of(store: RecordStore, jobs: Sequence[DurableMessage]) -> list[str | UnsetType]:
-    """The user whom each job runs for."""
+    """Return the user whom each job runs for."""
     users: list[str | UnsetType] = []
     for start in range(0, len(jobs), BODIES_PAGE):
         users += await asyncio.gather(*(read_user(store, job) for job in jobs[start : start + BODIES_PAGE]))
@@ -111,7 +111,7 @@ async def users_of(store: RecordStore, jobs: Sequence[DurableMessage]) -> list[s
 
 
 async def of_user(store: RecordStore, user: str, jobs: AsyncIterator[DurableMessage]) -> AsyncIterator[DurableMessage]:
-    """Those of the user's own agents, and then those that run for the user at other agents."""
+    """Yield the jobs of a user's own agents, and then those that run for the user at other agents."""
     others: list[DurableMessage] = []
     async for job in jobs:
         if is_owner(user, job.agent):
@@ -124,14 +124,17 @@ async def of_user(store: RecordStore, user: str, jobs: AsyncIterator[DurableMess
 
 
 async def dead_letters(store: RecordStore) -> AsyncIterator[DurableMessage]:
-    """All dead letters, without bodies."""
+    """Yield all dead letters, without bodies."""
     async for page in MessageStore(store).in_queue(DEAD.name):
         for message in page:
             yield message
 
 
 async def pending_messages(store: RecordStore, prefix: str) -> AsyncIterator[DurableMessage]:
-    """The unfinished messages of the agent types that have this prefix, without bodies. No finished one is read."""
+    """Yield the unfinished messages of the agent types that have this prefix, without bodies.
+
+    No finished one is read.
+    """
     async for agent_type in agent_types(store, prefix):
         async for page in unfinished(store, agent_type):
             for message in page:
@@ -156,19 +159,19 @@ async def change(
 
 
 async def cancelled(_store: RecordStore, job: DurableMessage, now_ms: int) -> Rewritten:
-    """A ``Rewrite``. A job with steps stays queued until a host has run its clean-up."""
+    """Rewrite a job as cancelled. A job with steps stays queued until a host has run its clean-up."""
     return Rewritten(apply(job, CancelRequested(), now_ms=now_ms).message)
 
 
 async def retried(store: RecordStore, message: DurableMessage, now_ms: int) -> Rewritten:
-    """A ``Rewrite``. It doesn't wait for a clean-up, since there may be no host to run that."""
+    """Rewrite a message for a retry. It refuses during a clean-up, since there may be no host to finish that."""
     _refuse_during_cleanup(message)
     await _refuse_kept_turn(store, message)
     return Rewritten(apply(message, Retried(), now_ms=now_ms).message, repeats=await repeated_by_retry(store, message))
 
 
 async def redone(store: RecordStore, job: DurableMessage, now_ms: int, *, start: FromStep, force: bool) -> Rewritten:
-    """A ``Rewrite`` that redoes a finished job from the step ``start``."""
+    """Rewrite a finished job to run again from the step ``start``."""
     _refuse_during_cleanup(job)
     cut, event, writes = await prepare_redo(store, job, start, now_ms, force=force)
     return Rewritten(apply(job, event, now_ms=now_ms).message, writes, repeats_in(cut.discarded))
@@ -183,7 +186,7 @@ def _refuse_during_cleanup(job: DurableMessage) -> None:
 async def resumed(
     store: RecordStore, message: DurableMessage, now_ms: int, *, rerun: Collection[str] = ()
 ) -> Rewritten:
-    """A ``Rewrite``. Reminders and events have no journal, and are retried."""
+    """Rewrite a failed job to continue with its journal. Reminders and events have no journal, and are retried."""
     if message.kind is not Kind.JOB:
         return Rewritten(apply(message, Retried(), now_ms=now_ms).message)
     resumption, others = await resumption_of(store, message, rerun)
@@ -192,7 +195,7 @@ async def resumed(
 
 
 async def _refuse_kept_turn(store: RecordStore, job: DurableMessage) -> None:
-    """Its conversation has the turn in its history already, so another attempt could only fail."""
+    """Raise JobError for a turn that is already in its conversation's history: another attempt could only fail."""
     if job.type_name not in turns.MESSAGE_TYPES or not isinstance(store, GroupCommit):
         return
     for row in await store.rows(job.agent, "", 1):
@@ -201,7 +204,7 @@ async def _refuse_kept_turn(store: RecordStore, job: DurableMessage) -> None:
 
 
 async def deleted(_store: RecordStore, _message: DurableMessage, _now_ms: int) -> Rewritten:
-    """A ``Rewrite``."""
+    """Return the rewrite that deletes a message."""
     return Rewritten(None)
 
 
@@ -222,26 +225,26 @@ async def cancel_descendants(records: MessageStore, jobs: list[DurableMessage]) 
         jobs = [child.header() for child in await read_jobs(records.store, keys) if child is not None]
         for child in jobs:
             now_ms = records.clock.now_ms()
-            if await change(records, child, lambda one: not one.has_outcome, cancelled, now_ms):
+            if await change(records, child, lambda latest: not latest.has_outcome, cancelled, now_ms):
                 done.append(child)
     return done
 
 
 async def wake_parents(records: MessageStore, children: Iterable[DurableMessage]) -> None:
-    """These jobs have been cancelled. A suspended parent would find out only when it next checks on them."""
+    """Wake the suspended parents of cancelled jobs, which would otherwise find out only at their next check."""
     for child in children:
         if (parent := await wake_parent(records, child)) is not None:
             await announce_woken(records, parent)
 
 
 async def announce_woken(records: MessageStore, job: DurableMessage) -> None:
-    """If a signal or a child has made the job due, have its host look at it with the next sweep."""
+    """Notify a job's host, for its next sweep, if a signal or a child has made the job due."""
     if job.status == "queued" and job.has_steps:
         await records.swap_with_notice(job, job)  # fails only if a host has got ahead of us
 
 
 async def messages_of(store: RecordStore, prefix: str) -> AsyncIterator[DurableMessage]:
-    """The messages of the agents whose ids have this prefix, without bodies."""
+    """Yield the messages of the agents whose ids have this prefix, without bodies."""
     async for page in MessageStore(store).with_prefix(MESSAGE.of_agents(prefix)):
         for message in page:
             yield message
@@ -253,12 +256,15 @@ async def forget(store: Store, records: MessageStore, agent: str) -> None:
 
 
 async def forget_user(store: GroupCommit, user_id: str) -> int:
-    """As ``UserDeletion.run``. It waits for running jobs as ``forget`` does."""
+    """Delete all that a user owns, and return the number of items. It waits for running jobs as ``forget`` does."""
     return await UserDeletion(store, user_id, partial(_cancel_running, MessageStore(store))).run()
 
 
 async def _cancel_running(records: MessageStore, deleted: list[DurableMessage]) -> None:
-    """The notices name their agents, and are deleted next."""
+    """Notify hosts of the deleted messages that are running, and wait for their cancellation.
+
+    The notices name their agents, and are deleted next.
+    """
     if running := [message for message in deleted if message.is_running]:
         await records.notify_hosts(running)
         await asyncio.sleep(NOTICE_WAIT_S)

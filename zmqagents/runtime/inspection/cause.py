@@ -30,7 +30,7 @@ class _Frame(NamedTuple):
 
 
 def cause_of(job: JobDetails) -> str:
-    """The exception, the step that raised it, and the application's innermost frames."""
+    """Describe a job's failure: the exception, the step that raised it, and the application's innermost frames."""
     error = job.last_error or "no error was recorded"
     lines = [error]
     # Other failed steps were handled, and don't explain the job's end.

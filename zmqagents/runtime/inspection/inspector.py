@@ -50,9 +50,9 @@ _AWAITS = {"cr_frame": "cr_await", "ag_frame": "ag_await", "gi_frame": "gi_yield
 
 
 def await_stack(task: asyncio.Task[Any]) -> list[StackFrame]:
-    """The task's coroutines from its handler inwards. If no handler is among them, where the runtime itself waits."""
+    """Return a task's coroutines from its handler inwards, or without a handler, where the runtime itself waits."""
     frames = [frame for frame in _frames(task) if not _is_asyncio(frame)]
-    first = next((index for index, one in enumerate(frames) if not is_runtime_file(one.f_code.co_filename)), -1)
+    first = next((index for index, frame in enumerate(frames) if not is_runtime_file(frame.f_code.co_filename)), -1)
     return [_describe(frame) for frame in frames[first:][-MAX_FRAMES:]]
 
 
@@ -84,17 +84,26 @@ def _is_awaitable(value: object) -> bool:
 
 def _pending_task(values: Iterable[object]) -> asyncio.Task[Any] | None:
     for value in values:
-        for one in value if isinstance(value, (set, list)) else (value,):
-            if isinstance(one, asyncio.Task) and not one.done():
-                return one
+        for candidate in value if isinstance(value, (set, list)) else (value,):
+            if isinstance(candidate, asyncio.Task) and not candidate.done():
+                return candidate
     return None
 
 
 def _shielded(future: asyncio.Future[Any]) -> list[object]:
-    """The task behind a ``shield``. Only asyncio's own callbacks refer to it, since Python 3.14 also to its waiter."""
+    """Return the task behind a ``shield``.
+
+    Only asyncio's own callbacks refer to it, since Python 3.14 also to its waiter.
+    """
     callbacks = [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
-    functions = [one for one in callbacks if inspect.isfunction(one) and one.__module__ == "asyncio.tasks"]
-    cells = [pair for one in functions for pair in zip(one.__code__.co_freevars, one.__closure__ or (), strict=True)]
+    functions = [
+        callback for callback in callbacks if inspect.isfunction(callback) and callback.__module__ == "asyncio.tasks"
+    ]
+    cells = [
+        pair
+        for function in functions
+        for pair in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    ]
     return [cell.cell_contents for name, cell in cells if name == "inner"]
 
 
@@ -128,7 +137,7 @@ class Inspector:
         self._store = store
 
     async def serve(self, request: InspectRequest) -> Inspection:
-        """The handler of ``INSPECT``. Raises StoreError."""
+        """Handle ``INSPECT``. Raises StoreError."""
         if not request.stored:
             return Inspection(live=self._live(request.agent, request.job))
         if self._store is None:
@@ -139,7 +148,7 @@ class Inspector:
 
     def _live(self, agent: AgentKey, job: str | None) -> LiveReport:
         now_s, running = monotonic(), self._runs.running(agent)
-        running.sort(key=lambda one: one[1][2].message_id != job)  # the job that is asked for must be among the listed
+        running.sort(key=lambda run: run[1][2].message_id != job)  # the job that is asked for must be among the listed
         activation = self._catalog.activation_task(agent)
         pool = self._limiter.pools.get(agent_type_of(agent))
         queue = [contender for contender in (pool.queued if pool else ()) if contender.key == agent]
@@ -164,7 +173,8 @@ class Inspector:
             handlers=handlers,
             queued=len(queue),
             queue=[
-                QueuedReport(one.message_class.__name__, round(now_s - one.queued_s, 3)) for one in queue[:MAX_QUEUED]
+                QueuedReport(contender.message_class.__name__, round(now_s - contender.queued_s, 3))
+                for contender in queue[:MAX_QUEUED]
             ],
         )
 
@@ -172,6 +182,8 @@ class Inspector:
 def _running_steps(steps: StepRunner) -> list[RunningStep]:
     now_ms = steps.journal.now_ms()
     return [
-        RunningStep(one.name, iso_time(one.started_ms), max(now_ms - one.started_ms, 0) / 1_000, one.tries, one.names)
-        for one in islice(steps.running.values(), MAX_STEPS)
+        RunningStep(
+            step.name, iso_time(step.started_ms), max(now_ms - step.started_ms, 0) / 1_000, step.tries, step.names
+        )
+        for step in islice(steps.running.values(), MAX_STEPS)
     ]

@@ -63,7 +63,7 @@ MAX_BATCH_BYTES = 4 << 20  # of the messages that are read at once
 LARGE_PAGE = 32  # records or rows that are read with their contents
 
 _FINISHED_STATES = ("succeeded", "failed", "cancelled")
-_ENDED = "ended"  # a part; the cursors of the part "finished" of release 0.4.0 hold a time of expiry
+_ENDED = "ended"  # a part; not named "finished", since cursors of 0.4.0 with that name hold a time of expiry
 _OWN = "own"  # a part: the agents of one user
 
 
@@ -71,18 +71,18 @@ class _Scanned(NamedTuple):
     """One step of a scan."""
 
     cursor: Cursor | None
-    """Continues after it. None if a page can't end there, as between the requests of one conversation."""
+    """The cursor after this step, or None if a page can't end here, as between one conversation's requests."""
     item: DurableMessage | RequestSummary | None
     cost: int = 1
     summary: MessageSummary | None = None
-    """Of a message whose contents were read."""
+    """The summary of a message whose contents were read."""
 
 
 _Scan: TypeAlias = AsyncGenerator[_Scanned, None]
 
 
 async def read(store: GroupCommit, request: InspectRequest) -> Inspection:
-    """Whatever the request asks of a store."""
+    """Read the listing, summary, agent or job that a request asks for."""
     if request.listing is None and not request.summary:
         return await stored.read(store, request)
     await store.open()  # reads its clock
@@ -93,7 +93,10 @@ async def read(store: GroupCommit, request: InspectRequest) -> Inspection:
 
 
 async def list_page(store: GroupCommit, request: ListRequest, *, with_previews: bool = False) -> Listing:
-    """The next page of a listing. Without previews the filter ignores payloads too, since it would reveal them."""
+    """Return the next page of a listing.
+
+    Without previews the filter ignores payloads too, since it would reveal them.
+    """
     scan = _scan_for_user(store, request) if request.user else _scan(store, request)
     if request.subject in ("runs", "dead"):
         scan = _with_contents(store, request, scan, with_previews=with_previews)
@@ -128,7 +131,7 @@ async def _next_batch(scan: _Scan) -> list[_Scanned]:
 
 
 async def summarize(store: GroupCommit) -> StoreSummary:
-    """What may need an operator's attention."""
+    """Summarize what may need an operator's attention."""
 
     async def count(scan: _Scan, matches: Callable[[_Scanned], bool]) -> Listing:
         listing = await _collect(scan, matches, BUDGET)
@@ -205,7 +208,7 @@ def _is_listed(request: ListRequest, message: DurableMessage) -> bool:
 
 
 async def _scan(store: GroupCommit, request: ListRequest) -> _Scan:
-    """The parts of the store that can hold a match, one after the other, from the request's cursor on."""
+    """Scan the parts of the store that can hold a match, one after the other, from the request's cursor on."""
     after = request.after
     parts = [part for part in _parts_for(request) if store.has_records or part in ("rows", "states")]
     if request.agent and request.subject != "approvals" and store.has_records and (not after or after.part == "agents"):
@@ -262,7 +265,7 @@ def _scan_part(store: GroupCommit, request: ListRequest, part: str, after: Curso
 
 
 async def _scan_for_user(store: GroupCommit, request: ListRequest) -> _Scan:
-    """The messages of a user's own agents, and then those of shared agents, among which she may have some."""
+    """Scan the messages of a user's own agents, and then those of shared agents, where the user may have more."""
     if not store.has_records:
         return
     prefix, after = user_prefix(request.user), request.after
@@ -290,16 +293,18 @@ async def _all_if_few(store: RecordStore, prefixes: list[str]) -> list[DurableMe
 
 
 def _newest_first(messages: list[DurableMessage], after: Cursor | None, part: str = "agents") -> list[_Scanned]:
-    remaining = [one for one in messages if after is None or (one.created_us, one.key) < (after.time, after.key)]
-    remaining.sort(key=lambda one: (one.created_us, one.key), reverse=True)
-    return [_Scanned(Cursor(part, time=one.created_us, key=one.key), one, cost=0) for one in remaining]
+    remaining = [
+        message for message in messages if after is None or (message.created_us, message.key) < (after.time, after.key)
+    ]
+    remaining.sort(key=lambda message: (message.created_us, message.key), reverse=True)
+    return [_Scanned(Cursor(part, time=message.created_us, key=message.key), message, cost=0) for message in remaining]
 
 
 # -- pending messages ----------------------------------------------------------------------------------------------
 
 
 async def _pending(store: RecordStore, request: ListRequest, after: Cursor) -> _Scan:
-    """Of each type and queue, those that were due at ``after.split_ms``, or those that were not."""
+    """Scan each type's queues for the messages due by ``after.split_ms``, or for the later ones."""
     first, last_ms = (START, after.split_ms) if after.part == "due" else ((after.split_ms + 1, ""), MAX_NUMBER)
     # A backlog holds only jobs that have never started.
     with_backlogs = request.subject == "runs" and request.state in ("", "queued")
@@ -316,7 +321,7 @@ async def _pending(store: RecordStore, request: ListRequest, after: Cursor) -> _
 async def _queues_of(
     store: RecordStore, agent_type: str, first: str, *, with_backlogs: bool
 ) -> AsyncGenerator[str, None]:
-    """A type's queues in a stable order, from ``first`` on."""
+    """Yield a type's queues in a stable order, from ``first`` on."""
     queues = [queue_of(agent_type), blocked_queue_of(agent_type)]
     after = ""
     if first in queues:
@@ -333,7 +338,7 @@ async def _queues_of(
 
 
 async def _blocked(store: GroupCommit) -> _Scan:
-    """Its cursors only mark where a count may stop."""
+    """Scan the blocked messages. The cursors only mark where a count may stop."""
     if not store.has_records:
         return
     async for agent_type in stored.agent_types(store, ""):
@@ -363,8 +368,8 @@ async def _finished(store: GroupCommit, queues: list[str], after: Cursor | None)
         return
     position, lanes = (LATEST, ()) if after is None else ((after.time, after.key), after.lanes)
     async with aclosing(latest_first(store, queues, position, lanes)) as finished:
-        async for one in finished:
-            yield _Scanned(Cursor(_ENDED, time=one.time_ms, key=one.key, lanes=one.lanes), one.message)
+        async for record in finished:
+            yield _Scanned(Cursor(_ENDED, time=record.time_ms, key=record.key, lanes=record.lanes), record.message)
 
 
 # -- reminders as rows, and requests -------------------------------------------------------------------------------
@@ -381,7 +386,10 @@ async def _reminder_rows(store: GroupCommit, prefix: str, after: str) -> _Scan:
 
 
 async def _approvers_requests(store: GroupCommit, part: str, prefix: str, after: str) -> _Scan:
-    """``part`` is the prefix of a kind of record. Decided requests stay among them for a week."""
+    """Scan the open requests for approvers, in the kind of record whose prefix is ``part``.
+
+    Decided requests stay among those records for a week.
+    """
     start = next(kind for kind in APPROVALS if kind.prefix == part).of_agents(prefix)
 
     async def scanned(record: StoredRecord) -> _Scanned:
@@ -401,7 +409,7 @@ async def _approvers_requests(store: GroupCommit, part: str, prefix: str, after:
 
 
 async def _owners_requests(store: GroupCommit, prefix: str, after: str) -> _Scan:
-    """Only its state shows that a conversation waits for its owner."""
+    """Scan states for the requests that wait for a conversation's owner, which are stored nowhere else."""
     while rows := await store.rows(prefix, after, LARGE_PAGE):
         for row in rows:
             for request in turns.owners_requests(row.key, row.value or b""):

@@ -35,9 +35,9 @@ class Finished(NamedTuple):
     time_ms: int
     key: str
     message: DurableMessage | None
-    """None if the record is no message, or belongs to another lane."""
+    """The record's message, or None if it has none or belongs to another lane."""
     lanes: Lanes = ()
-    """Needed to continue after it: a new survey could move a message to a place that the reader has passed."""
+    """The lanes with which to continue. A new survey could move a message to a place that the reader has passed."""
 
 
 _Lane: TypeAlias = AsyncGenerator[Finished, None]
@@ -47,7 +47,7 @@ _Lane: TypeAlias = AsyncGenerator[Finished, None]
 
 
 async def latest_first(store: GroupCommit, queues: list[str], after: Position, lanes: Lanes) -> _Lane:
-    """The records of queues of finished messages, continuing after a ``Finished`` with this position and lanes."""
+    """Yield finished messages, latest first, continuing after a ``Finished`` with this position and these lanes."""
     readers: list[_Lane] = []
     for queue in queues:
         retentions_ms = sorted({retention_ms for name, retention_ms in lanes if name == queue})
@@ -58,7 +58,7 @@ async def latest_first(store: GroupCommit, queues: list[str], after: Position, l
                 continue
             retentions_ms = await _survey(store, queue, front)
             lanes += tuple((queue, retention_ms) for retention_ms in retentions_ms)
-        readers += (_lane(store, queue, retentions_ms, one, after) for one in retentions_ms)
+        readers += (_lane(store, queue, retentions_ms, own_ms, after) for own_ms in retentions_ms)
 
     async with AsyncExitStack() as stack:
         heads: dict[_Lane, Finished] = {}
@@ -67,14 +67,14 @@ async def latest_first(store: GroupCommit, queues: list[str], after: Position, l
             if (head := await anext(reader, None)) is not None:
                 heads[reader] = head
         while heads:
-            reader = min(heads, key=lambda one: _rank(heads[one]))
+            reader = min(heads, key=lambda lane: _rank(heads[lane]))
             yield heads.pop(reader)._replace(lanes=lanes)
             if (head := await anext(reader, None)) is not None:
                 heads[reader] = head
 
 
-def _rank(one: Finished) -> tuple[int, str]:
-    return -one.time_ms, one.key
+def _rank(finished: Finished) -> tuple[int, str]:
+    return -finished.time_ms, finished.key
 
 
 def _message_in(record: StoredRecord) -> DurableMessage | None:
@@ -82,20 +82,23 @@ def _message_in(record: StoredRecord) -> DurableMessage | None:
 
 
 def _retention_ms_of(message: DurableMessage) -> int:
-    """A dead letter, and a child whose parent still needs it, stay longer than their ``retention_ms``."""
+    """Return how long a finished message actually stays.
+
+    A dead letter, and a child whose parent still needs it, stay longer than their ``retention_ms``.
+    """
     return max(message.due_ms - message.changed_ms, 0) if message.changed_ms else message.retention_ms  # 0.2.0 has none
 
 
 async def _sorted(records: list[StoredRecord], after: Position) -> _Lane:
     messages = filter(None, map(_message_in, records))
-    finished = [Finished(one.due_ms - _retention_ms_of(one), one.key, one) for one in messages]
-    for one in sorted(finished, key=_rank):
-        if _rank(one) > (-after[0], after[1]):
-            yield one
+    finished = [Finished(message.due_ms - _retention_ms_of(message), message.key, message) for message in messages]
+    for record in sorted(finished, key=_rank):
+        if _rank(record) > (-after[0], after[1]):
+            yield record
 
 
 async def _survey(store: GroupCommit, queue: str, front: list[StoredRecord]) -> list[int]:
-    """The commonest retentions in a queue and the longest, in rising order."""
+    """Return the commonest retentions in a queue and the longest, in rising order."""
     counts: Counter[int] = Counter()
     page = front
     for _ in range(MAX_LANES):
@@ -111,7 +114,7 @@ async def _survey(store: GroupCommit, queue: str, front: list[StoredRecord]) -> 
 
 
 async def _lane(store: GroupCommit, queue: str, retentions_ms: list[int], own_ms: int, after: Position) -> _Lane:
-    """The messages whose retention is ``own_ms``, or has no lane and is closest below it."""
+    """Yield the messages whose retention is ``own_ms``, or has no lane and is closest below it."""
     time_ms, key = after
     is_last = own_ms == retentions_ms[-1]  # it also has all longer retentions, so it has no latest expiry
     if not is_last and time_ms > store.now_ms() + CLOCK_ERROR_MS:
@@ -129,7 +132,7 @@ async def _lane(store: GroupCommit, queue: str, retentions_ms: list[int], own_ms
 
 
 async def forwards(store: RecordStore, queue: str, after: Position, last_ms: int) -> _Records:
-    """A queue by rising due time, from after this position up to ``last_ms``."""
+    """Yield a queue's records by rising due time, from after this position up to ``last_ms``."""
     while page := await store.queued_records(queue, after, PAGE):
         for record in page:
             if record.due_ms > last_ms:
@@ -139,7 +142,7 @@ async def forwards(store: RecordStore, queue: str, after: Position, last_ms: int
 
 
 async def backwards(store: RecordStore, queue: str, after: Position) -> _Records:
-    """A queue by falling due time and, within a millisecond, by rising key, continuing after this position.
+    """Yield a queue's records after this position, by falling due time and, within a millisecond, by rising key.
 
     A store reads only forwards. So this reads windows of time that end where the last one began, and fits their
     length to the density of the records.
@@ -155,7 +158,7 @@ async def backwards(store: RecordStore, queue: str, after: Position) -> _Records
         page = await store.queued_records(queue, (start_ms, ""), PAGE)
         window = [record for record in page if record.due_ms < end_ms]
         if len(window) < PAGE:
-            for record in sorted(window, key=lambda one: (-one.due_ms, one.key)):
+            for record in sorted(window, key=lambda queued: (-queued.due_ms, queued.key)):
                 yield record
             end_ms = start_ms
             span_ms *= 2 if len(window) < PAGE // 2 else 1
@@ -164,14 +167,14 @@ async def backwards(store: RecordStore, queue: str, after: Position) -> _Records
         elif span_ms > 1:  # the window has more than a page
             end_ms = await _latest_due_ms(store, queue, end_ms) + 1
             span_ms = max(min(span_ms, window[-1].due_ms - window[0].due_ms) // 2, 1)
-        else:  # even this one millisecond has
+        else:  # a single millisecond has more than a page
             async for record in forwards(store, queue, (start_ms, ""), start_ms):
                 yield record
             end_ms = start_ms
 
 
 async def _latest_due_ms(store: RecordStore, queue: str, end_ms: int) -> int:
-    """The latest due time before ``end_ms``, by bisection; -1 if there is none."""
+    """Return the latest due time before ``end_ms``, by bisection, or -1 if there is none."""
     found_ms = -1
     probe_ms = 0
     stride_ms = DAY_MS  # ``end_ms`` may be thousands of years beyond the last record

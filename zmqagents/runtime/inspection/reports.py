@@ -38,7 +38,7 @@ class ListRequest(Struct, omit_defaults=True):
 
     subject: Literal["runs", "dead", "schedules", "approvals"]
     state: Literal["", "queued", "running", "waiting", "finished", "succeeded", "failed", "cancelled"] = ""
-    """Of runs."""
+    """The state of the runs to list."""
     agent: Text = ""
     """The start of the agents' ids."""
     text: Text = ""
@@ -46,14 +46,14 @@ class ListRequest(Struct, omit_defaults=True):
     after: Cursor | None = None
     limit: Annotated[int, Meta(ge=1, le=500)] = 50
     user: Text = ""
-    """Of runs: the id of the user whom they belong to; see ``runs.py``."""
+    """The id of the user whose runs to list; see ``runs.py``."""
 
 
 class InspectRequest(Struct, omit_defaults=True):
     """What to report. Inspecting activates no agent and changes nothing."""
 
     agent: str
-    """``type/key``, or a type alone for its unfinished messages."""
+    """The agent as ``type/key``, or a type alone for its unfinished messages."""
     stored: bool = False
     """Whether to read the store instead of the process's memory."""
     job: str | None = None
@@ -62,7 +62,7 @@ class InspectRequest(Struct, omit_defaults=True):
     """The length to which payloads are shortened; 0 omits them."""
     listing: ListRequest | None = None
     summary: bool = False
-    """With ``stored``, these two ask about the whole store, and ``agent`` is ignored."""
+    """Whether to summarize the whole store. Like ``listing``, it needs ``stored`` and ignores ``agent``."""
 
 
 class StackFrame(Struct):
@@ -82,7 +82,7 @@ class RunningStep(Struct):
     started: str
     running_s: float
     tries: int = 0
-    """Those that have failed."""
+    """The number of failed tries."""
     path: list[str] = []
 
 
@@ -91,7 +91,7 @@ class HandlerReport(Struct):
 
     message_type: str
     kind: str
-    """``"call"`` or ``"event"``. Jobs and reminders are calls."""
+    """The kind of message: ``"call"`` or ``"event"``. Jobs and reminders are calls."""
     running_s: float
     message_id: str = ""
     sender: str | None = None
@@ -115,11 +115,11 @@ class LiveReport(Struct):
     """Whether its handlers still wait for its factory or its state. Their stacks then show those."""
     running: int = 0
     handlers: list[HandlerReport] = []
-    """The oldest of those that run."""
+    """The oldest running handlers."""
     queued: int | None = 0
-    """None if the host is of a release that doesn't report it."""
+    """The number of queued messages, or None if the host's release doesn't report it."""
     queue: list[QueuedReport] = []
-    """The oldest of those that are queued."""
+    """The oldest queued messages."""
 
 
 class WarningReport(Struct):
@@ -175,7 +175,7 @@ class RequestSummary(Struct, kw_only=True):
     """An open request of a conversation, or a job's wait for approvers."""
 
     id: str
-    """With ``approvers``, the id in the inbox."""
+    """The request's id. With ``approvers``, it is the id in the inbox."""
     kind: str = "question"
     text: str = ""
     tool: str | None = None
@@ -202,11 +202,11 @@ class StoredReport(Struct):
     state_version: int = 1
     state: Any = None
     counts: dict[str, dict[str, int]] = {}
-    """Of messages, by kind and state."""
+    """The number of messages by kind and state."""
     is_complete: bool = True
-    """False if there are more messages than were read, so that ``counts`` are lower bounds."""
+    """Whether all messages were read. If not, ``counts`` are lower bounds."""
     messages: list[MessageSummary] = []
-    """Of each kind, the oldest unfinished ones and then the newest finished ones."""
+    """The oldest unfinished and then the newest finished messages of each kind."""
     requests: list[RequestSummary] = []
 
 
@@ -217,14 +217,14 @@ class TimelineEntry(Struct, kw_only=True):
     """One of submitted, attempt, step, wait, sleep, signal, child, cancelled and clean-up."""
     name: str = ""
     path: list[str] = []
-    """Of a step or wait: its name, split into those of the enclosing steps and its own."""
+    """The name of a step or wait, split into those of the enclosing steps and its own."""
     started: str
     duration_s: float | None = None
-    """So far, if it has not ended."""
+    """The duration, or the time so far if the entry has not ended."""
     status: str = ""
     detail: str = ""
     deadline: str | None = None
-    """Of a wait; for a step that is retrying, the time of its next try."""
+    """The deadline of a wait, or the time of a retrying step's next try."""
     child: tuple[str, str] | None = None
     """The agent and the id of a child job, or of another job that it waits for."""
     payload: Any = None
@@ -235,7 +235,7 @@ class Repeats(Struct):
 
     count: int
     names: list[str]
-    """Of the first few, such as ``step 'ship'``."""
+    """The labels of the first few, such as ``step 'ship'``."""
 
     def __str__(self) -> str:
         others = self.count - len(self.names)
@@ -259,7 +259,7 @@ class JobDetails(MessageSummary, kw_only=True):
     omitted: int = 0
     """How many older entries of the timeline are left out."""
     rerun_names: list[str] = []
-    """Of a failed job: the first few failures that stand, as ``resume(rerun=...)`` names them."""
+    """The first few unreleased failures of a failed job, as ``resume(rerun=...)`` names them."""
     retry_repeats: Repeats | None = None
 
 
@@ -269,24 +269,24 @@ class Listing(Struct):
     messages: list[MessageSummary] = []
     requests: list[RequestSummary] = []
     count: int = 0
-    """Of matches."""
+    """The number of matches."""
     scanned: int = 0
     """How many messages or requests were read."""
     next: Cursor | None = None
-    """Set unless the search has reached the end, even if the page is empty."""
+    """The next page's cursor. It is set until the search has reached the end, even if this page is empty."""
     user: str = ""
-    """The request's. Release 0.6.0 and earlier ignore that filter, and so don't return it."""
+    """The user that the request filters by. Release 0.6.0 and earlier ignore that filter, and so don't return it."""
 
 
 class StoreSummary(Struct):
     """What may need attention. Each listing has a count, and at most its first message."""
 
     failed: Listing
-    """Without dead letters."""
+    """The failed jobs, except dead letters."""
     dead: Listing
     approvals: Listing
     due_since: dict[str, str] = {}
-    """By agent type, the due time of its oldest message that is due or running."""
+    """The due time of each agent type's oldest message that is due or running."""
     retrying: Listing | None = None
     """The reminders whose present occurrence has failed, and is not given up yet."""
     blocked: Listing | None = None

@@ -64,7 +64,7 @@ class StatsCollector:
         self._last: Stats | None = None
 
     def take(self, asked: StatsRequest) -> Stats:
-        """The current statistics."""
+        """Return the current statistics."""
         node, counts = self._node, self._counts
         return Stats(
             process=node.record.instance_id,
@@ -89,7 +89,9 @@ class StatsCollector:
             peers=self._peers(),
             store_reachable=self._record.store_access.is_reachable,
             split_from=self._liveness.split_from,
-            unreachable=sorted(one.instance_id for one in node.membership.live() if node.is_cut_off(one.node_id)),
+            unreachable=sorted(
+                member.instance_id for member in node.membership.live() if node.is_cut_off(member.node_id)
+            ),
             yields_to=self._liveness.ownership.yields_to,
             shares_with=self._liveness.ownership.shares_with,
             dead_letters=dict(counts.dead_letters),
@@ -103,7 +105,7 @@ class StatsCollector:
         )
 
     async def serve(self, asked: StatsRequest | None) -> Stats:
-        """As ``take``, for the operation ``STATS``."""
+        """Handle ``STATS`` by returning the current statistics."""
         return self.take(asked or StatsRequest())
 
     def end(self) -> None:
@@ -111,7 +113,7 @@ class StatsCollector:
         self._last = self.take(StatsRequest())
 
     def take_elsewhere(self, timeout_s: float = RESPONSE_S) -> Stats:
-        """As ``take``, from any thread. TimeoutError if the event loop does not respond by then."""
+        """Return the statistics from any thread. Raises TimeoutError if the event loop does not respond in time."""
         if self._last is not None:
             return self._last
         if get_ident() == self._thread_id or self._loop.is_closed():
@@ -150,13 +152,13 @@ class StatsCollector:
 
 
 def _published(row: StatsRow) -> StatsRow:
-    """Of events that were published, only the number counts."""
+    """Move a row's number of published events from ``running`` to ``count``, since their ends aren't recorded."""
     row.count, row.running = row.running, 0
     return row
 
 
 def _by_name(counts: Counter[str]) -> dict[str, int]:
-    """The counts by agent type, without UUIDs."""
+    """Return the counts by agent type, without UUIDs."""
     found: Counter[str] = Counter()
     for agent_type, count in counts.items():
         if count:
@@ -165,7 +167,7 @@ def _by_name(counts: Counter[str]) -> dict[str, int]:
 
 
 def _type_of(message: Any) -> str:
-    """The agent type that a message in a queue is for; empty if it is for several, or for a process."""
+    """Return the agent type that a queued message is for (an event's first), or "" if it is for a process."""
     if isinstance(message, Call):
         return message.recipient.type
     event = message[0] if isinstance(message, tuple) else None

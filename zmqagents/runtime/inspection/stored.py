@@ -74,7 +74,7 @@ PayloadFormat: TypeAlias = Callable[[Payload], Any]
 
 
 async def read(store: GroupCommit, request: InspectRequest) -> Inspection:
-    """The stored part that the request names."""
+    """Read the agent, type or job that a request names."""
     preview = partial(_preview, readable, request.payload_chars)
     if request.job is not None:
         for kind in Kind if store.has_records else ():
@@ -93,7 +93,7 @@ async def read(store: GroupCommit, request: InspectRequest) -> Inspection:
 
 
 async def unfinished(store: RecordStore, agent_type: str) -> AsyncIterator[list[DurableMessage]]:
-    """The pending messages of a type from all of its queues, a page at a time, without bodies."""
+    """Yield the pending messages of a type from all of its queues, a page at a time, without bodies."""
     seen: set[str] = set()  # a job may move between the queues meanwhile
     async for queue in _queues_of(store, agent_type):
         async for page in MessageStore(store).in_queue(queue):
@@ -102,7 +102,10 @@ async def unfinished(store: RecordStore, agent_type: str) -> AsyncIterator[list[
 
 
 async def agent_types(store: RecordStore, prefix: str, *, start: str = "") -> AsyncIterator[str]:
-    """The types that have messages, from ``start`` on, with one read each: keys are sorted, and "0" follows "/"."""
+    """Yield the types that have messages, from ``start`` on.
+
+    Each takes one read, since keys are sorted, and "0" follows "/".
+    """
     after = f"{MESSAGE.prefix}{start}/" if start else ""
     while records := await store.list_records(MESSAGE.of_agents(prefix), after, 1):
         agent_type = records[0].key.removeprefix(MESSAGE.prefix).partition("/")[0]
@@ -130,7 +133,7 @@ async def _read_agent(
     if store.has_records:
         found = await read_all(MessageStore(store), [kind.of(agent) for kind in APPROVALS])
         report.requests += map(request_summary_of, found)
-    report.requests = [_abridged_request(one) for one in report.requests[:MAX_LISTED]]
+    report.requests = [_abridged_request(request) for request in report.requests[:MAX_LISTED]]
     messages: list[DurableMessage] = []
     for row in await store.rows(reminder_row_of(agent, ""), "", MAX_LISTED):
         with suppress(msgspec.DecodeError):  # deleted or damaged
@@ -147,7 +150,7 @@ def _abridged_request(request: RequestSummary) -> RequestSummary:
 
 
 def request_summary_of(request: OpenRequest) -> RequestSummary:
-    """An item of the inbox, as it is reported."""
+    """Convert an item of the inbox to its report."""
     approval = request.approval
     guard = approval.guard
     return RequestSummary(
@@ -179,14 +182,14 @@ async def _scan(report: StoredReport, pages: AsyncIterator[list[DurableMessage]]
 async def _add(
     store: GroupCommit, report: StoredReport, messages: list[DurableMessage], *, with_previews: bool
 ) -> None:
-    def rank(one: DurableMessage) -> tuple[int, int]:
-        if one.is_pending:
-            return ("running", "cancelled", "waiting", "queued").index(one.status), one.created_us
-        return (4 if one.dead else 5), -one.created_us
+    def rank(message: DurableMessage) -> tuple[int, int]:
+        if message.is_pending:
+            return ("running", "cancelled", "waiting", "queued").index(message.status), message.created_us
+        return (4 if message.dead else 5), -message.created_us
 
     for kind in Kind:
-        if of_kind := sorted((one for one in messages if one.kind is kind), key=rank):
-            report.counts[kind.value] = dict(Counter(one.status for one in of_kind))
+        if of_kind := sorted((header for header in messages if header.kind is kind), key=rank):
+            report.counts[kind.value] = dict(Counter(header.status for header in of_kind))
             for message in of_kind[:MAX_LISTED]:
                 report.messages.append(summary_of(message))
                 if kind is Kind.JOB:
@@ -194,7 +197,7 @@ async def _add(
 
 
 def summary_of(message: DurableMessage) -> MessageSummary:
-    """The message's header, as it is reported."""
+    """Convert a message's header to its report."""
     due = None if message.due_ms == NEVER_MS else iso_time(message.due_ms)
     waits = ["a host that can handle it"] if message.is_blocked else map(describe_wait, message.waits)
     return MessageSummary(
@@ -217,7 +220,7 @@ def summary_of(message: DurableMessage) -> MessageSummary:
         waits_for=", ".join(waits) or None,
         awaited_signals=[wait.name for wait in message.waits if wait.kind == "signal"],
         changed=iso_time(message.changed_ms) if message.changed_ms else None,
-        warnings=[WarningReport(one.text, one.is_accepted) for one in message.warnings],
+        warnings=[WarningReport(warning.text, warning.is_accepted) for warning in message.warnings],
     )
 
 
@@ -229,7 +232,7 @@ async def details_of(
     brief: PayloadFormat,
     max_entries: int | None,
 ) -> JobDetails:
-    """The history and payloads of a message that has its body. ``brief`` formats those in the history."""
+    """Return the history and payloads of a message that has its body. ``brief`` formats those in the history."""
     details = JobDetails(**asdict(summary_of(message)))
     history = await read_history(store, message) if message.kind is Kind.JOB else JobHistory([], [])
     events = timeline_of(message, history, store.now_ms())
@@ -262,18 +265,18 @@ async def details_of(
 
 
 def _rerun_names(entries: list[Entry]) -> list[str]:
-    finished = {one.path for one in entries if one.kind == "step" and one.outcome == "done"}
+    finished = {entry.path for entry in entries if entry.kind == "step" and entry.outcome == "done"}
     names = (
-        rerun_name_of(one)
-        for one in entries
-        if one.is_failure and one.kind in ("step", "result")
-        if finished.isdisjoint(one.path[:level] for level in range(1, len(one.path)))  # else no replay gets to it
+        rerun_name_of(entry)
+        for entry in entries
+        if entry.is_failure and entry.kind in ("step", "result")
+        if finished.isdisjoint(entry.path[:level] for level in range(1, len(entry.path)))  # else no replay gets to it
     )
     return list(dict.fromkeys(names))[:MAX_NAMED_STEPS]
 
 
 async def repeated_by_retry(store: RecordStore, job: DurableMessage) -> Repeats | None:
-    """What has had its effect, but is in the part of the journal that ``Retried`` cuts off. None if nothing is."""
+    """Summarize the finished work in the part of the journal that ``Retried`` cuts off, or return None."""
     if job.first_outcome is None:
         return None
     entries, _ = await read_journal(store, job)
@@ -282,19 +285,19 @@ async def repeated_by_retry(store: RecordStore, job: DurableMessage) -> Repeats 
 
 def repeats_in(discarded: list[Entry]) -> Repeats | None:
     """Summarize the discarded journal entries that have had their effect. Returns None if none has."""
-    cancelled_at = min((one.index for one in discarded if one.kind == "cancel"), default=math.inf)
+    cancelled_at = min((entry.index for entry in discarded if entry.kind == "cancel"), default=math.inf)
     repeated = [
-        one
-        for one in discarded
-        if (one.kind == "step" or one.is_operation) and not one.is_set_aside
-        if one.outcome == "done" or one.is_final or one.has_result
-        if max(one.seen[:1], default=-1) < cancelled_at  # only another cancellation repeats the clean-up
+        entry
+        for entry in discarded
+        if (entry.kind == "step" or entry.is_operation) and not entry.is_set_aside
+        if entry.outcome == "done" or entry.is_final or entry.has_result
+        if max(entry.seen[:1], default=-1) < cancelled_at  # only another cancellation repeats the clean-up
     ]
-    return Repeats(len(repeated), [label_of(one) for one in repeated[:MAX_NAMED_STEPS]]) if repeated else None
+    return Repeats(len(repeated), [label_of(entry) for entry in repeated[:MAX_NAMED_STEPS]]) if repeated else None
 
 
 def readable(payload: Payload) -> Any:
-    """A ``PayloadFormat``: the JSON value, or else the content type and the bytes in base64."""
+    """Return a payload's JSON value, or else its content type and its bytes in base64."""
     content_type, data = simplified(*payload[1:])
     if content_type.endswith("json"):
         with suppress(ValueError, RecursionError):
@@ -303,7 +306,10 @@ def readable(payload: Payload) -> Any:
 
 
 def expanded(payload: Payload) -> Any:
-    """As ``readable``, but it also parses strings of JSON: adapters store responses so, and models send arguments."""
+    """Return a payload as ``readable`` does, with strings of JSON parsed too.
+
+    Adapters store responses as such strings, and models send arguments in them.
+    """
 
     def expand(value: Any) -> Any:
         if isinstance(value, str) and value.startswith(("{", "[")):
@@ -317,7 +323,7 @@ def expanded(payload: Payload) -> Any:
 
 
 def _preview(decode: PayloadFormat, max_chars: int, payload: Payload) -> str | None:
-    """As text, since a browser would round large integers."""
+    """Return a shortened payload as text, since browsers round large integers. Returns None if ``max_chars`` is 0."""
     if not max_chars:
         return None
     if len(payload[2]) > MAX_PARSED_BYTES:

@@ -56,7 +56,7 @@ class LatestRequest(Struct):
 
 
 class SummaryPage(Struct):
-    """The result of both."""
+    """The result of SUMMARIZE_STATES and LATEST_STATES."""
 
     items: list[StateSummary]
     has_more: bool
@@ -68,7 +68,7 @@ class BytesRequest(Struct):
     prefix: str
     of: Literal["states", "jobs"]
     is_exact: bool
-    """If not, the result may include what has been replaced or deleted."""
+    """Whether the size must be exact. If not, the result may include what has been replaced or deleted."""
 
 
 SUMMARIZE_STATES = OperationSpec[SummaryRequest, SummaryPage](
@@ -83,7 +83,10 @@ STORED_BYTES = OperationSpec[BytesRequest, int | None](
 
 
 class StateSummaries:
-    """A ``prefix`` is the start of the ids of agents of one type. Coroutines raise UnsupportedError or StateError."""
+    """Lists and measures persisted states.
+
+    A ``prefix`` is the start of the ids of agents of one type. Coroutines raise UnsupportedError or StateError.
+    """
 
     def __init__(self, view: ClusterView, operations: Operations, catalog: Catalog, tasks: Tasks) -> None:
         self._view = view
@@ -93,10 +96,10 @@ class StateSummaries:
         self._index = SummaryIndex(view, states.store, tasks) if states.has_index else None
         self._tally = JobTally(view, states.store, tasks) if states.has_index else None
         self._cache: dict[AgentKey, tuple[int, StateSummary]] = {}
-        """With the hash of the row, so that a scan reads and decodes only changed states. The oldest comes first."""
+        """Each agent's row hash and summary, oldest first, so that a scan reads and decodes only changed states."""
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handlers of the operations on summaries."""
         return [
             SUMMARIZE_STATES.served_by(self._page),
             LATEST_STATES.served_by(self._latest),
@@ -104,14 +107,14 @@ class StateSummaries:
         ]
 
     def start(self, housekeeper: Housekeeper) -> None:
-        """Backfill also if nobody lists conversations, which deletes the summaries of those that have expired."""
+        """Schedule backfills, so that expired conversations lose their summaries even if nobody lists them."""
         if self._index is not None:
             housekeeper.add(Chore("summaries", INDEX_CHECK_S, self._check_indexes, first_delay_s=INDEX_CHECK_S))
 
     # -- asking ------------------------------------------------------------------------------------------------
 
     async def of(self, prefix: str) -> list[StateSummary]:
-        """All summaries, from a scan."""
+        """Return all summaries, from a scan."""
 
         async def scan(host: NodeId) -> list[StateSummary]:
             page = await self._operations.ask(host, SUMMARIZE_STATES, SummaryRequest(prefix, ""))
@@ -125,12 +128,12 @@ class StateSummaries:
         return await self._read_at(find_host, prefix, scan)
 
     async def latest(self, request: LatestRequest) -> SummaryPage:
-        """At least the summaries that the request asks for, in any order. Without an index, it has all of them."""
+        """Return at least the requested summaries, in any order. Without an index, this returns all summaries."""
         page = await self._ask_index(request.prefix, LATEST_STATES, request)
         return SummaryPage(await self.of(request.prefix), has_more=False) if page is None else page
 
     async def stored_bytes(self, request: BytesRequest) -> int | None:
-        """None if there is no complete index."""
+        """Return the size of the requested states or jobs, or None without a complete index."""
         return await self._ask_index(request.prefix, STORED_BYTES, request)
 
     async def _ask_index(self, prefix: str, spec: OperationSpec[RequestT, T | None], request: RequestT) -> T | None:
@@ -142,7 +145,7 @@ class StateSummaries:
     async def _read_at(
         self, find_host: Callable[[str], Awaitable[NodeId]], prefix: str, read: Callable[[NodeId], Awaitable[T]]
     ) -> T:
-        """If the host is lost, the read is repeated at the next one."""
+        """Run a read at a host, and repeat it at the next one if that host is lost."""
         rerouting = Rerouting(self._view.node, prefix, asyncio.get_running_loop().time(), RETRY_S)
         while True:
             host = await find_host(prefix)
@@ -172,7 +175,7 @@ class StateSummaries:
             return await self._index.size_bytes(request.prefix, epoch, is_exact=request.is_exact)
 
     async def _epoch(self, prefix: str) -> str | None:
-        """None unless the prefix is a scope of an index that is complete."""
+        """Return the index's epoch, or None unless the prefix is a scope of a complete index."""
         summarize = summarizer_of(self._catalog.class_of(prefix))
         if self._index is None or summarize is None or prefix not in summary_keys_of(prefix):
             return None
@@ -198,7 +201,7 @@ class StateSummaries:
             state = row.value or b""
             if digests_in(state):  # if it has changed since, the next listing sees another hash
                 whole = await self._catalog.states.store.rows(row.key, "", 1)
-                state = next((one.value or b"" for one in whole if one.key == row.key), b"")
+                state = next((stored.value or b"" for stored in whole if stored.key == row.key), b"")
             summarize = summarizer_of(self._catalog.class_of(row.key))
             updated, title = summarize(state) if summarize is not None and state else ("", "")
             known = hash(row.value), StateSummary(row.key, len(state), updated, title)

@@ -38,14 +38,17 @@ _decode = msgspec.msgpack.Decoder(StateSummary).decode
 
 
 class SummaryIndex:
-    """Every coroutine raises StoreError if the store fails."""
+    """Reads and backfills the index of summaries. Every coroutine raises StoreError if the store fails."""
 
     def __init__(self, view: ClusterView, store: GroupCommit, tasks: Tasks) -> None:
         self._store = store
         self._backfiller = Backfiller(view, store, tasks)
 
     async def complete_epoch(self, agent_type: str, summarize: Summarize) -> str | None:
-        """As in ``Backfiller``. The other methods need a complete index."""
+        """Return the epoch of a type's index, or None until it is backfilled.
+
+        The other methods need a complete index.
+        """
         scope = f"{agent_type}/"
         scans = [
             partial(self._scan_rows, scope, summarize),
@@ -55,7 +58,7 @@ class SummaryIndex:
         return await self._backfiller.complete_epoch(SUMMARY_INDEX + agent_type, scans)
 
     async def latest(self, scope: str, until: str, count: int) -> tuple[list[StateSummary], bool] | None:
-        """The summaries of the time ``until`` and at least ``count`` older ones, and whether there may be more.
+        """Return the summaries of the time ``until`` and at least ``count`` older ones, and whether there may be more.
 
         A queue sorts a millisecond by a digest, so the result has all summaries of a millisecond or none. It is None if
         that makes it too long.
@@ -75,7 +78,7 @@ class SummaryIndex:
         return None
 
     async def size_bytes(self, scope: str, epoch: str, *, is_exact: bool) -> int:
-        """The size of the scope's states, or else an upper bound of it."""
+        """Return the size of a scope's states, or unless ``is_exact``, an upper bound of it."""
         # The changed summaries come first: one that is added to the total meanwhile then counts twice.
         changed = await self._all(CHANGED_SUMMARIES.name + scope)
         total = await self._total(scope, epoch)
@@ -97,7 +100,10 @@ class SummaryIndex:
         """Add the summaries to the total, until one has changed again or another process is ahead."""
         for start in range(0, len(changed), PAGE):
             page = changed[start : start + PAGE]
-            writes = [Write(one.key, one.version, one._replace(queue=COUNTED_SUMMARIES.name + scope)) for one in page]
+            writes = [
+                Write(record.key, record.version, record._replace(queue=COUNTED_SUMMARIES.name + scope))
+                for record in page
+            ]
             total = await self._total(scope, epoch)
             if not await total.add(self._store, _sum(page), writes):
                 return
@@ -111,7 +117,7 @@ class SummaryIndex:
     # -- the backfill ------------------------------------------------------------------------------------------
 
     async def _scan_rows(self, scope: str, summarize: Summarize, after: Position) -> Position | None:
-        """A ``Scan`` for the states that an earlier release has written."""
+        """Backfill the summaries of a page of states, which an earlier release may have written."""
         rows = await self._store.raw_rows(scope, after[1], BACKFILL_PAGE)
         await gather_all(self._repair(row.key, summarize) for row in rows if not digests_in(row.value))
         for row in rows:
@@ -120,7 +126,7 @@ class SummaryIndex:
         return (0, rows[-1].key) if len(rows) == BACKFILL_PAGE else None
 
     async def _scan_summaries(self, queue: str, summarize: Summarize, after: Position) -> Position | None:
-        """A ``Scan`` for the states that expired under an earlier release, which deletes no summary then."""
+        """Delete a page's summaries whose states expired under an earlier release, which left them behind."""
         records = await self._store.queued_records(queue, after, BACKFILL_PAGE)
         await gather_all(self._repair_if_orphaned(_decode(record.header).agent, summarize) for record in records)
         return (records[-1].due_ms, records[-1].key) if len(records) == BACKFILL_PAGE else None
@@ -147,7 +153,7 @@ class SummaryIndex:
 
 
 def _distinct(records: Iterable[StoredRecord]) -> list[StoredRecord]:
-    """The last of those that have one key."""
+    """Return the last record with each key."""
     return list({record.key: record for record in records}.values())
 
 

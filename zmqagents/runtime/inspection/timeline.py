@@ -37,12 +37,12 @@ _Stored: TypeAlias = "tuple[Entry, Payload | None]"
 
 
 def timeline_of(job: DurableMessage, history: JobHistory, now_ms: int) -> list[TimelineEvent]:
-    """In the order of their start, each with the result of a step or of another job, or a signal's value."""
+    """Return a job's events by start time, each with the result of a step or another job, or a signal's value."""
     cancelled_ms = next((entry.started_ms for entry, _ in history.entries if entry.kind == "cancel"), None)
     until_ms = (cancelled_ms or job.changed_ms) if job.has_outcome else now_ms  # of what has no recorded end
-    events: list[TimelineEvent] = [(one, None) for one in _attempts(job, now_ms)]
+    events: list[TimelineEvent] = [(event, None) for event in _attempts(job, now_ms)]
     if job.status == "cancelled" and job.changed_ms:  # release 0.2.0 records no times
-        events += ((one, None) for one in _cancellation(job, cancelled_ms, now_ms))
+        events += ((event, None) for event in _cancellation(job, cancelled_ms, now_ms))
     children = {entry.path[-1][0]: entry for entry, _ in history.entries if entry.kind == "job"}
     # The job may look at another one many times. Only its latest look is shown.
     looks = {entry.path[-1][0]: (entry, value) for entry, value in history.entries if entry.kind == "result"}
@@ -57,7 +57,7 @@ def timeline_of(job: DurableMessage, history: JobHistory, now_ms: int) -> list[T
             if entry.released:
                 row.status += ", released"
             events.append((row, result))
-    events += ((one, None) for one in _discarded_steps(history))
+    events += ((step, None) for step in _discarded_steps(history))
     consumed = {entry.signal for entry, _ in history.entries}
     for position, signal in enumerate(history.signals):
         status = "received" if position in consumed else "unread"
@@ -82,7 +82,7 @@ def _attempts(job: DurableMessage, now_ms: int) -> Iterator[TimelineEntry]:
 
 
 def _cancellation(job: DurableMessage, cancelled_ms: int | None, now_ms: int) -> Iterator[TimelineEntry]:
-    """``cancelled_ms`` is when the handler has learnt of it, if it has."""
+    """Yield the rows of a cancellation and its clean-up. ``cancelled_ms`` is when the handler learnt of it, if ever."""
     started_ms = cancelled_ms or job.changed_ms
     yield _entry("cancelled", "", started_ms)
     error = job.error or ""
@@ -125,7 +125,7 @@ def _of_step(job: DurableMessage, step: Entry, value: Payload | None, until_ms: 
 
 
 def _discarded_steps(history: JobHistory) -> Iterator[TimelineEntry]:
-    """Those that ``show_discarded_step`` has noted, such as a graph's failed node."""
+    """Yield the steps that ``show_discarded_step`` has noted, such as a graph's failed node."""
     for note in history.notes:
         if note.startswith(b'{"discarded":'):
             path, started_ms, ended_ms, status, detail = json_text.decode(note)["discarded"]
@@ -142,7 +142,7 @@ def _of_wait(job: DurableMessage, wait: Entry, until_ms: int) -> TimelineEntry:
 
 
 def _of_other_job(job: DurableMessage, first: Entry, look: _Stored | None, until_ms: int) -> TimelineEvent:
-    """One row for a child's submission and the wait for it, or for the wait for a job that is no child."""
+    """Return one row for a child's submission and the wait for it, or for the wait for a job that is no child."""
     agent, _, job_id = split_key(first.path[-1][0])
     is_child = first.kind == "job"
     kind, name = ("child", f"{agent} {job_id}") if is_child else ("wait", f"for {agent} {job_id}")
@@ -168,7 +168,7 @@ def _of_other_job(job: DurableMessage, first: Entry, look: _Stored | None, until
 
 
 def _exception_in(failure: Payload | None) -> str:
-    """The class and the text of a stored exception."""
+    """Return the class and the text of a stored exception."""
     stored = {} if failure is None else json_text.decode(failure[2])
     return abridged(": ".join(filter(None, (stored.get("name"), stored.get("text")))), MAX_ERROR_CHARS)
 
@@ -188,7 +188,7 @@ def _entry(
 
 
 def describe_wait(wait: Wait) -> str:
-    """Such as ``signal 'approval'``."""
+    """Describe a wait, as in ``signal 'approval'``."""
     if wait.kind != "job":
         return f"{wait.kind} {wait.name!r}"
     agent, _, job_id = split_key(wait.name)
@@ -196,5 +196,5 @@ def describe_wait(wait: Wait) -> str:
 
 
 def iso_time(time_ms: int) -> str:
-    """Milliseconds since 1970 in ISO 8601."""
+    """Format milliseconds since 1970 in ISO 8601."""
     return (_EPOCH + timedelta(milliseconds=min(time_ms, NEVER_MS))).isoformat(timespec="milliseconds")

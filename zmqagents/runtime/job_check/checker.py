@@ -53,7 +53,7 @@ class Group:
 
 
 class JobChecker:
-    """Only reads ``source``. The store of ``runtime`` holds each job's copy while it is replayed."""
+    """Checks the jobs in ``source``, which it only reads, by replaying copies in the store of ``runtime``."""
 
     def __init__(
         self,
@@ -118,7 +118,9 @@ class JobChecker:
         except DecodeError as error:
             findings = [JobFinding("unchecked", "damaged", f"the job is damaged, or from a newer release: {error}")]
         agent, _, job_id = split_key(key)
-        unique = {(agent_type_of(agent), one.level, one.kind, one.site): one for one in reversed(findings)}
+        unique = {
+            (agent_type_of(agent), finding.level, finding.kind, finding.site): finding for finding in reversed(findings)
+        }
         for group_key, (level, kind, text, site, is_rollback) in unique.items():
             file, line = site or (None, None)
             group = Group(level, kind, abridged(text, MAX_TEXT_CHARS), file, line, agent, job_id, is_rollback)

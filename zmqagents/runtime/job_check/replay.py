@@ -98,10 +98,10 @@ class DryRun(AttemptHandler):
         self._attempt.handler = self
         self.runner_class = _DrySteps
         self._job, self._timeout_s, self.stand_in = job, timeout_s, stand_in
-        self._reruns = [one for one in entries if one.is_rerun and len(one.path) == 1]
+        self._reruns = [entry for entry in entries if entry.is_rerun and len(entry.path) == 1]
         self.horizon = max(map(_seen_by, entries))
         """The index of the last outcome that a stored entry follows."""
-        self.missing = {(one.kind, one.path): one for one in expected_of(entries)}
+        self.missing = {(entry.kind, entry.path): entry for entry in expected_of(entries)}
         """The expected entries that the handler has not asked for yet."""
         self.passed: list[_Request] = []
         """The new steps and operations that the handler was let past."""
@@ -170,7 +170,7 @@ class DryRun(AttemptHandler):
 
     def _patience_s(self) -> float:
         """Return how long a task may need to reach the next stored entry. Code outside steps takes its time again."""
-        needed_s = next((one.elapsed_ms for one in self._ahead()), 0) / 1_000
+        needed_s = next((entry.elapsed_ms for entry in self._ahead()), 0) / 1_000
         return PAUSE_S + (needed_s if self.timers() else min(needed_s, MAX_PAUSE_S))
 
     async def _dispatch(self, running: RunningHandler, delivery: Delivery) -> NoReturn:
@@ -220,7 +220,7 @@ class DryRun(AttemptHandler):
         self._progress = max(self._progress, _seen_by(stored))
         self.missing.pop((stored.kind, stored.path), None)
         # The job may have been cut off in its patch's first step. Only the next step shows whether it is blocked.
-        precedes_patch = any(one.replaced_steps and one.index > stored.index for one in self._unasked_patches())
+        precedes_patch = any(patch.replaced_steps and patch.index > stored.index for patch in self._unasked_patches())
         if not self.missing and not precedes_patch:
             await self.park()
 
@@ -229,7 +229,7 @@ class DryRun(AttemptHandler):
         request = _Request(entry, self.site())
         self._repeated.update(_labels_if_repeated(entry))
         # Beside other tasks, it may be an old step that was running. Those tasks then reach all stored entries.
-        may_be_old = not self._job.was_suspended and not all(one.is_sequential for one in self._ahead()[:1])
+        may_be_old = not self._job.was_suspended and not all(stored.is_sequential for stored in self._ahead()[:1])
         while may_be_old and self._quiet_s < self._patience_s() and not self.is_interrupted():
             await asyncio.wait([self._has_ended], timeout=TICK_S)
         if self.is_interrupted() or entry.kind not in ("step", "note") or not self._may_pass():
@@ -239,7 +239,7 @@ class DryRun(AttemptHandler):
 
     def _may_pass(self) -> bool:
         """Return whether the code after a new step has run before, even if the step replaces a stored one."""
-        ahead = [one for one in self._ahead() if one.has_ended and not self._follows_rerun(one)]
+        ahead = [entry for entry in self._ahead() if entry.has_ended and not self._follows_rerun(entry)]
         # In a journal of release 0.3.0, it may be an old step that has failed.
         if not ahead or not ahead[0].seen:
             return False
@@ -248,12 +248,12 @@ class DryRun(AttemptHandler):
             return False
         if self._job.was_suspended and any(map(_is_open_wait, self.missing.values())):
             return True
-        unexplained = sum(_seen_by(one.entry) >= self._progress for one in self.passed)
+        unexplained = sum(_seen_by(request.entry) >= self._progress for request in self.passed)
         return unexplained < len(ahead) and ahead[unexplained].index <= self.horizon
 
     def _ahead(self) -> list[Entry]:
         """Return the missing entries that the handler has not got past."""
-        return [one for one in self.missing.values() if not one.outcome or one.index > self._progress]
+        return [entry for entry in self.missing.values() if not entry.outcome or entry.index > self._progress]
 
     # -- findings ----------------------------------------------------------------------------------------------
 
@@ -262,7 +262,7 @@ class DryRun(AttemptHandler):
         # Unless the job was suspended, a step without an entry may simply have been running.
         is_obstacle_new = self._job.was_suspended or not all(map(self._follows_rerun, self.missing.values()))
         new = [*self.passed, *([self._obstacle] if self._obstacle and is_obstacle_new else [])]
-        missing = [one for one in self.missing.values() if new or _matters_if_removed(one)]
+        missing = [stored for stored in self.missing.values() if new or _matters_if_removed(stored)]
         if not missing:
             added = (JobFinding("note", "added", f"{label_of(entry)} is new", site) for entry, site in new)
             return [*added, *self._after_stand_in]
@@ -270,7 +270,7 @@ class DryRun(AttemptHandler):
             return []
         findings = self._added_or_renamed(new, missing) if new else self._skipped(missing)
         # A patch that was decided before the first missing entry explains why this code takes another branch.
-        patch = next((one for one in self._unasked_patches() if one.index < missing[0].index), None)
+        patch = next((stored for stored in self._unasked_patches() if stored.index < missing[0].index), None)
         if patch is not None and findings[0].level == "error":
             text = f"{findings[0].text}. The job has taken the new branch of {label_of(patch)}, which this code lacks"
             findings[0] = findings[0]._replace(text=text, is_rollback=True)
@@ -293,13 +293,13 @@ class DryRun(AttemptHandler):
     def _added_or_renamed(self, new: list[_Request], missing: list[Entry]) -> list[JobFinding]:
         """Return the findings of a replay that has both new and missing entries."""
         stored = label_of(missing[0])
-        entry, site = next((one for one in new if _seen_by(one.entry) >= _seen_by(missing[0])), new[-1])
+        entry, site = next((request for request in new if _seen_by(request.entry) >= _seen_by(missing[0])), new[-1])
         label = label_of(entry)
         if not missing[0].seen:
             text = f"{label} is new, or else release 0.3.0 has not stored it, as it stores no failure"
             return [JobFinding("unchecked", "old_journal", text, site)]
         # Every stored step was reached, so no new step can be a renamed one.
-        lacks_only_waits = all(one.kind in _WAITS for one in missing)
+        lacks_only_waits = all(unreached.kind in _WAITS for unreached in missing)
         if lacks_only_waits and new[-1].entry.kind not in _WAITS and not self._job.is_cleaning_up:
             text = f"{label} is new, and would run before {stored} or in its place"
             return [JobFinding("note", "before_wait", text, site), *self._after_stand_in]
@@ -325,21 +325,21 @@ class DryRun(AttemptHandler):
     def _follows_rerun(self, entry: Entry) -> bool:
         """Return whether the entry followed a failure that was released, so that unchanged code may not reach it."""
         return any(
-            (one.index if one.replaces is None else one.replaces) <= _seen_by(entry)
-            and entry.index < (one.released or one.index)
-            for one in self._reruns
+            (rerun.index if rerun.replaces is None else rerun.replaces) <= _seen_by(entry)
+            and entry.index < (rerun.released or rerun.index)
+            for rerun in self._reruns
         )
 
     @override
-    def warn(self, doubt: WarningKind, name: str, site: Site | None = None) -> None:
+    def warn(self, warning: WarningKind, name: str, site: Site | None = None) -> None:
         """Turn a warning of the audit into a finding. As in a job, each line gets one of each kind."""
-        site, kind, text = site or self.site(), doubt.name.lower(), doubt.about(name, "").text
-        level: Level = "error" if doubt in _BREAKING else "note"
-        if doubt in _CHANGED_ARGUMENTS:
+        site, kind, text = site or self.site(), warning.name.lower(), warning.about(name, "").text
+        level: Level = "error" if warning in _BREAKING else "note"
+        if warning in _CHANGED_ARGUMENTS:
             self._changed.setdefault((kind, site), set()).add(name)
-        if self.is_interrupted() or any((one.kind, one.site) == (kind, site) for one in self.findings):
+        if self.is_interrupted() or any((finding.kind, finding.site) == (kind, site) for finding in self.findings):
             return
-        if any(one.text.startswith(text) for one in self._job.warnings):  # its line may have moved
+        if any(stored.text.startswith(text) for stored in self._job.warnings):  # its line may have moved
             self.findings.append(JobFinding("note", kind, f"the job already has this warning: {text}", site))
         elif self.passed:
             text += f". The cause may be the result of {label_of(self.passed[-1].entry)}, which is new"
@@ -396,7 +396,7 @@ class _DrySteps(StepRunner):
             if stored.kind == "result" and error is None:
                 self.codec.decode(result, response=True)
         elif stored.kind == "signal" and not count and self.journal.mailbox is not None:
-            for signal in (one for one in self.journal.mailbox.signals if one.name == name):
+            for signal in (sent for sent in self.journal.mailbox.signals if sent.name == name):
                 self.codec.decode(signal.value, response=True)
 
     @override
@@ -438,7 +438,7 @@ class _DryIdentities(Identities):
 
 
 _NEW = Entry("step", (("", 0),), 0, outcome="done", index=-1)
-"""Takes the place of the stored entry that a new step lacks."""
+"""The placeholder for the stored entry that a new step lacks."""
 
 
 def _seen_by(entry: Entry) -> int:

@@ -36,4 +36,4 @@ class StandInResult:
 
 
 STAND_INS = (None, StandInResult(_is_true=False), StandInResult(_is_true=True))
-"""Each gets a replay of its own, until a replay reaches every stored step."""
+"""The results to try for a new step. Each gets a replay of its own, until a replay reaches every stored step."""

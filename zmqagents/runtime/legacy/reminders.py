@@ -68,18 +68,26 @@ class ReminderRow(msgspec.Struct, array_like=True):
     tries: int = 0
 
     @classmethod
-    def of(cls, one: DurableMessage) -> ReminderRow:
-        """The row of a reminder that has its body."""
-        payload = decode_body(one.body or b"").message
-        return cls(one.agent, one.id, one.place_ms, one.every_ms, *payload, one.planned_ms, one.failures)
+    def of(cls, reminder: DurableMessage) -> ReminderRow:
+        """Return the row of a reminder that has its body."""
+        payload = decode_body(reminder.body or b"").message
+        return cls(
+            reminder.agent,
+            reminder.id,
+            reminder.place_ms,
+            reminder.every_ms,
+            *payload,
+            reminder.planned_ms,
+            reminder.failures,
+        )
 
     @property
     def message(self) -> Payload:
-        """What the agent gets."""
+        """The payload that the agent receives."""
         return self.type_name, self.content_type, self.payload
 
     def reminder(self) -> DurableMessage:
-        """The row's reminder as a durable message."""
+        """Return the row's reminder as a durable message."""
         created_us = min(max(self.planned_ms, 0), LATEST_MS) * 1_000
         reminder = new_reminder(
             self.agent, self.name, Body(self.message), created_us=created_us, due_ms=self.due_ms, every_ms=self.every_ms
@@ -89,7 +97,7 @@ class ReminderRow(msgspec.Struct, array_like=True):
 
 class _RowWithHeader(ReminderRow, array_like=True):
     header: DurableMessage | None = None
-    """Release 0.1.0 ignores it, and drops it when it rewrites the row."""
+    """The reminder's full header. Release 0.1.0 ignores it, and drops it when it rewrites the row."""
 
 
 encode = msgspec.msgpack.encode
@@ -112,10 +120,10 @@ class ReminderRows(MessageStore):
         self._store = store
         self._headers: dict[str, DurableMessage] = {}
         self._positions: dict[str, list[Position]] = {}
-        """Sorted, by agent type."""
+        """The sorted positions of each agent type's reminders."""
 
     async def get(self, key: str) -> DurableMessage | None:
-        """See ``MessageStore``."""
+        """Read, index and return the reminder with this key, or None if there is none."""
         name = _row_key(key)
         rows = await self._store.rows(name, "", 1)
         return self.observe(key, _read(rows[0]) if rows and rows[0].key == name else None)
@@ -132,7 +140,7 @@ class ReminderRows(MessageStore):
             self.observe(key, None)
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """See ``MessageStore``."""
+        """Replace or delete a reminder, unless its version has changed."""
         return await self._write_row(old.key, old.version, new)
 
     async def _write_row(self, key: str, expected: int | None, new: DurableMessage | None) -> Swap:
@@ -149,7 +157,7 @@ class ReminderRows(MessageStore):
                 return Swap(True, self.observe(key, _read(row._replace(value=value))))
 
     async def pending(self, agent_type: str, after: Position, size: int) -> Page:
-        """See ``MessageStore``. It returns what has been indexed."""
+        """Return a page of a type's indexed reminders, by due time."""
         positions = self._positions.get(agent_type, [])
         first = bisect_right(positions, after)
         page = positions[first : first + size]
@@ -166,7 +174,7 @@ class ReminderRows(MessageStore):
         return message
 
     async def with_row_prefix(self, prefix: str) -> AsyncIterator[list[DurableMessage]]:
-        """The reminders whose rows' keys have this prefix, a page at a time."""
+        """Yield the reminders whose rows' keys have this prefix, a page at a time."""
         async for rows in by_prefix(self._store.rows, prefix):
             yield [message for message in map(_read, rows) if message is not None]
 
@@ -190,7 +198,10 @@ def _row_key(key: str) -> str:
 
 
 def _read(row: Row) -> DurableMessage | None:
-    """The reminder in a row. Its version is a digest of the value, since that of the row changes with every claim."""
+    """Return the reminder in a row.
+
+    Its version is a digest of the value, since that of the row changes with every claim.
+    """
     if not row.value:
         return None
     version = int.from_bytes(hashlib.blake2b(row.value, digest_size=6).digest(), "big")
@@ -207,7 +218,7 @@ def _read(row: Row) -> DurableMessage | None:
 
 
 async def send_as_call(client: RpcClient, codec: Codec, handler: RunningHandler, delivery: Delivery) -> Outcome:
-    """Stands in for the dispatcher of a host that can't make attempts. That host deduplicates by message id."""
+    """Send a reminder as a plain call, to a host that can't make attempts. That host deduplicates by message id."""
     failure = Status.UNREADABLE
     try:
         message = codec.decode(delivery.payload)  # type: ignore[arg-type]  # a stored message has one
@@ -232,7 +243,7 @@ class RowScheduler(Scheduler):
         self.backlogs = None
 
     def queue(self, agent_type: str) -> DueQueue:
-        """See ``Scheduler``."""
+        """Return a type's queue, and make sure that rows are swept."""
         self._housekeeper.add(Chore("sweep of rows", self.limits.sweep_s, self._sweep))
         return super().queue(agent_type)
 
@@ -241,11 +252,17 @@ class RowScheduler(Scheduler):
             queue.reader.sweep(None, is_leader=False, interval_ms=int(self.limits.sweep_s * 1_000))
 
     async def announce(self, message: DurableMessage) -> None:
-        """No operation tells another home of a row. It reads them all when it takes the type over."""
+        """Schedule a written row in this process only.
+
+        No operation tells another home of a row. It reads them all when it takes the type over.
+        """
         self.written(message)
 
     async def deliver(self, storage: MessageStore, key: str, message: DurableMessage | None) -> DurableMessage | None:
-        """See ``Owner``. The attempt may have run in another process, whose write the index lacks."""
+        """Deliver a reminder and index the result.
+
+        The attempt may have run in another process, whose write the index lacks.
+        """
         return self._rows.observe(key, await super().deliver(storage, key, message))
 
 
@@ -267,7 +284,7 @@ class RowReminders:
         """The types of which this process is home to no row."""
 
     async def scheduler_for(self, agent: AgentKey, name: str) -> Scheduler:
-        """See ``LegacyReminders``."""
+        """Return the scheduler for a reminder, after migrating or deleting its copy in the other format."""
         agent_type = agent_type_of(agent)
         key = key_of(agent, Kind.REMINDER, name)
         if (records := self._records_for(agent_type)) is None:
@@ -280,26 +297,26 @@ class RowReminders:
         return records
 
     async def of(self, agent: AgentKey) -> list[DurableMessage]:
-        """See ``LegacyReminders``."""
+        """Return an agent's reminders that are stored as rows."""
         pages = self._rows.with_row_prefix(reminder_row_of(agent, ""))
-        return [one async for page in pages for one in page if one.agent == agent]
+        return [reminder async for page in pages for reminder in page if reminder.agent == agent]
 
     def deleted(self, agent: AgentKey, names: list[str]) -> None:
-        """See ``LegacyReminders``."""
+        """Remove an agent's deleted reminders from the index."""
         for name in names:
             self._rows.observe(key_of(agent, Kind.REMINDER, name), None)
 
     def _records_for(self, agent_type: str) -> Scheduler | None:
-        """None if the type's reminders have to be rows."""
+        """Return the scheduler of records, or None if the type's reminders have to be rows."""
         return None if self._view.needs_reminder_rows(agent_type) else self._records
 
     async def take_over(self, agent_type: str) -> None:
-        """See ``LegacyReminders``."""
+        """Schedule or migrate a type's reminders after its hosts have changed."""
         self._migrated.discard(agent_type)
         records = self._records_for(agent_type)
         has_rows = False
         async for page in self._rows.with_row_prefix(f"{REMINDER_ROWS}{agent_type}/"):
-            ours = {one.key: one for one in page if self.scheduler.is_home(one.agent)}
+            ours = {reminder.key: reminder for reminder in page if self.scheduler.is_home(reminder.agent)}
             # Those that are running or have just changed stay rows, until the next change of hosts.
             remaining = list(ours) if records is None else await self._rows.migrate(list(ours), records.storage)
             for key in remaining:
@@ -315,13 +332,16 @@ class RowReminders:
             await self._hand_back(agent_type, self._records.storage)
 
     async def _hand_back(self, agent_type: str, records: MessageStore) -> None:
-        """A host that reads only rows has joined after a migration: one host sets each reminder again, at its home."""
+        """Move a type's reminders back to rows, since a host that reads only rows has joined.
+
+        One host sets each reminder again, at its home.
+        """
         newer = (host for host in self._view.hosts(agent_type) if not self._view.lacks_jobs(host))
         if self._view.own != min(newer, default=None):
             return
         async for page in records.in_queue(queue_of(agent_type)):
             # No row can hold a cron schedule.
-            for key in (one.key for one in page if one.kind is Kind.REMINDER and one.cron is None):
+            for key in (message.key for message in page if message.kind is Kind.REMINDER and message.cron is None):
                 reminder = await records.get(key)
                 if reminder is None or not self._view.needs_reminder_rows(agent_type):
                     continue
@@ -334,8 +354,10 @@ class RowReminders:
                 if self._view.needs_reminder_rows(agent_type):
                     await records.delete([key])
 
-    async def _set_again(self, one: DurableMessage) -> None:
-        in_ms = one.due_ms - self._rows.clock.now_ms()
-        body = decode_body(one.body or b"")
-        request = RemindRequest(one.agent, one.id, in_ms, one.every_ms, *body.message, request_id=body.submitter)
-        await self._operations.ask(await self._view.home_of(one.agent), REMIND, request, timeout_s=RESPONSE_S)
+    async def _set_again(self, reminder: DurableMessage) -> None:
+        in_ms = reminder.due_ms - self._rows.clock.now_ms()
+        body = decode_body(reminder.body or b"")
+        request = RemindRequest(
+            reminder.agent, reminder.id, in_ms, reminder.every_ms, *body.message, request_id=body.submitter
+        )
+        await self._operations.ask(await self._view.home_of(reminder.agent), REMIND, request, timeout_s=RESPONSE_S)
