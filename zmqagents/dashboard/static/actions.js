@@ -33,7 +33,7 @@ export class Actions {
     return this.page.cluster.allowsActions;
   }
 
-  // For a job, a reminder or a dead letter.
+  // The buttons of a job, a reminder or a dead letter.
   messageButtons(message, store) {
     if (!this.isAllowed || message.cleaning_up) return "";
     // The user has stopped this turn, and the conversation may have kept it. It continues with a new one.
@@ -105,7 +105,7 @@ export class Actions {
     ));
   }
 
-  // `decision` is true, false, or null for an answer that the operator types.
+  // Opens the dialog for a request. `decision` is true, false, or null for an answer that the operator types.
   answer(title, decision, request, store) {
     const takesReason = decision === false && request.kind === "approval";
     const fields = html`<p><code>${request.agent}</code>${request.user ? `, for ${request.user}` : ""}</p>${requestText(request)}

@@ -21,7 +21,7 @@ export function merge(into, histogram) {
   for (const [us, count] of histogram) into.set(us, (into.get(us) ?? 0) + count);
 }
 
-// By nearest rank, in seconds: never above the slowest. null if the histogram is empty.
+// A percentile by nearest rank, in seconds, so never above the slowest duration. null if the histogram is empty.
 export function percentile(histogram, percent) {
   const total = [...histogram.values()].reduce((sum, count) => sum + count, 0);
   let seen = 0;

@@ -12,12 +12,12 @@ const UNHOSTED_MS = 15_000; // a restart leaves a type without a host for a mome
 // A search that has stopped early gives a lower bound.
 const amount = (listing, noun) => `${listing.next ? "At least " : ""}${plural(listing.count, noun)}`;
 
-// See Cluster.diagnose.
+// The findings from the store's summary; see Cluster.diagnose.
 export function storedFindings({ data, error }) {
   if (error) return [{ level: "bad", title: "Stored work is unknown:", text: error }];
   if (!data?.summary) return [];
   const { dead, failed, approvals, retrying, blocked, due_since: dueSince } = data.summary;
-  const latest = ({ messages: [one] }) => `${one.agent}, ${ago(one.changed ?? one.submitted)}: ${one.last_error}`;
+  const latest = ({ messages: [message] }) => `${message.agent}, ${ago(message.changed ?? message.submitted)}: ${message.last_error}`;
   const found = [];
   if (dead.count) found.push({ level: "bad", link: listLink("dead"), title: `${amount(dead, "dead letter")}:`, text: latest(dead) });
   if (failed.count) found.push({ level: "bad", link: listLink("runs", { state: "failed" }), title: `${amount(failed, "failed run")}:`, text: latest(failed) });
@@ -40,10 +40,10 @@ export function calmText({ data }) {
 }
 
 export function requestCards(requests, buttonsOf) {
-  return requests.map((one) => html`<article class="request">
-    <div>${requestText(one)}<p class="calm">${one.job ? html`<a href=${linkTo(one.agent, one.job)}>${one.agent} ${one.job}</a>` : agentLink(one.agent)}
-      ${one.user ? `· for ${one.user}` : ""} ${one.approvers ? `· approvers: ${one.approvers}` : ""} ${one.created ? html`· asked ${moment(one.created)}` : ""}</p></div>
-    <div class="buttons">${buttonsOf(one)}</div></article>`);
+  return requests.map((request) => html`<article class="request">
+    <div>${requestText(request)}<p class="calm">${request.job ? html`<a href=${linkTo(request.agent, request.job)}>${request.agent} ${request.job}</a>` : agentLink(request.agent)}
+      ${request.user ? `· for ${request.user}` : ""} ${request.approvers ? `· approvers: ${request.approvers}` : ""} ${request.created ? html`· asked ${moment(request.created)}` : ""}</p></div>
+    <div class="buttons">${buttonsOf(request)}</div></article>`);
 }
 
 export class List {
@@ -82,7 +82,7 @@ export class List {
   body() {
     const { data, error } = this.resource;
     const { state, prefix, text, user } = this.filters;
-    const chip = (one) => html`<a href=${listLink("runs", { state: one, prefix, text, user })} aria-current=${one === state}>${one || "all"}</a>`;
+    const chip = (choice) => html`<a href=${listLink("runs", { state: choice, prefix, text, user })} aria-current=${choice === state}>${choice || "all"}</a>`;
     return html`${problem(error)}<main><section class="full list">
       <div class="filters">${this.subject === "runs" ? html`<div class="chips">${STATES.map(chip)}</div>` : html`<h2>${LISTS[this.subject]}</h2>`}
         <form @submit=${(event) => this.filter(event)}>
@@ -92,7 +92,7 @@ export class List {
       ${data ? this.results(data) : empty(error ? "Unknown." : "Loading…")}</section></main>`;
   }
 
-  // The first few, as a section of another view.
+  // The first few items, as a section of another view.
   preview() {
     const { listing, store } = this.resource.data ?? {};
     const title = this.filters.state === "failed" ? "Failed runs" : LISTS[this.subject];
@@ -113,23 +113,23 @@ export class List {
 
   matches(listing, store, none) {
     if (!listing.count) return empty(listing.next ? "No match in this part of the store, but the search has not reached the end." : none);
-    return this.subject === "approvals" ? requestCards(listing.requests, (one) => this.page.actions.requestButtons(one, store)) : this.table(listing.messages, store);
+    return this.subject === "approvals" ? requestCards(listing.requests, (request) => this.page.actions.requestButtons(request, store)) : this.table(listing.messages, store);
   }
 
   table(messages, store) {
-    const names = (one) => html`<td class="id lead"><a href=${linkTo(one.agent, one.id)} title=${one.id}>${one.id}</a></td><td class="id">${agentLink(one.agent)}</td><td>${one.message_type}</td>`;
+    const names = (message) => html`<td class="id lead"><a href=${linkTo(message.agent, message.id)} title=${message.id}>${message.id}</a></td><td class="id">${agentLink(message.agent)}</td><td>${message.message_type}</td>`;
     const note = (text) => html`<td class="note" title=${text}>${text}</td>`;
     if (this.subject === "schedules") {
-      const row = (one) => html`<tr>${names(one)}<td>${repetitionOf(one) || "once"}</td>
-        <td>${one.state === "running" ? badge("running") : one.due && html`${new Date(one.due).toLocaleString("sv")} <small>${ago(one.due)}</small>`}</td>${note(one.last_error ?? "")}
-        <td class="buttons">${this.page.actions.messageButtons(one, store)}</td></tr>`;
+      const row = (message) => html`<tr>${names(message)}<td>${repetitionOf(message) || "once"}</td>
+        <td>${message.state === "running" ? badge("running") : message.due && html`${new Date(message.due).toLocaleString("sv")} <small>${ago(message.due)}</small>`}</td>${note(message.last_error ?? "")}
+        <td class="buttons">${this.page.actions.messageButtons(message, store)}</td></tr>`;
       return table("rows", ["Name", "agent", "message", "repeats", "next, in your time zone", "last error", ""], messages.map(row));
     }
     const isDead = this.subject === "dead";
-    const hasUsers = messages.some((one) => one.user);
-    const row = (one) => html`<tr>${runCell(one)}${hasUsers ? html`<td class="id">${userLink(one.user)}</td>` : ""}<td class="id">${agentLink(one.agent)}</td><td>${isDead ? one.kind : badge(stateOf(one))}${warningMark(one)}</td>
-      ${isDead ? "" : costCells(one)}<td>${moment(one.changed ?? one.submitted)}</td>
-      <td class="buttons">${this.page.actions.messageButtons(one, store)}</td></tr>`;
+    const hasUsers = messages.some((message) => message.user);
+    const row = (message) => html`<tr>${runCell(message)}${hasUsers ? html`<td class="id">${userLink(message.user)}</td>` : ""}<td class="id">${agentLink(message.agent)}</td><td>${isDead ? message.kind : badge(stateOf(message))}${warningMark(message)}</td>
+      ${isDead ? "" : costCells(message)}<td>${moment(message.changed ?? message.submitted)}</td>
+      <td class="buttons">${this.page.actions.messageButtons(message, store)}</td></tr>`;
     return table("rows runs", ["Message", ...(hasUsers ? ["user"] : []), "agent", ...(isDead ? ["kind"] : ["state", "duration", "tokens"]), "changed", ""], messages.map(row));
   }
 }

@@ -121,11 +121,11 @@ class Process {
     });
   }
 
-  // See Cluster.diagnose.
+  // The findings about this process; see Cluster.diagnose.
   diagnose() {
     const found = [];
     const warn = (kind, weight, title, text) => found.push({ level: "warn", kind, weight, title, text });
-    const held = (this.stats?.held ?? []).filter((one) => this.stats.now_ms - one.last_ms < RETAINED_MS).sort((a, b) => b.last_ms - a.last_ms);
+    const held = (this.stats?.held ?? []).filter((stall) => this.stats.now_ms - stall.last_ms < RETAINED_MS).sort((a, b) => b.last_ms - a.last_ms);
     if (this.isBusy) {
       const lateS = Math.max(this.lateS, this.presentLagS);
       const late = lateS > LATE_S ? `its event loop lags by ${duration(lateS)}, so all its agents wait` : "it has missed heartbeats";
@@ -133,14 +133,14 @@ class Process {
       const why = last ? ` ${last.handler} blocked it at ${last.place}: use an async API or a thread.` : "";
       warn("busy", lateS, `${this.name} is blocked:`, `${late}.${why}`);
     }
-    for (const one of held) warn("held", one.longest_s, `${one.handler} blocked the event loop of ${this.name} for ${duration(one.longest_s)}:`, `at ${one.place}. Use an async API or a thread.`);
+    for (const stall of held) warn("held", stall.longest_s, `${stall.handler} blocked the event loop of ${this.name} for ${duration(stall.longest_s)}:`, `at ${stall.place}. Use an async API or a thread.`);
     found.push(...this.hungHandlers());
     if (this.state === "draining") {
       found.push({ level: "info", kind: "draining", weight: this.runningCount, title: `${this.name} is draining:`, text: `${plural(this.runningCount, "handler")} running, ${plural(this.agents, "agent")} left.` });
     }
-    for (const one of this.stats?.waiting ?? []) {
-      if (one.why === "host" && one.to) warn("host", one.count, `${count(one.count)} messages wait for ${one.to}:`, `no process hosts it now, or it is migrating. They are queued on ${this.name}.`);
-      if (one.why === "room" && one.count > 100) warn("room", one.count, `${count(one.count)} messages wait for ${one.process}:`, `it is at capacity. They are queued on ${this.name}.`);
+    for (const queue of this.stats?.waiting ?? []) {
+      if (queue.why === "host" && queue.to) warn("host", queue.count, `${count(queue.count)} messages wait for ${queue.to}:`, `no process hosts it now, or it is migrating. They are queued on ${this.name}.`);
+      if (queue.why === "room" && queue.count > 100) warn("room", queue.count, `${count(queue.count)} messages wait for ${queue.process}:`, `it is at capacity. They are queued on ${this.name}.`);
     }
     return found;
   }
@@ -182,9 +182,9 @@ export class Cluster {
       this.gone.push({ name: process.name, atMs: sample.at_ms });
     }
     const names = new Set([...this.processes.values()].map((process) => process.name));
-    this.gone = this.gone.filter((one) => (!names.size || sample.at_ms - one.atMs < RETAINED_MS) && !names.has(one.name));
+    this.gone = this.gone.filter((departed) => (!names.size || sample.at_ms - departed.atMs < RETAINED_MS) && !names.has(departed.name));
     this.runs = this.runs.filter((run) => run.from + 1_000 * run.seconds > sample.at_ms - RETAINED_MS).slice(-MAX_RUNS);
-    this.labels = labels([...names, ...this.gone.map((one) => one.name)], LABEL_CHARS);
+    this.labels = labels([...names, ...this.gone.map((departed) => departed.name)], LABEL_CHARS);
     this.sum();
     this.extendCurves();
     this.findings = this.diagnose();
@@ -235,9 +235,9 @@ export class Cluster {
         edges.set(key, edge);
       }
       for (const row of process.called) merge(total.callerLatencies, row.latencies);
-      for (const one of process.stats?.waiting ?? []) {
-        total.waiting += one.count;
-        if (one.to) type(one.to).waiting += one.count;
+      for (const queue of process.stats?.waiting ?? []) {
+        total.waiting += queue.count;
+        if (queue.to) type(queue.to).waiting += queue.count;
       }
     }
     this.queues = queuesOf(this.processes.values());
@@ -315,8 +315,8 @@ export class Cluster {
       if (causes.get(type).length) continue; // it passes on what others fail with
       const part = type.failed / type.count;
       const callers = new Set([type]);
-      for (const one of callers) for (const [caller, of] of causes) if (of.includes(one)) callers.add(caller);
-      const also = [...callers].slice(1).map((one) => one.name);
+      for (const callee of callers) for (const [caller, of] of causes) if (of.includes(callee)) callers.add(caller);
+      const also = [...callers].slice(1).map((caller) => caller.name);
       const [error, times] = commonest(type.errors);
       const [process, there] = commonest(type.failedOn);
       const nearly = there / type.failed > 0.8 && type.processes.size > 1 ? `, nearly all on ${process}` : "";
@@ -325,9 +325,9 @@ export class Cluster {
     }
     for (const process of this.processes.values()) found.push(...process.diagnose());
     found.push(...this.queues.flatMap(alertsOf), ...this.hostFindings());
-    for (const one of this.gone) {
-      const seconds = Math.round((this.atMs - one.atMs) / 1_000);
-      found.push({ level: "info", kind: "gone", weight: one.atMs, title: `${one.name} left the cluster`, text: `${seconds < 120 ? `${seconds} s` : duration(seconds)} ago.` });
+    for (const departed of this.gone) {
+      const seconds = Math.round((this.atMs - departed.atMs) / 1_000);
+      found.push({ level: "info", kind: "gone", weight: departed.atMs, title: `${departed.name} left the cluster`, text: `${seconds < 120 ? `${seconds} s` : duration(seconds)} ago.` });
     }
     const lost = new Map();
     for (const process of this.processes.values()) {
@@ -339,9 +339,9 @@ export class Cluster {
     }
     for (const [topic, letters] of lost) found.push({ level: "warn", kind: "lost", weight: letters, title: `Events of topic ${topic} are undeliverable:`, text: `${count(letters)} in the last ${WINDOW_MS / 1_000} s.` });
     const kinds = new Map();
-    for (const one of found.sort((a, b) => b.weight - a.weight)) {
-      add(kinds, one.kind, 1);
-      one.place = kinds.get(one.kind);
+    for (const finding of found.sort((a, b) => b.weight - a.weight)) {
+      add(kinds, finding.kind, 1);
+      finding.place = kinds.get(finding.kind);
     }
     const order = { bad: 0, warn: 1, info: 2 };
     return found.sort((a, b) => order[a.level] - order[b.level] || a.place - b.place);
@@ -350,9 +350,9 @@ export class Cluster {
   // Splits, lost stores and older releases. Processes with the same problem share one finding.
   hostFindings() {
     const found = new Map();
-    const report = (process, level, kind, [one, many], text) => {
+    const report = (process, level, kind, [singular, many], text) => {
       const names = [...(found.get(kind + text)?.names ?? []), process.name];
-      const title = names.length === 1 ? `${names[0]} ${one}:` : `${names.length > 2 ? `${names[0]} and ${names.length - 1} more` : names.join(" and ")} ${many}:`;
+      const title = names.length === 1 ? `${names[0]} ${singular}:` : `${names.length > 2 ? `${names[0]} and ${names.length - 1} more` : names.join(" and ")} ${many}:`;
       found.set(kind + text, { level, kind, weight: names.length, title, text, names });
     };
     for (const process of this.processes.values()) {
@@ -361,7 +361,7 @@ export class Cluster {
       if (withdrawn.length) report(process, "bad", "store", ["has lost the store", "have lost the store"], `withdrawn from ${withdrawn.join(", ")} until it is reachable again.`);
       else if (stats?.store_reachable === false) report(process, "bad", "store", ["has lost the store", "have lost the store"], "persisted agents and jobs wait until it is reachable again.");
       for (const other of new Set(Object.values(stats?.yields_to ?? {}))) {
-        report(process, "bad", "ceded", ["leaves stored work alone", "leave stored work alone"], `see zmqagents state claim. Cluster ${other} owns the store.`);
+        report(process, "bad", "foreign-store", ["leaves stored work alone", "leave stored work alone"], `see zmqagents state claim. Cluster ${other} owns the store.`);
       }
       for (const [type, other] of Object.entries(stats?.shares_with ?? {})) {
         report(process, "bad", "shared", ["shares its store", "share their store"], `name the owner with zmqagents state claim. Cluster ${other} hosts ${type} too, and needs a store of its own.`);
@@ -394,7 +394,7 @@ export class Cluster {
     chain.sort((a, b) => a.from - b.from);
     const placed = [];
     const place = (run, depth) => {
-      if (placed.some((one) => one.run === run)) return;
+      if (placed.some((row) => row.run === run)) return;
       placed.push({ run, depth });
       const end = run.from + 1_000 * run.seconds;
       for (const next of chain) if (next !== run && next.sender === run.agent && next.from >= run.from - 5 && next.from <= end + 5) place(next, depth + 1);

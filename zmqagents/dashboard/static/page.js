@@ -79,19 +79,19 @@ export class Page {
   // The URL's fragment selects a list, an agent or a job; without one, the page shows the cluster.
   navigate() {
     const query = new URLSearchParams(location.hash.slice(1));
-    this.view?.resources.forEach((one) => one.stop());
+    this.view?.resources.forEach((resource) => resource.stop());
     this.list = Object.hasOwn(LISTS, query.get("list")) ? query.get("list") : null;
     this.view = this.list ? new List(this, query) : query.get("agent") ? new Details(this, query) : null;
   }
 
   refresh() {
-    for (const one of [this.summary, ...(this.view?.resources ?? [])]) one.refresh();
+    for (const resource of [this.summary, ...(this.view?.resources ?? [])]) resource.refresh();
   }
 
-  // Most urgent first; within a level, what is stored comes before what is passing.
+  // All findings, most urgent first. Within a level, stored problems come before transient ones.
   get allFindings() {
     // Hosts count blocked messages late and without the reason, so their count only stands in for the store's.
-    const live = this.cluster.findings.filter((one) => one.kind !== "blocked" || !this.summary.data?.summary?.blocked);
+    const live = this.cluster.findings.filter((finding) => finding.kind !== "blocked" || !this.summary.data?.summary?.blocked);
     const found = [...storedFindings(this.summary), ...live];
     return found.sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
   }
@@ -145,7 +145,7 @@ export class Page {
   head() {
     const { cluster } = this;
     const agents = [...cluster.processes.values()].reduce((sum, process) => sum + process.agents, 0);
-    document.title = `${cluster.name || "zmqagents"}${this.allFindings.some((one) => one.level === "bad") ? " ⚠" : ""}`;
+    document.title = `${cluster.name || "zmqagents"}${this.allFindings.some((finding) => finding.level === "bad") ? " ⚠" : ""}`;
     const hosts = cluster.hosts > 1 ? ` on ${cluster.hosts} hosts` : "";
     return html`<header>
       <img src="static/icon.svg" alt="" width="26" height="26"><h1>${cluster.name || "zmqagents"}</h1>
@@ -159,7 +159,7 @@ export class Page {
   findings() {
     const found = this.allFindings;
     const all = found.length > SHOWN_FINDINGS || this.isOpen ? html`<button aria-expanded=${this.isOpen} @click=${() => { this.isOpen = !this.isOpen; this.redraw(); }}>${this.isOpen ? "Show less" : `Show all ${found.length}`}</button>` : "";
-    return html`<div class="findings ${this.isOpen ? "open" : ""}"><div role="status">${found.length ? found.slice(0, this.isOpen ? undefined : SHOWN_FINDINGS).map((one) => html`<p class=${one.level} title="${one.title} ${one.text}"><span><b>${one.link || one.agent ? html`<a href=${one.link ?? linkTo(one.agent)}>${one.title}</a>` : one.title}</b> ${one.text}</span></p>`) : html`<p class="calm">${calmText(this.summary)}</p>`}</div>${all}</div>`;
+    return html`<div class="findings ${this.isOpen ? "open" : ""}"><div role="status">${found.length ? found.slice(0, this.isOpen ? undefined : SHOWN_FINDINGS).map((finding) => html`<p class=${finding.level} title="${finding.title} ${finding.text}"><span><b>${finding.link || finding.agent ? html`<a href=${finding.link ?? linkTo(finding.agent)}>${finding.title}</a>` : finding.title}</b> ${finding.text}</span></p>`) : html`<p class="calm">${calmText(this.summary)}</p>`}</div>${all}</div>`;
   }
 
   tiles() {

@@ -14,7 +14,7 @@ export function queuesOf(processes) {
   };
   for (const process of processes) {
     for (const now of process.stats?.queues ?? []) {
-      const before = process.samples[0].queues?.find((one) => one.to === now.to);
+      const before = process.samples[0].queues?.find((earlier) => earlier.to === now.to);
       const sum = queue(now.to);
       sum.depth += now.depth;
       sum.running += now.running;
@@ -34,7 +34,7 @@ export function queuesOf(processes) {
   return [...queues.values()].sort((a, b) => a.name.localeCompare(b.name));
 }
 
-// See Cluster.diagnose.
+// The findings about queues; see Cluster.diagnose.
 export function alertsOf({ name, depth, oldestS, refused, jobs, oldestJobS, blocked }) {
   const alerts = [];
   const warn = (kind, weight, title, text) => alerts.push({ level: "warn", kind, weight, title, text, agent: name });

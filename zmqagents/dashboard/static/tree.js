@@ -26,19 +26,19 @@ const isNode = (node) => isGenerated(node) && NODE.test(node.name);
 // A graph's nodes are top-level steps, whose names begin with those of the enclosing nodes.
 function pathOf({ path, name }, inTurn) {
   const [first, ...inner] = path?.length ? path : [name];
-  return inTurn ? [...first.split(AFTER_NODE), ...inner].map((one) => one.replace(REVISION, "").replace(RERUN, "")) : [first, ...inner];
+  return inTurn ? [...first.split(AFTER_NODE), ...inner].map((part) => part.replace(REVISION, "").replace(RERUN, "")) : [first, ...inner];
 }
 
 function nest(entries, inTurn) {
   const root = groupOf("");
   const placed = entries.map((entry) => [entry, pathOf(entry, inTurn && !entry.child)]);
   // A step and its first child can start within one millisecond.
-  placed.sort(([one, path], [other, otherPath]) => startOf(one) - startOf(other) || path.length - otherPath.length);
+  placed.sort(([entry, path], [other, otherPath]) => startOf(entry) - startOf(other) || path.length - otherPath.length);
   for (const [entry, path] of placed) {
     let node = root;
     for (const [depth, name] of path.entries()) {
       // An enclosing step that a crash has cut off has no entry, or one that starts after its first children.
-      let child = node.children.findLast((one) => one.name === name && (one.entry?.kind ?? "step") === "step");
+      let child = node.children.findLast((sibling) => sibling.name === name && (sibling.entry?.kind ?? "step") === "step");
       const isOwn = depth === path.length - 1;
       if (!child || (isOwn && (child.entry || entry.kind !== "step"))) node.children.push((child = groupOf(name)));
       node = child;
@@ -71,17 +71,17 @@ function complete(node, key, inTurn) {
     complete(child, `${key}\n${child.name} ${uses.get(child.name)}`, inTurn);
   }
   // A step that a crash has cut off belongs to the attempt that finished it. Subgraphs stay in the order of their calls.
-  if (!children.some((one) => one.isSubgraph)) children.sort((one, other) => one.from - other.from);
+  if (!children.some((child) => child.isSubgraph)) children.sort((child, other) => child.from - other.from);
   const isOfAdapter = inTurn && isGenerated(node);
   const isDone = entry?.status === "done";
   return Object.assign(node, {
     key,
     isOfAdapter,
     label: isOfAdapter ? labelOf(node.name) : node.name,
-    from: entry ? startOf(entry) : Math.min(...children.map((one) => one.from)),
-    to: entry ? endOf(entry) : Math.max(...children.map((one) => one.to)),
-    size: children.reduce((sum, one) => sum + one.size + (one.entry ? 1 : 0), 0),
-    isUnfinished: UNFINISHED.test(entry?.status ?? "") || (!isDone && children.some((one) => one.isUnfinished)),
+    from: entry ? startOf(entry) : Math.min(...children.map((child) => child.from)),
+    to: entry ? endOf(entry) : Math.max(...children.map((child) => child.to)),
+    size: children.reduce((sum, child) => sum + child.size + (child.entry ? 1 : 0), 0),
+    isUnfinished: UNFINISHED.test(entry?.status ?? "") || (!isDone && children.some((child) => child.isUnfinished)),
   });
 }
 
@@ -177,7 +177,7 @@ export class StepTree {
       html`<span class="title"><small>${text ? "output" : "details"}</small> <span class="gist">${gist}</span></span>`,
       facts,
     );
-    const content = () => [children.map((one) => this.#row(one, depth + 1, axis)), text || note ? outcome() : ""];
+    const content = () => [children.map((child) => this.#row(child, depth + 1, axis)), text || note ? outcome() : ""];
     return this.#foldable({ key, kind, depth, isOpenByDefault: this.#isExpanded || node.isUnfinished }, summary, content);
   }
 }

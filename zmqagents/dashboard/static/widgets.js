@@ -13,16 +13,16 @@ export const userLink = (user) => (user ? html`<a href=${listLink("runs", { user
 
 export const stateOf = (message) => (message.dead ? "dead letter" : message.state);
 export const badge = (state) => html`<span class=${classOf(state)}>${state}</span>`;
-export const warningMark = ({ warnings }) => (warnings?.length ? html` <small class="warm" title=${warnings.map((one) => one.text).join("\n")}>${plural(warnings.length, "warning")}</small>` : "");
+export const warningMark = ({ warnings }) => (warnings?.length ? html` <small class="warm" title=${warnings.map((warning) => warning.text).join("\n")}>${plural(warnings.length, "warning")}</small>` : "");
 export const moment = (time) => html`<time datetime=${time} title=${new Date(time).toLocaleString()}>${ago(time)}</time>`;
 export const empty = (text) => html`<p class="empty">${text}</p>`;
 export const problem = (text) => (text ? html`<p class="problem" role="alert">${text}</p>` : "");
 export const table = (name, headings, rows) => html`<div class="scroll"><table class=${name}>
-  <thead><tr>${headings.map((one) => html`<th>${one}</th>`)}</tr></thead><tbody>${rows}</tbody></table></div>`;
+  <thead><tr>${headings.map((heading) => html`<th>${heading}</th>`)}</tr></thead><tbody>${rows}</tbody></table></div>`;
 
 export const tokensOf = ({ usage }) => (usage?.input_tokens || usage?.output_tokens ? `${count(usage.input_tokens)} in, ${count(usage.output_tokens)} out` : "");
 
-// Since its submission, so with the time in queues and waits.
+// A run's duration since its submission, including the time in queues and waits.
 export function durationOf({ kind, state, submitted, changed, attempts }) {
   if (kind !== "job" || !changed || (state === "queued" && !attempts)) return "";
   const endMs = ["succeeded", "failed", "cancelled"].includes(state) ? Date.parse(changed) : Date.now();
