@@ -331,21 +331,21 @@ class DryRun(AttemptHandler):
         )
 
     @override
-    def warn(self, warning: WarningKind, name: str, site: Site | None = None) -> None:
+    def warn(self, kind: WarningKind, name: str, site: Site | None = None) -> None:
         """Turn a warning of the audit into a finding. As in a job, each line gets one of each kind."""
-        site, kind, text = site or self.site(), warning.name.lower(), warning.about(name, "").text
-        level: Level = "error" if warning in _BREAKING else "note"
-        if warning in _CHANGED_ARGUMENTS:
-            self._changed.setdefault((kind, site), set()).add(name)
-        if self.is_interrupted() or any((finding.kind, finding.site) == (kind, site) for finding in self.findings):
+        site, kind_name, text = site or self.site(), kind.name.lower(), kind.about(name, "").text
+        level: Level = "error" if kind in _BREAKING else "note"
+        if kind in _CHANGED_ARGUMENTS:
+            self._changed.setdefault((kind_name, site), set()).add(name)
+        if self.is_interrupted() or any((finding.kind, finding.site) == (kind_name, site) for finding in self.findings):
             return
         if any(stored.text.startswith(text) for stored in self._job.warnings):  # its line may have moved
-            self.findings.append(JobFinding("note", kind, f"the job already has this warning: {text}", site))
+            self.findings.append(JobFinding("note", kind_name, f"the job already has this warning: {text}", site))
         elif self.passed:
             text += f". The cause may be the result of {label_of(self.passed[-1].entry)}, which is new"
-            self._after_stand_in.append(JobFinding(level, kind, text, site))
+            self._after_stand_in.append(JobFinding(level, kind_name, text, site))
         else:
-            self.findings.append(JobFinding(level, kind, text, site))
+            self.findings.append(JobFinding(level, kind_name, text, site))
 
 
 class _DrySteps(StepRunner):
