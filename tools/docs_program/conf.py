@@ -33,12 +33,15 @@ html_css_files = ["tables.css"]
 
 
 def _replace_factories(*event: object) -> tuple[str, object] | None:
-    """Sphinx can't parse a signature with ``<factory>``, which is how dataclasses show a computed default."""
+    """Replace ``<factory>`` in a signature with an ellipsis.
+
+    Sphinx can't parse a signature with ``<factory>``, which is how dataclasses show a computed default.
+    """
     *_, signature, returns = event
     return (signature.replace("<factory>", "..."), returns) if isinstance(signature, str) else None
 
 
 def setup(app: Sphinx) -> None:
-    """Called by Sphinx."""
+    """Register the hooks with Sphinx."""
     app.connect("autodoc-process-signature", _replace_factories)
     app.add_lexer("mermaid", lexer_classes["none"])  # as text, since drawing it takes a script from another site

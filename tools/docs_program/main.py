@@ -33,7 +33,7 @@ def build(root: Path) -> int:
 
 
 def main() -> int:
-    """The exit status."""
+    """Build the manual, and return the exit status."""
     argparse.ArgumentParser(
         prog="tools/docs",
         description="Builds the manual and the API reference as a searchable site in build/docs.",

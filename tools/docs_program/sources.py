@@ -67,7 +67,7 @@ class SourceTree:
 
 
 def _navigation(index: str) -> str:
-    """A group in the sidebar for each section of the index."""
+    """Return a group in the sidebar for each section of the index."""
     groups = []
     for section in index.split("\n## ")[1:]:
         entries = "\n".join(f"{title} <{path}>" for title, path in _INDEX_ENTRY.findall(section))

@@ -25,14 +25,17 @@ class TurnResult:
     A file belongs in it once, as it came, and as a value of its own: ``bytes``, or their padded Base64 (standard or
     URL-safe, also as a ``data:`` URL). The stored history then refers to that value instead of holding a copy."""
     response: TurnResponse
-    """Its ``output`` may be a model or a dataclass. The host replaces the ids of its ``requests`` for callers."""
+    """The turn's response.
+
+    Its ``output`` may be a model or a dataclass. The host replaces the ids of its ``requests`` for callers.
+    """
 
 
 class Resource(NamedTuple):
     """Something inside an agent that needs closing, such as the client of an MCP server."""
 
     owner: object
-    """The host compares these by identity, to find out what agents share."""
+    """The object that needs closing. The host compares owners by identity, to find out what agents share."""
     close: Callable[[], Awaitable[object]]
 
 
@@ -57,7 +60,7 @@ class Adapter(ABC, Generic[AgentT]):
     takes_options: ClassVar[bool] = True
     """Whether ``run`` applies ``turn.options``. If not, ``host`` refuses ``options``."""
     media_types: ClassVar[tuple[str, ...]] = ANY_MEDIA_TYPE
-    """Those of the files that ``run`` takes, such as ``image/*``. An A2A card lists them."""
+    """The media types of the files that ``run`` takes, such as ``image/*``. An A2A card lists them."""
 
     def __init__(self, agent: AgentT) -> None:
         self.agent = agent

@@ -74,7 +74,7 @@ class OpenStep:
     why_declined: str | None = None
 
     def decline(self, why: str | None = None) -> None:
-        """As ``TurnContext.decline``."""
+        """Leave this step unrecorded, as ``TurnContext.decline`` does."""
         self.is_declined = True
         self.why_declined = why
 
@@ -135,16 +135,22 @@ class TurnContext(metaclass=_HidesHostMembers):
         persisted_fields: PersistedFields | None = None,
     ) -> None:
         self.identity = identity
-        """The same as ``current_turn()``."""
+        """The ``Turn`` that ``current_turn()`` returns."""
         self.input = input
-        """Its ``answers`` are complete and valid, and have the ids that the adapter gave its requests."""
+        """The turn's input.
+
+        Its ``answers`` are complete and valid, and have the ids that the adapter gave its requests.
+        """
         may_be_from_earlier_server = is_trusted is None and _USER_PREFIX.match(identity.conversation)
         self.is_trusted = False if may_be_from_earlier_server else is_trusted
-        """True if a Python ``Conversation`` has sent the input. False if an HTTP client may have, whose ``data`` must
-        set only ``input_keys``. None if the message doesn't say, as before release 0.5.0: then it is from Python, or
-        from a server without authentication, which serves only its own machine."""
+        """Whether the input is trusted.
+
+        True if a Python ``Conversation`` has sent the input. False if an HTTP client may have, whose ``data`` must set
+        only ``input_keys``. None if the message doesn't say, as before release 0.5.0: then it is from Python, or from a
+        server without authentication, which serves only its own machine.
+        """
         self.input_keys = input_keys
-        """As passed to ``host``."""
+        """The host's ``input_keys``."""
         self.shows_reasoning = shows_reasoning
         """The host's ``reasoning``. If it is False, ``emit`` drops each ``ReasoningDelta``."""
         self.shared_keys = shared_keys
@@ -152,21 +158,24 @@ class TurnContext(metaclass=_HidesHostMembers):
         self.client_state = client_state or {}
         """The values of ``shared_keys`` that the client has changed, as JSON data. Write them before the agent runs."""
         self.shared_state = dict(self.client_state)
-        """Those, or the latest that were passed to ``share``."""
+        """The values of ``client_state``, updated with those that were passed to ``share``."""
         self.persisted_fields = persisted_fields or PersistedFields()
         """Restores and saves the fields that the host's ``persisted_fields`` lists."""
         self.state = state
-        """From the last ``TurnResult``; None in the first turn. Don't change it: a rollback needs it."""
+        """The agent's state from the last ``TurnResult``; None in the first turn.
+
+        Don't change it: a rollback needs it.
+        """
         self.state_after_failure = state
         """What the host retains if the turn fails. An adapter may replace it with one that has the same requests."""
         self.token = token
-        """Cancelled when the turn is aborted."""
+        """A token that is cancelled when the turn is aborted."""
         self.is_streaming = is_streaming
-        """If False, nobody reads the parts as they come: don't make the model stream."""
+        """Whether anybody reads the parts as they come. If not, don't make the model stream."""
         self.options = options or {}
         """What the host's ``options`` function has returned for this turn."""
         self.frontend_tools: list[FrontendTool] = []
-        """The caller's, if the host allows them. A call of one is a question whose text is ``FRONTEND_CALL``."""
+        """The caller's tools, if the host allows them. A call of one is a question whose text is ``FRONTEND_CALL``."""
         self.approvers = approvers or {}
         """The host's groups by tool. Nothing but a request may approve a call of these tools."""
         self.notes = notes or TurnNotes()
@@ -218,7 +227,10 @@ class TurnContext(metaclass=_HidesHostMembers):
 
     @property
     def log_id(self) -> str:
-        """Tells its log entries from those of a paused turn. It also fits those of a failed turn with its answers."""
+        """An id that tells this turn's log entries from those of a paused turn.
+
+        A failed turn with the same answers has the same id.
+        """
         origin = self.identity.origin
         return digest_of([origin, sorted(self.notes.newest_answers)]) if origin else self.identity.id
 
@@ -227,7 +239,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         self._recording.add_tool(is_repeat=False)
 
     def notes_after_failure(self) -> dict[str, Any] | None:
-        """For the host: what a turn needs to continue this one; None if this one has finished no tool."""
+        """Return the notes that another turn needs to continue this one; None if this one has finished no tool."""
         if not self._ledger.has_tools:
             return None
         self._recording.release_notes()
@@ -280,7 +292,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         return is_repeat
 
     def _note_tool_part(self, part: ToolCall | ToolResult) -> bool:
-        """Returns whether the paused turn that this one continues has streamed the part."""
+        """Record a tool's part, and return whether the paused turn that this one continues has streamed the part."""
         is_repeat = self.note_sent(f"{type(part).__name__} {part.name} {part.id}")
         if isinstance(part, ToolResult) and part.is_error:
             self.tool_errors.add(part.result)
@@ -354,7 +366,9 @@ class TurnContext(metaclass=_HidesHostMembers):
         usage: Callable[[Any], Usage] | None = None,
         key: object = None,
     ) -> AsyncIterator[OpenStep]:
-        """As ``step``, for a generator that streams a model's response: unless it is replayed, the block calls.
+        """Run a block as a step, for a generator that streams a model's response.
+
+        The arguments are those of ``step``. The block makes the call, unless the step is replayed.
 
         The block sets the ``result``. Parts and steps within it are not recorded with it.
         """
@@ -452,7 +466,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         self.notes.log.append(entry)
 
     async def log_from_any_loop(self, entry: Any) -> None:
-        """As ``log``, also in the event loop of a synchronous tool's thread."""
+        """Call ``log`` from any event loop, such as that of a synchronous tool's thread."""
         if not self._is_on_loop():
             return await _run_on(self._loop, lambda: self.log_from_any_loop(entry))
         return self.log(entry)
@@ -465,7 +479,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         return None if self.notes.is_legacy else list(self.notes.log)
 
     def _is_outlived(self) -> bool:
-        """Whether the caller is a background task that the turn has left behind."""
+        """Return whether the caller is a background task that the turn has left behind."""
         return self.has_ended and not self.token.is_cancelled()
 
     def _is_on_loop(self) -> bool:
@@ -477,7 +491,7 @@ class TurnContext(metaclass=_HidesHostMembers):
     # -- running and pausing -----------------------------------------------------------------------------------
 
     async def run(self, work: Callable[[], Awaitable[T]], caller: CancellationToken) -> T:
-        """For the host: run the turn until it ends. Raises PausedError if it asks instead."""
+        """Run the turn until it ends. Raises PausedError if it asks instead."""
 
         async def run_and_report() -> T:
             # The notes of a call that has continued a failed job have that job's entries already.
@@ -506,7 +520,7 @@ class TurnContext(metaclass=_HidesHostMembers):
                 self._pausing.cancel()
 
     async def ask(self, request: InputRequest, *, is_editable: bool = False) -> tuple[Any, Decision]:
-        """As the function ``ask``, for an adapter: also returns what accompanies the answer to an approval.
+        """Ask as the function ``ask`` does, and return the answer with the ``Decision`` that accompanies it.
 
         Args:
             request: Its id is ignored.
@@ -531,7 +545,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         return self.notes.answers[path], self.input.decisions.get(path, Decision())
 
     async def _wait_for_pause(self, request: InputRequest) -> None:
-        """Ends only by cancellation."""
+        """Open a request, and wait until the task is cancelled."""
         self.requests[request.id] = request
         if self._pausing is None:
             self._pausing = self._loop.call_later(SETTLE_S, self._pause, self._loop.time() + MAX_SETTLE_S)
@@ -554,7 +568,7 @@ class TurnContext(metaclass=_HidesHostMembers):
 
 
 def _subject_of(name: str) -> str:
-    """The name of a step without the id of its call, which follows the second word or a colon."""
+    """Return the name of a step without the id of its call, which follows the second word or a colon."""
     return " ".join(name.partition(":")[0].split()[:2])
 
 
@@ -582,7 +596,9 @@ async def ask(
     arguments: Any = None,
     approvers: str | None = None,
 ) -> Any:
-    """In a tool of a hosted agent: end the turn with a request, and return its answer in the turn that brings it.
+    """End the turn with a request, and return its answer in the turn that brings it.
+
+    Call it in a tool of a hosted agent.
 
     The tool then runs again from its start, with any steps inside it, so ask before it has an effect. The model calls
     and tool calls that have finished are not repeated. If the tool then asks with other arguments or another text, that

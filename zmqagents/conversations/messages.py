@@ -76,7 +76,7 @@ class InputRequest:
     id: str
     """The key of its answer."""
     kind: Literal["approval", "question"] = "question"
-    """An approval is answered with True or False, a question with any JSON value."""
+    """The kind of answer. An approval is answered with True or False, a question with any JSON value."""
     text: str = ""
     tool: str | None = None
     """The tool that waits for the answer."""
@@ -87,13 +87,13 @@ class InputRequest:
     expires: datetime | None = field(default=None, compare=False)
     """When its host's ``answer_timeout_s`` ends; None if it has no deadline."""
     approval_id: str | None = field(default=None, compare=False)
-    """If it has ``approvers``: its id under the HTTP route ``/approvals``, and in ``zmqagents approvals``."""
+    """The id under the HTTP route ``/approvals`` and in ``zmqagents approvals``, if the request has ``approvers``."""
 
 
 FRONTEND_TOOLS = "frontend_tools"
-"""The member of a message's ``context`` that lists them."""
+"""The member of a message's ``context`` that lists the frontend tools."""
 FRONTEND_CALL = '{"frontend": true}'
-"""The text of the question that asks for the result of one."""
+"""The text of the question that asks for the result of a frontend tool."""
 
 
 @dataclass(frozen=True)
@@ -115,9 +115,9 @@ class Decision:
     arguments: Any = None
     """A JSON object that replaces the arguments of an approved tool call; None leaves them as they are."""
     user: str | None = field(default=None, compare=False)
-    """For a request with ``approvers``: the id of the one who has decided."""
+    """The id of the user who has decided, if the request has ``approvers``."""
     time: datetime | None = field(default=None, compare=False)
-    """When that was."""
+    """The time of that user's decision."""
 
 
 @dataclass(frozen=True)
@@ -129,9 +129,9 @@ class TurnInput:
     data: Any = None
     """JSON data."""
     answers: Mapping[str, Any] | None = None
-    """By request id; None for a message. The answer to an approval is True or False."""
+    """The answers by request id; None for a message. The answer to an approval is True or False."""
     decisions: Mapping[str, Decision] = field(default_factory=dict, hash=False)
-    """By request id, for the approvals that came with a reason or with edited arguments, or from an approver."""
+    """The decisions by request id, for approvals that came with a reason or edited arguments, or from an approver."""
 
 
 REFUSAL_TEXT = "Sorry, I can't help with that."
@@ -147,7 +147,7 @@ class TurnResponse:
     """The agent's structured output as JSON data; None if it has responded with text alone."""
     files: tuple[File, ...] = ()
     requests: tuple[InputRequest, ...] = ()
-    """If there are any, the conversation waits for their answers."""
+    """The open requests. If there are any, the conversation waits for their answers."""
     usage: Usage = field(default=Usage(), compare=False)
     """The tokens of the turn's model calls, in all its attempts."""
     output_type: str = field(default="", compare=False)
@@ -174,9 +174,12 @@ class TurnMessage:
     source: str = ""
     """The node, subagent or team member that produced it."""
     id: str = ""
-    """That of the tool call. A call that has waited for an answer appears again, with its result, in the next turn."""
+    """The id of the tool call.
+
+    A call that has waited for an answer appears again, with its result, in the next turn.
+    """
     name: str = ""
-    """That of the tool."""
+    """The name of the tool."""
     arguments: Any = None
     result: Any = None
     has_result: bool = False
@@ -230,16 +233,19 @@ class TurnEnded:
     """
 
     name: str
-    """That of the hosted agent."""
+    """The name of the hosted agent."""
     conversation: str
     """The id to pass to ``Conversation``."""
     turn_id: str
     outcome: Literal["succeeded", "failed", "cancelled"]
-    """A turn that ends with requests has succeeded. One that is stopped with ``keep=True`` is cancelled."""
+    """How the turn has ended.
+
+    A turn that ends with requests has succeeded. One that is stopped with ``keep=True`` is cancelled.
+    """
     user: User | None = None
     """Whom the turn has worked for; if it has not succeeded, who has submitted it."""
     requests: tuple[InputRequest, ...] = ()
-    """Those that the turn has left open, also by failing to answer them. They may have been answered since."""
+    """The requests that the turn has left open, also by failing to answer them. They may have been answered since."""
 
 
 @dataclass(frozen=True)
@@ -311,12 +317,12 @@ class TextEdit:
 
     text: str = ""
     source: str = ""
-    """With ``old``, an empty source matches any."""
+    """The message's speaker. With ``old``, an empty source matches any."""
     old: str = ""
     is_internal: bool = False
     """Whether HTTP clients don't get the added message. A graph's is provisional, and is kept only if it is gained."""
     call_id: str = ""
-    """If set, ``text`` instead replaces the result of this tool call."""
+    """The id of a tool call. If it is set, ``text`` instead replaces that call's result."""
 
 
 TurnPart: TypeAlias = TextDelta | ReasoningDelta | ToolCall | ToolResult | CustomEvent
@@ -327,16 +333,19 @@ SHARED_STATE = "zmqagents.state"
 """The member of a ``CustomEvent``'s data that has the shared state, after a change."""
 
 DIALOGUE_VARIABLE = "ZMQAGENTS_DEV_DIALOGUE"
-"""``zmqagents dev`` sets it for its workers."""
+"""The environment variable that ``zmqagents dev`` sets for its workers."""
 
 
 def shows_dialogue() -> bool:
-    """Whether adapters emit ``unstreamed_message``s. What a team says among itself is not meant for its end users."""
+    """Return whether adapters emit ``unstreamed_message``s.
+
+    What a team says among itself is not meant for its end users.
+    """
     return DIALOGUE_VARIABLE in os.environ
 
 
 def unstreamed_message(text: str, source: str) -> CustomEvent:
-    """A whole message that no ``TextDelta`` has carried. Only the chat page shows it as text."""
+    """Return an event with a whole message that no ``TextDelta`` has carried. Only the chat page shows it as text."""
     return CustomEvent({"zmqagents.message": text}, source)
 
 
@@ -344,7 +353,7 @@ _PARTS: dict[str, type[TurnPart]] = {"text": TextDelta, "tool_call": ToolCall, "
 
 
 def dump(message: TurnInput | TurnResponse | InputRequest) -> dict[str, Any]:
-    """A message as JSON data, without the fields that have their default."""
+    """Return a message as JSON data, without the fields that have their default."""
     data = {}
     for member in fields(message):
         value = getattr(message, member.name)
@@ -362,7 +371,7 @@ def dump(message: TurnInput | TurnResponse | InputRequest) -> dict[str, Any]:
 
 
 def load(cls: type[T], data: Any) -> T:
-    """The inverse of ``dump``. Raises ValueError, which names the field."""
+    """Convert the result of ``dump`` back to a message. Raises ValueError, which names the field."""
     try:
         return msgspec.convert(data, cls)
     except msgspec.ValidationError as error:
@@ -375,9 +384,11 @@ class ConversationTurn:
 
     input: dict[str, Any]
     id: str = ""
-    """Empty for a call that needs no deduplication."""
+    """The turn's id; empty for a call that needs no deduplication."""
     is_trusted: bool | None = field(default=None, compare=False)
-    """False from an HTTP server, True from a Python caller; None from a release before 0.5.0, whose workers skip it.
+    """Whether the sender is trusted.
+
+    False from an HTTP server, True from a Python caller; None from a release before 0.5.0, whose workers skip it.
 
     Comparisons leave it out, so that a turn which is submitted again after an upgrade finds its job."""
 
@@ -427,7 +438,7 @@ class ConversationPart:
         assert_never(part)
 
     def read(self) -> TurnPart:
-        """Unwrap it."""
+        """Return the wrapped part."""
         if self.reasoning is not None:
             return ReasoningDelta(self.reasoning, self.source)
         if self.custom is not None:
@@ -441,10 +452,10 @@ class ConversationResponse:
 
     response: dict[str, Any]
     behind: str = ""
-    """If set, the call did not run: it must wait for the submitted turn with this id."""
+    """The id of a submitted turn for which the call must wait. If it is set, the call did not run."""
 
     def read(self) -> TurnResponse:
-        """Unwrap it."""
+        """Return the wrapped response."""
         return load(TurnResponse, self.response)
 
 
@@ -453,9 +464,9 @@ class ConversationQuery:
     """Asks for the open requests and some finished turns. It doesn't wait for a running turn."""
 
     last: int | None = 0
-    """How many of the latest turns; None for all."""
+    """The number of latest turns to return; None for all."""
     turn_id: str = ""
-    """Asks for this turn instead."""
+    """The id of one turn to return instead."""
     replaces: str = ""
     """Asks whether this turn could be replaced now, with this ``force``."""
     force: bool = False
@@ -468,7 +479,7 @@ class ConversationQuery:
     before: str = ""
     """Limits ``last`` to the turns before the one with this id."""
     deadline_of: str = ""
-    """Set only in the reminder of a deadline, to the id of its first request; see ``hosting/deadlines.py``."""
+    """The id of a deadline's first request, set only in that deadline's reminder; see ``hosting/deadlines.py``."""
 
 
 @dataclass
@@ -484,11 +495,11 @@ class ConversationView:
     refusal: str = ""
     """Why the turn can't be replaced."""
     media_types: list[str] = field(default_factory=list)
-    """Those of the files that the agent takes; empty from a worker of release 0.3.0."""
+    """The media types of the files that the agent takes; empty from a worker of release 0.3.0."""
     requester: str | None = None
     """The id of the user whose turn has made the open requests."""
     data_schema: dict[str, Any] | None = None
-    """Of the ``data`` that an HTTP client may send, if the agent takes no text."""
+    """The JSON Schema of the ``data`` that an HTTP client may send, if the agent takes no text."""
     shared_state: dict[str, Any] | None = None
     has_before: bool | None = None
     """Whether the history has the query's turn ``before``; None from a worker up to release 0.6.0, which ignores it."""
@@ -499,7 +510,7 @@ class ConversationDismissal:
     """Drops the open requests, and rolls back the turns that have led to them."""
 
     turn_id: str = ""
-    """If set, only if this turn has made the requests."""
+    """The turn that must have made the requests; empty for any."""
 
 
 @dataclass
@@ -507,7 +518,7 @@ class ConversationStop:
     """Keeps what a cancelled turn has finished, or dismisses its open requests and keeps the rest."""
 
     turn_id: str = ""
-    """Empty for whichever turn has made the open requests."""
+    """The turn to keep; empty for whichever turn has made the open requests."""
 
 
 RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [
@@ -516,4 +527,4 @@ RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [
     JsonSerializer(ConversationTurn),
     JsonSerializer(ExtendedConversationTurn),
 ]
-"""For a process that reads a job without having sent anything."""
+"""The serializers for a process that reads a job without having sent anything."""

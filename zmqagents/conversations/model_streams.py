@@ -10,7 +10,7 @@ _NO_FORCED_STREAM = "if the provider can't be asked for it, pass stream=False to
 
 
 def may_require_stream(error: BaseException) -> bool:
-    """Whether a request without a stream may have been refused for that. No status code says so.
+    """Return whether a provider may have refused a request because it was not streamed. No status code says so.
 
     A wrong True costs one more request, or gives a needless hint.
     """
@@ -18,7 +18,7 @@ def may_require_stream(error: BaseException) -> bool:
 
 
 def hint_at_stream(error: BaseException, way_out: str) -> None:
-    """A model call has failed, and the adapter can't repeat it as a stream. Add a note to the exception."""
+    """Add a hint about streaming to the error of a model call that the adapter can't repeat as a stream."""
     turn = current_context()
     if turn is not None and not turn.is_streaming and may_require_stream(error):
         hint = f"this turn doesn't make its model stream; if the provider accepts nothing else, {way_out}"
@@ -27,5 +27,5 @@ def hint_at_stream(error: BaseException, way_out: str) -> None:
 
 
 def warn_of_missing_usage(turn: TurnContext, way_out: str = _NO_FORCED_STREAM) -> None:
-    """A model's stream has ended without a count of its tokens."""
+    """Warn once that a model's stream has ended without a count of its tokens."""
     turn.warn_once("usage", f"a model has streamed without reporting its usage, which counts as 0: {way_out}")

@@ -37,7 +37,7 @@ def user_key(user: User | str | None, key: str) -> str:
 
 
 def check_id(what: str, text: str) -> str:
-    """Returns an id that a client has chosen. Raises ProblemError unless it can be a path segment."""
+    """Return an id that a client has chosen. Raises ProblemError unless it can be a path segment."""
     if len(text) > MAX_ID_CHARS or not _ID.fullmatch(text):
         detail = f"{what} must have 1 to {MAX_ID_CHARS} characters, without slashes and control characters"
         raise ProblemError("invalid-request", detail, field=what)

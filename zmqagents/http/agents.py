@@ -52,7 +52,7 @@ class AgentRoutes:
         self._payloads = PayloadRegistry()
 
     def routes(self) -> list[Route]:
-        """Generic ones, since a type's messages change with its hosts."""
+        """Return the routes under /agents. They are generic, since a type's messages change with its hosts."""
         agent = "/agents/{type}/{key}"
         return [
             route(agent + "/calls/{message}", POST=self._call),
@@ -101,7 +101,10 @@ class AgentRoutes:
         return json_response(await document_of(job, self._json_of), 202, headers)
 
     async def _result(self, job: Job, location: str) -> Response:
-        """A call with an Idempotency-Key is a job, which any replica can deduplicate, also for a stateless agent."""
+        """Wait for the result of a call with an Idempotency-Key.
+
+        Such a call is a job, which any replica can deduplicate, also for a stateless agent.
+        """
         try:
             return self._response(await job.raw().result(self._settings.timeout_s), {"content-location": location})
         except Exception as error:
@@ -118,7 +121,10 @@ class AgentRoutes:
         return Response(body, headers={TYPE_HEADER: quote(name), **headers}, media_type=content_types.JSON)
 
     def _encode(self, value: Any) -> tuple[str, bytes]:
-        """Type name and JSON, the same whether or not this process has the class. Other content becomes Base64."""
+        """Return a value's type name and JSON, the same whether or not this process has the class.
+
+        Other content becomes Base64.
+        """
         name, content_type, payload = self._payloads.encode(value, {})
         content_type, body = plain_payload(content_type, bytes(payload))
         return name, body if content_type == content_types.JSON else b'"%b"' % base64.b64encode(body)
@@ -194,7 +200,10 @@ def _idempotency_key(request: Request) -> str | None:
 
 @contextmanager
 def _validated_by_host(type_name: str) -> Iterator[None]:
-    """A class may have validators that its schema can't express. Their reasons are meant for the sender."""
+    """Turn the host's validation errors into problems for the client.
+
+    A class may have validators that its schema can't express. Their reasons are meant for the sender.
+    """
     try:
         yield
     except SerializationError as error:
@@ -205,12 +214,12 @@ def _validated_by_host(type_name: str) -> Iterator[None]:
 
 
 def _reason_before_0_5_0(error: SerializationError) -> tuple[str | None, str]:
-    """Hosts of those releases name the type and the reason only in the text."""
+    """Parse the type and the reason from the error's text, the only place where hosts before 0.5.0 give them."""
     found = _UNREADABLE.fullmatch(str(error))
     return (None, "") if found is None else (found[1], found[2])
 
 
 def _single_line(body: bytes) -> msgspec.Raw:
-    """A custom serializer may indent its JSON, and a line break would end an event's data."""
+    """Return JSON on one line. A custom serializer may indent its JSON, and a line break would end an event's data."""
     has_breaks = b"\n" in body or b"\r" in body
     return msgspec.Raw(json.dumps(json.loads(body)).encode() if has_breaks else body)

@@ -114,7 +114,7 @@ def create_app(
 
 
 def assemble(runtime: ZmqAgentRuntime, settings: AppSettings, own_routes: Sequence[BaseRoute] = ()) -> Starlette:
-    """The app of ``create_app``. ``own_routes`` come first, and pass the same guard."""
+    """Build the app of ``create_app``. ``own_routes`` come first, and pass the same guard."""
     catalog = MessageCatalog(runtime)
     shares = UserShares(settings)
     service = ConversationService(runtime, settings, shares)

@@ -45,15 +45,15 @@ class FailedDecision(Struct):
     user: str
     time: datetime
     answer: Any
-    """As it was given, with any edited arguments."""
+    """The answer as it was given, with any edited arguments."""
     binding: bool
     """Whether tools may have finished under it. Then only the same answer is accepted, which doesn't repeat them."""
 
     @classmethod
     def of(cls, request: OpenRequest) -> FailedDecision | None:
-        """That of an open request, if it has one."""
-        if (precedent := request.content.used_decision) is not None:
-            return cls(precedent.verdict.user, time_of(precedent.verdict.decided_ms), precedent.answer, binding=True)
+        """Return an open request's failed decision, if it has one."""
+        if (used := request.content.used_decision) is not None:
+            return cls(used.verdict.user, time_of(used.verdict.decided_ms), used.answer, binding=True)
         if (verdict := request.approval.verdict) is not None:
             return cls(verdict.user, time_of(verdict.decided_ms), request.content.answer, binding=False)
         return None
@@ -68,7 +68,7 @@ class ApprovalDocument(Struct):
 
     id: str
     user: str | None
-    """Who has made it."""
+    """The user who has made the request."""
     text: str
     arguments: Any
     tool: str | None
@@ -78,13 +78,13 @@ class ApprovalDocument(Struct):
     created: datetime
     failed_decision: FailedDecision | None
     expires: datetime | None = None
-    """After this time it can't be decided."""
+    """The time after which the request can't be decided."""
     message: str | None = None
     """The text of the user's message, if the agent's host has `approvers_see_message`."""
 
     @classmethod
     def of(cls, request: OpenRequest) -> ApprovalDocument:
-        """What an approver sees of a request: nothing of its conversation, unless the host shows the message."""
+        """Return what an approver sees of a request: nothing of its conversation, unless the host shows the message."""
         approval = request.approval
         content = request.content
         requester = approval.guard.requester
@@ -125,7 +125,7 @@ class ApprovalRoutes:
         self._options = JobOptions.of(in_s=0, retry=settings.retry, retention_s=settings.retention_s)
 
     def routes(self) -> list[Route]:
-        """All of them."""
+        """Return the routes under /approvals."""
         return [route("/approvals", GET=self._list), route("/approvals/{approval}", GET=self._read, POST=self._decide)]
 
     async def _list(self, request: Request) -> Response:

@@ -29,8 +29,10 @@ MAX_DETAIL_CHARS = 500  # a reason may quote the input
 BYTE_COST_S = 8e-9
 
 _COSTS_S = {b",": 0.15e-6, b".": 0.5e-6, b":": 1e-6, b"[": 2e-6, b"{": 3e-6}
-"""Of a value, a float, a key and a container: the longest stall of a process that is both server and worker, divided
-by their number in the turn's data."""
+"""The cost of a value, a float, a key and a container.
+
+Each is the longest stall of a process that is both server and worker, divided by their number in the turn's data.
+"""
 _TOO_DEEP = f"the body must be JSON in UTF-8, at most {MAX_DEPTH} levels deep"
 _SLICE_BYTES = 64 << 10
 _GZIP_MAGIC = b"\x1f\x8b"
@@ -58,7 +60,7 @@ def measure(body: bytes) -> float:
 
 
 def _outside_strings(body: bytes) -> Iterator[bytes]:
-    """In slices, so that a thread which does this gives up the GIL in between."""
+    """Yield the bytes outside JSON strings. It works in slices, so that a thread gives up the GIL in between."""
     unescaped = body.replace(b"\\\\", b"").replace(b'\\"', b"")
     is_in_string = False
     for start in range(0, len(unescaped), _SLICE_BYTES):
@@ -68,7 +70,7 @@ def _outside_strings(body: bytes) -> Iterator[bytes]:
 
 
 def decoded(body: bytes, encoding: str, max_bytes: int) -> bytes:
-    """The body without its Content-Encoding and byte order mark. Raises ProblemError."""
+    """Return the body without its Content-Encoding and byte order mark. Raises ProblemError."""
     encoding = encoding.strip().lower()
     if encoding in ("gzip", "x-gzip") and body.startswith(_GZIP_MAGIC):
         body = _gunzipped(body, max_bytes)
@@ -97,12 +99,12 @@ def _is_json(body: bytes) -> bool:
 
 
 async def read_json(request: Request) -> Any:
-    """The body as plain data. Raises ProblemError."""
+    """Return the body as plain data. Raises ProblemError."""
     return parse_json(await request.body())
 
 
 def parse_json(body: bytes) -> Any:
-    """As ``read_json``."""
+    """Parse a body as JSON. Raises ProblemError."""
     if not body:
         raise ProblemError("invalid-json", "the body is empty: send JSON, such as {} for a message without fields")
     try:
@@ -112,7 +114,7 @@ def parse_json(body: bytes) -> Any:
 
 
 async def read_struct(request: Request, cls: type[T]) -> T:
-    """The body as an instance of ``cls``. Raises ProblemError, which names the invalid field."""
+    """Return the body as an instance of ``cls``. Raises ProblemError, which names the invalid field."""
     try:
         return msgspec.convert(await read_json(request), cls)
     except msgspec.ValidationError as error:
@@ -122,7 +124,10 @@ async def read_struct(request: Request, cls: type[T]) -> T:
 
 
 def invalid_field(field: str, reason: str) -> ProblemError:
-    """``field`` is a path such as ``items[0].count``; empty for the whole body."""
+    """Return the problem for an invalid field.
+
+    ``field`` is a path such as ``items[0].count``; empty for the whole body.
+    """
     field = abridged(field, MAX_DETAIL_CHARS)
     detail = abridged(reason, MAX_DETAIL_CHARS)
     if not field:
@@ -131,7 +136,7 @@ def invalid_field(field: str, reason: str) -> ProblemError:
 
 
 def plain_payload(content_type: str, payload: bytes) -> tuple[str, bytes]:
-    """Without the type table that Python processes exchange."""
+    """Return a content type and payload without the type table that Python processes exchange."""
     content_type, payload = simplified(content_type, payload)
     if content_type == content_types.TAGGED_JSON:  # it has a lone surrogate, which few JSON parsers accept
         text = json.dumps(json.loads(payload)["value"], ensure_ascii=False)
@@ -140,7 +145,7 @@ def plain_payload(content_type: str, payload: bytes) -> tuple[str, bytes]:
 
 
 def encode_json(content: Any) -> bytes:
-    """``content`` may hold structs and dataclasses; bytes become Base64."""
+    """Encode a value as JSON. ``content`` may hold structs and dataclasses; bytes become Base64."""
     content = _with_all_fields(content)
     try:
         return msgspec.json.encode(content)
@@ -149,7 +154,10 @@ def encode_json(content: Any) -> bytes:
 
 
 def _with_all_fields(value: Any) -> Any:
-    """Msgspec skips some of a dataclass's fields that have their default, and clients would have to expect that."""
+    """Convert structs and dataclasses to dictionaries.
+
+    Msgspec skips some of a dataclass's fields that have their default, and clients would have to expect that.
+    """
     if type(value) is dict:  # as is each streamed token
         return value
     if isinstance(value, Struct):
@@ -170,5 +178,5 @@ def _has_fields(value: Any) -> bool:
 
 
 def json_response(content: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
-    """See ``encode_json``."""
+    """Return a response whose body is ``encode_json(content)``."""
     return Response(encode_json(content), status, headers, "application/json")

@@ -22,7 +22,7 @@ class ServedMessage:
     """A message whose unknown fields are errors. A host would skip them, and with them a misspelled option."""
 
     def __init__(self, schemas: MessageSchemas) -> None:
-        definitions = {name: _closed(one) for name, one in schemas.message.get("$defs", {}).items()}
+        definitions = {name: _closed(schema) for name, schema in schemas.message.get("$defs", {}).items()}
         message = _closed(schemas.message) | ({"$defs": definitions} if definitions else {})
         self.schemas = replace(schemas, message=message)
 
@@ -34,18 +34,18 @@ class ServedMessage:
             return Draft202012Validator({})
 
     def validate(self, message: Any) -> None:
-        """Raises ProblemError, which names the invalid field."""
+        """Check a message against its schema. Raises ProblemError, which names the invalid field."""
         try:
             self._validator.validate(message)
         except ValidationError as error:
             cause = _most_specific(error)
             named = [*getattr(cause.kind, "unexpected", ())[:1], *filter(None, [getattr(cause.kind, "property", "")])]
-            path = "".join(f"[{one}]" if isinstance(one, int) else f".{one}" for one in (*cause.instance_path, *named))
+            path = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in (*cause.instance_path, *named))
             raise invalid_field(path.removeprefix("."), cause.message) from None
 
 
 def _refuse_retrieval(uri: str) -> NoReturn:
-    """By default, the validator would read the file or URL that a ``$ref`` names."""
+    """Refuse an external reference. By default, the validator would read the file or URL that a ``$ref`` names."""
     raise LookupError(f"{uri} is outside the schema")
 
 
@@ -58,9 +58,9 @@ def _closed(schema: Schema) -> Schema:
 
 
 def _most_specific(error: Any) -> Any:
-    """For a union, such as an optional object: the error of the alternative that matched furthest."""
+    """Return the error of the alternative that matched furthest, if this is a union such as an optional object."""
     causes = [_most_specific(cause) for alternative in getattr(error.kind, "context", ()) for cause in alternative]
-    return max(causes, key=lambda one: (len(one.instance_path), not hasattr(one.kind, "types")), default=error)
+    return max(causes, key=lambda cause: (len(cause.instance_path), not hasattr(cause.kind, "types")), default=error)
 
 
 class MessageCatalog:
@@ -74,7 +74,10 @@ class MessageCatalog:
         self._refreshing: dict[str, tuple[asyncio.Task[Exception | None], float]] = {}
 
     async def messages_of(self, agent_type: str) -> dict[str, ServedMessage]:
-        """By type name. Raises what ``message_schemas`` does, unless the type was described before."""
+        """Return an agent type's messages by type name.
+
+        Raises what ``message_schemas`` does, unless the type was described before.
+        """
         hosts = self._hosts_of(agent_type)
         if hosts and hosts == self._described_by.get(agent_type):
             return self._known[agent_type][1]
@@ -95,7 +98,7 @@ class MessageCatalog:
             hosts = self._hosts_of(agent_type)
             schemas = await asyncio.wait_for(self._runtime.message_schemas(agent_type), DESCRIBE_TIMEOUT_S)
             if agent_type not in self._known or self._known[agent_type][0] != schemas:
-                self._known[agent_type] = schemas, {name: ServedMessage(one) for name, one in schemas.items()}
+                self._known[agent_type] = schemas, {name: ServedMessage(message) for name, message in schemas.items()}
             has_same_hosts = hosts == self._hosts_of(agent_type)  # else it is unknown which of them have described it
             self._described_by[agent_type] = hosts if has_same_hosts else frozenset()
         except asyncio.TimeoutError:

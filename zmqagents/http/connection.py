@@ -57,12 +57,12 @@ class HttpConnection(HttpToolsProtocol):
     """One client's connection. It upgrades to no other protocol."""
 
     _head_bytes = 0
-    """Received since the parser last reported a complete head, a part of a body, or the end of a request."""
+    """The bytes received since the parser last reported a complete head, a part of a body, or the end of a request."""
     _is_full = False
     """Whether the connection ends after its queued requests. A client that pipelines then repeats the others."""
 
     def data_received(self, data: bytes) -> None:
-        """Parse it, and start the requests whose heads it completes."""
+        """Parse the data, and start the requests whose heads it completes."""
         self._unset_keepalive_if_required()
         while data and not self._is_full:
             self._head_bytes += len(data)
@@ -81,7 +81,10 @@ class HttpConnection(HttpToolsProtocol):
             return
 
     def _without_upgrade(self) -> bytes:
-        """The parser takes what follows such a head for another protocol. Java's client offers h2c on each request."""
+        """Return the request's head without its Upgrade header.
+
+        The parser would take the body for another protocol, and Java's client offers h2c on each request.
+        """
         start = b"%b %b HTTP/%b" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
         lines = [b"%b: %b" % header for header in self.headers if header[0] != b"upgrade"]
         return b"\r\n".join([start, *lines, b"", b""])
@@ -95,12 +98,15 @@ class HttpConnection(HttpToolsProtocol):
         self.send_400_response(_INVALID)
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Trailers are dropped. They would join the headers after the guard has checked those."""
+        """Record a header, but drop a trailer, which would join the headers after the guard has checked those."""
         if self.scope.get("path") is None:  # the head has not ended
             super().on_header(name, value)
 
     def on_headers_complete(self) -> None:
-        """Raising ends the parsing. CONNECT is the one upgrade that has no such header."""
+        """Check the head, and start the request.
+
+        Raising ends the parsing. CONNECT is the only upgrade that has no Upgrade header.
+        """
         self._head_bytes = 0
         if self.parser.get_method() == b"CONNECT":
             raise ValueError("this server is not a proxy")
@@ -116,12 +122,12 @@ class HttpConnection(HttpToolsProtocol):
             self.cycle.transport = _ResponseWriter(self.transport)  # type: ignore[assignment]
 
     def on_body(self, body: bytes) -> None:
-        """See ``HttpToolsProtocol``."""
+        """Pass a piece of the body to the request."""
         self._head_bytes = 0
         super().on_body(body)
 
     def on_message_complete(self) -> None:
-        """A request that offers an upgrade is parsed again, without the offer."""
+        """End the request. A request that offers an upgrade is parsed again, without the offer."""
         self._head_bytes = 0
         if not self.parser.should_upgrade():
             super().on_message_complete()

@@ -95,7 +95,7 @@ class TurnBody(Struct, forbid_unknown_fields=True):
     answers: dict[str, Any] | UnsetType = UNSET
 
     def options(self, turn_id: str) -> dict[str, Any]:
-        """The further arguments for ``Conversation.submit``. Raises ProblemError."""
+        """Return the further arguments for ``Conversation.submit``. Raises ProblemError."""
         if self.replaces is not UNSET and check_id("replaces", self.replaces) == turn_id:
             raise invalid_field("replaces", "a turn can't replace itself")
         if self.force is not UNSET and self.replaces is UNSET:
@@ -104,10 +104,10 @@ class TurnBody(Struct, forbid_unknown_fields=True):
         return {name: value for name, value in given.items() if value is not UNSET}
 
     def as_input(self) -> TurnInput:
-        """Raises ProblemError."""
+        """Return the turn's input. Raises ProblemError."""
         if self.answers is UNSET:
             attached = () if self.files is UNSET else self.files
-            files = tuple(File(one.media_type, one.content, one.url, one.name) for one in attached)
+            files = tuple(File(file.media_type, file.content, file.url, file.name) for file in attached)
             return TurnInput("" if self.text is UNSET else self.text, files, None if self.data is UNSET else self.data)
         if any(
             value is not UNSET for value in (self.text, self.files, self.data, self.context, self.replaces, self.force)
@@ -155,7 +155,7 @@ class ConversationRoutes:
         self._service = service
 
     def routes(self) -> list[Route]:
-        """All of them."""
+        """Return the routes of one conversation and its turns."""
         chat = "/conversations/{name}/{id}"
         return [
             route(chat, GET=self._read, DELETE=self._delete),
@@ -282,7 +282,10 @@ def _part_event(message: UnknownPayload) -> tuple[str, Any] | None:
 
 
 async def _turn_document(chat: Conversation, turn_id: str) -> JobDocument:
-    """The history has turns whose jobs have expired, and knows whether a turn's requests were dismissed."""
+    """Return a turn's document, from its job and the history.
+
+    The history has turns whose jobs have expired, and knows whether a turn's requests were dismissed.
+    """
     document = None
     with suppress(JobNotFoundError):
         document = await document_of(await chat.turn(turn_id).job(), response_of)

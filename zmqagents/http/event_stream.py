@@ -36,7 +36,9 @@ _HEADERS = {"cache-control": "no-store", "connection": "keep-alive", "x-accel-bu
 
 
 class EventStream(Response):
-    """It pulls one item of ``events`` at a time, so a slow reader holds no more than a batch of parts.
+    """A response of server-sent events.
+
+    It pulls one item of ``events`` at a time, so a slow reader holds no more than a batch of parts.
 
     If ``events`` raises or the server stops, the stream ends without its last event, and the client reconnects. For a
     client that doesn't, pass ``cut_off``: then the stream outlasts a stop by ``STOP_GRACE_S``, and ends with that
@@ -77,15 +79,15 @@ class _Transmission:
         self._outcome: asyncio.Future[bytes | None] = self._loop.create_future()
         self._tasks: set[asyncio.Task[None]] = set()
         self._writes = 0
-        """How many are under way: an event, a keep-alive, or both."""
+        """The number of writes under way: an event, a keep-alive, or both."""
         self._written_s = self._loop.time()
-        """When the latest began."""
+        """The time at which the latest write began."""
         self._watchdog = self._loop.call_later(PING_S, self._check_silence)
         self._grace: asyncio.TimerHandle | None = None
         self._ends_after_write = False
 
     async def run(self, events: AsyncGenerator[bytes, None], receive: Receive) -> bytes | None:
-        """Returns what ends the body, or None if nothing more can be sent."""
+        """Send the events, and return the bytes that end the body, or None if nothing more can be sent."""
         self._start(self._send_events(events))
         self._start(self._await_disconnect(receive))
         watcher = _StopWatcher.of(self._loop)
@@ -163,7 +165,7 @@ class _Transmission:
         self._watchdog = self._loop.call_later(PING_S - silent_s if silent_s < PING_S else PING_S, self._check_silence)
 
     def stop(self) -> None:
-        """The server is stopping."""
+        """Schedule the end of the stream, because the server is stopping."""
         if self._grace is None:
             self._grace = self._loop.call_later(STOP_GRACE_S if self._cut_off else 0, self._stop_now)
 
@@ -179,7 +181,7 @@ class _StopWatcher:
     """Polls for the server's stop, for all streams of one event loop and as long as there are any."""
 
     _by_loop: ClassVar[WeakValueDictionary[asyncio.AbstractEventLoop, _StopWatcher]] = WeakValueDictionary()
-    """Each lives as long as its timer."""
+    """The watchers, by event loop. Each lives as long as its timer."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.transmissions: set[_Transmission] = set()
@@ -201,7 +203,10 @@ class _StopWatcher:
 
 
 def _is_server_stopping() -> bool:
-    """A Uvicorn that has set its signal handlers before sse-starlette was imported doesn't set ``AppStatus``."""
+    """Return whether the server is stopping.
+
+    A Uvicorn that has set its signal handlers before sse-starlette was imported doesn't set ``AppStatus``.
+    """
     if AppStatus.should_exit:
         return True
     server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)

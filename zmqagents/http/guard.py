@@ -27,7 +27,7 @@ from zmqagents.runtime.api.users import User, acting_as
 
 Refuse = Callable[[Request, ProblemError], Response]
 _Headers = dict[bytes, bytes]
-"""By lowercase name. Of repeated headers the first counts, as in Starlette."""
+"""A request's headers, by lowercase name. Of repeated headers the first counts, as in Starlette."""
 
 BODY_TIMEOUT_S = 60.0
 INLINE_BYTES = 64 << 10  # a larger body is measured in a thread, between whose steps the event loop runs
@@ -40,7 +40,7 @@ CARD_PATH = "/.well-known/agent-card.json"
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+))(?::\d{1,5})?", re.ASCII)
 _JSON = re.compile(r"application/([\w.-]+\+)?json\s*(;.*)?", re.IGNORECASE)
 _PUBLIC = re.compile(f"{HEALTH_PATH}|{READY_PATH}|(/a2a/[^/]+)?{re.escape(CARD_PATH)}")
-"""Probes have no credentials, and an agent card says which ones a client needs."""
+"""The paths without authentication. Probes have no credentials, and an agent card says which ones a client needs."""
 _CALL = re.compile("/agents/[^/]+/[^/]+/calls/")
 _TOKEN_FIELD = b"access_token="
 _READING = ("GET", "HEAD")
@@ -58,7 +58,7 @@ class RequestGuard:
         self._domains = tuple(host[1:] for host in self._hosts if host.startswith("*"))
         self._last_allowed_host: bytes | None = None
         self._open_requests = 0
-        """Also those whose user is not known yet."""
+        """The number of open requests, including those whose user is not known yet."""
         self._shares = shares
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -91,7 +91,7 @@ class RequestGuard:
             self._open_requests -= 1
 
     async def _serve(self, request: Request, send: Send) -> None:
-        """Raises ProblemError."""
+        """Check a request, and pass it to the app. Raises ProblemError."""
         scope = request.scope
         headers: _Headers = dict(reversed(list(scope["headers"])))
         self._check_host(headers)
@@ -139,7 +139,10 @@ class RequestGuard:
             release()
 
     def _check_host(self, headers: _Headers) -> None:
-        """A page that has rebound its name to this server sends that name. An address can't be rebound."""
+        """Raise ProblemError unless the Host header is allowed.
+
+        A page that has rebound its name to this server sends that name. An address can't be rebound.
+        """
         host = headers.get(b"host", b"")
         if host == self._last_allowed_host:
             return
@@ -150,7 +153,10 @@ class RequestGuard:
         self._last_allowed_host = host
 
     def _check_origin(self, headers: _Headers) -> None:
-        """Browsers send a POST without a body, and with cookies, to any origin without asking it first."""
+        """Raise ProblemError unless the Origin header is allowed.
+
+        Browsers send a POST without a body, and with cookies, to any origin without asking it first.
+        """
         origin = headers.get(b"origin")
         allowed = self._settings.allowed_origins
         if origin is None or origin.decode("latin-1") in allowed or "*" in allowed:
@@ -185,7 +191,7 @@ class RequestGuard:
         return User(user) if isinstance(user, str) else user
 
     async def _read_body(self, request: Request, headers: _Headers) -> tuple[bytes, float]:
-        """The plain body, and what ``measure`` returns."""
+        """Return the decoded body, and its cost according to ``measure``."""
         limit = self._settings.max_body_bytes
         declared = headers.get(b"content-length", b"")
         if declared.isdigit() and int(declared) > limit:
@@ -212,7 +218,10 @@ class RequestGuard:
 
 
 def _until_revoked(scope: Scope, send: Send) -> Send:
-    """Ends a stream at its next event or keep-alive. The server then tells the route that its client has left."""
+    """Wrap ``send``, so that revoking the token ends a stream at its next event or keep-alive.
+
+    The server then tells the route that its client has left.
+    """
     has_ended = False
 
     async def send_unless_revoked(message: Message) -> None:
@@ -252,14 +261,19 @@ def _is_remote(host: str) -> bool:
 
 
 def _drop_trailing_slash(scope: Scope) -> None:
-    """A redirect would cost a POST its body in some clients. An escaped slash is part of an id."""
+    """Remove the path's trailing slash.
+
+    A redirect would cost a POST its body in some clients. An escaped slash is part of an id.
+    """
     is_literal = (scope.get("raw_path") or b"/").partition(b"?")[0].endswith(b"/")
     if is_literal and own_path(Request(scope)) != "/":
         scope["path"] = scope["path"].removesuffix("/")
 
 
 def _move_token_to_header(scope: Scope) -> None:
-    """A browser's EventSource can't set headers, so it has its token in the URL (RFC 6750, section 2.3).
+    """Move an ``access_token`` from the query to the Authorization header.
+
+    A browser's EventSource can't set headers, so it has its token in the URL (RFC 6750, section 2.3).
 
     The scope is changed in place, and on every route, because the server writes its access log from it.
     """

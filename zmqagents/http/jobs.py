@@ -29,7 +29,7 @@ class WaitDocument(Struct):
 
     kind: Literal["signal", "sleep", "job"]
     name: str | None
-    """None for a job, which may belong to an agent that is not served."""
+    """The name of the signal or sleep. None for a job, which may belong to an agent that is not served."""
     deadline: datetime | None
 
 
@@ -46,14 +46,14 @@ class JobDocument(Struct):
     error: dict[str, Any] | UnsetType = UNSET
 
     def outcome(self) -> tuple[Any, dict[str, Any] | None]:
-        """The response and the error, with None for what it lacks."""
+        """Return the response and the error, with None for what it lacks."""
         return None if self.response is UNSET else self.response, None if self.error is UNSET else self.error
 
 
 def summary_of(job_id: str, status: JobStatus) -> JobDocument:
-    """The document without the outcome."""
+    """Return the document without the outcome."""
     waits = [
-        WaitDocument(one.kind, None if one.kind == "job" else one.name, one.deadline) for one in status.waiting_for
+        WaitDocument(wait.kind, None if wait.kind == "job" else wait.name, wait.deadline) for wait in status.waiting_for
     ]
     return JobDocument(
         job_id, status.state, status.attempts, status.submitted, status.updated or status.submitted, waits
@@ -61,7 +61,7 @@ def summary_of(job_id: str, status: JobStatus) -> JobDocument:
 
 
 async def document_of(job: Job, read: Callable[[UnknownPayload], Any]) -> JobDocument:
-    """The job with its outcome. ``read`` converts its result."""
+    """Return the job's document with its outcome. ``read`` converts its result."""
     status, result = await job.raw()._outcome()  # noqa: SLF001
     document = summary_of(job.id, status)
     if isinstance(result, Exception):
@@ -72,7 +72,10 @@ async def document_of(job: Job, read: Callable[[UnknownPayload], Any]) -> JobDoc
 
 
 async def follow(job: Job, after: int = 0) -> AsyncGenerator[Iterator[JobPart] | JobStatus, None]:
-    """Its statuses and batches of its raw parts, until it has ended in any way. Raises only if it can't be followed."""
+    """Yield a job's statuses and batches of its raw parts, until it has ended in any way.
+
+    Raises only if it can't be followed.
+    """
     try:
         async with aclosing(job.raw()._batches(after, with_status=True)) as items:  # noqa: SLF001
             async for item in items:
@@ -83,7 +86,7 @@ async def follow(job: Job, after: int = 0) -> AsyncGenerator[Iterator[JobPart] |
 
 
 def event(name: str, data: Any, event_id: int | str | None = None) -> bytes:
-    """A named server-sent event with JSON data."""
+    """Return a named server-sent event with JSON data."""
     head = f"event: {name}\n" if event_id is None else f"id: {event_id}\nevent: {name}\n"
     return b"%bdata: %b\n\n" % (head.encode(), encode_json(data))
 
@@ -94,7 +97,7 @@ async def job_events(
     encode_part: Callable[[UnknownPayload], tuple[str, Any] | None],
     finish: Callable[[], Awaitable[JobDocument]],
 ) -> Response:
-    """The job's stream from the request's Last-Event-ID on. ``encode_part`` gives an event's name and data."""
+    """Return the job's stream from the request's Last-Event-ID on. ``encode_part`` gives an event's name and data."""
     last_id = request.headers.get("last-event-id") or "0"
     if last_id != LAST_EVENT_ID and not (last_id.isascii() and last_id.isdigit() and len(last_id) <= 18):
         raise invalid_field("Last-Event-ID", "send the id of the last event that you have received")
@@ -103,7 +106,7 @@ async def job_events(
         return Response(status_code=204)  # stops an EventSource from reconnecting
 
     def events_of(parts: Iterator[JobPart]) -> bytes:
-        """For one write, which costs several times as much as an event."""
+        """Join the events of a batch, since a write costs several times as much as an event."""
         events = []
         for part in parts:
             if part.restarted:

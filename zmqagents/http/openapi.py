@@ -54,7 +54,7 @@ _PROBLEM = {
 
 
 def openapi_route(settings: AppSettings, catalog: MessageCatalog) -> Route:
-    """It describes the hosts of the moment. A type that has had none yet has no calls."""
+    """Return the route /openapi.json. It describes the current hosts, so a type that has had none yet has no calls."""
 
     async def serve(request: Request) -> Response:
         document = OpenApiDocument()
@@ -103,7 +103,7 @@ class OpenApiDocument:
         self._paths: dict[str, dict[str, Any]] = {}
 
     def build(self, root: str, *, is_protected: bool) -> dict[str, Any]:
-        """The document of an app that is mounted at ``root``."""
+        """Return the document of an app that is mounted at ``root``."""
         problem = {"description": "An error.", "content": {MEDIA_TYPE: {"schema": _ref("Problem")}}}
         components: dict[str, Any] = {"schemas": self._schemas, "responses": {"Problem": problem}}
         document = {"openapi": "3.1.0", "info": {"title": "Agents", "version": __version__}}
@@ -114,17 +114,17 @@ class OpenApiDocument:
         return {**document, "servers": servers, "security": security, "paths": self._paths, "components": components}
 
     def add_agent(self, agent_type: str, messages: Mapping[str, ServedMessage]) -> None:
-        """The calls and jobs of one type."""
+        """Describe the calls and jobs of one type."""
         base = f"/agents/{quote(agent_type)}/{{key}}"
         all_responses = []
         all_parts = []
         for name, served in sorted(messages.items()):
-            one = served.schemas
+            schemas = served.schemas
             prefix = f"{agent_type}.{name}"
-            responses = [self._add(f"{prefix}.response.{k}", v) for k, v in (one.responses or {}).items()] or [{}]
+            responses = [self._add(f"{prefix}.response.{k}", v) for k, v in (schemas.responses or {}).items()] or [{}]
             parts = [
                 _object(type={"const": kind}, value=self._add(f"{prefix}.part.{kind}", schema))
-                for kind, schema in (one.parts or {}).items()
+                for kind, schema in (schemas.parts or {}).items()
             ]
             all_responses += responses
             all_parts += parts or [_object(type=_TEXT, value={})]
@@ -132,13 +132,13 @@ class OpenApiDocument:
             self._operation(
                 f"POST {base}/calls/{quote(name)}",
                 prefix,
-                one.message.get("description", f"Send a {name}."),
+                schemas.message.get("description", f"Send a {name}."),
                 {"200": ok, "202": _accepted(_job(_any_of(responses)), f"{agent_type}.jobs", "key", "job")},
                 parameters=[
                     _parameter("header", "Idempotency-Key", _ID, "Runs the call once, as a job with this id."),
                     _parameter("header", "Prefer", _TEXT, "With `respond-async`, the call is submitted as a job."),
                 ],
-                body=self._add(prefix, one.message),
+                body=self._add(prefix, schemas.message),
             )
         job = _job(_any_of(all_responses))
         name = f"{agent_type}.jobs"
@@ -161,7 +161,7 @@ class OpenApiDocument:
         )
 
     def add_conversation(self, name: str) -> None:
-        """The conversations with one hosted agent."""
+        """Describe the conversations with one hosted agent."""
         base = f"/conversations/{quote(name)}/{{id}}"
         listed = {"200": _json("Those with a finished turn.", _ref("ConversationPage"))}
         paging = [
@@ -189,12 +189,12 @@ class OpenApiDocument:
         self._paths[path]["delete"]["parameters"].append(keep)
 
     def add_user_deletion(self) -> None:
-        """``DELETE /me``."""
+        """Describe ``DELETE /me``."""
         deleted = {"204": {"description": "Nothing of it is left."}}
         self._operation("DELETE /me", "me.delete", "Delete all that is stored for you.", deleted)
 
     def add_approvals(self) -> None:
-        """The inbox."""
+        """Describe the routes under /approvals."""
         cursor = {**_TEXT, "pattern": approvals.ID_PATTERN}
         limit = {"type": "integer", "minimum": 1, "maximum": MAX_APPROVALS}
         self._operation(
@@ -253,7 +253,7 @@ class OpenApiDocument:
         body: Schema | None = None,
     ) -> None:
         method, path = line.split()
-        in_path = [{"in": "path", "name": one, "required": True, "schema": _ID} for one in re.findall("{(.*?)}", path)]
+        in_path = [{"in": "path", "name": key, "required": True, "schema": _ID} for key in re.findall("{(.*?)}", path)]
         operation = {
             "operationId": name,
             "summary": description.partition("\n")[0],
@@ -266,10 +266,15 @@ class OpenApiDocument:
         self._paths.setdefault(path, {})[method.lower()] = operation
 
     def _add(self, name: str, schema: Schema) -> Schema:
-        """A reference to the schema. Tools resolve no ``$defs``, and those of two messages may share a name."""
+        """Add a schema and its definitions as components, and return a reference to it.
+
+        Tools resolve no ``$defs``, and those of two messages may share a name.
+        """
         name = _component_name(name)
         schema = _relocated(schema, name)
-        self._schemas |= {f"{name}.{_component_name(key)}": one for key, one in schema.pop("$defs", {}).items()}
+        self._schemas |= {
+            f"{name}.{_component_name(key)}": definition for key, definition in schema.pop("$defs", {}).items()
+        }
         self._schemas[name] = schema
         return _ref(name)
 
@@ -279,7 +284,7 @@ def _component_name(name: str) -> str:
 
 
 def _relocated(value: Any, prefix: str) -> Any:
-    """Also rewrites the references in a discriminator's mapping."""
+    """Redirect a schema's ``$defs`` references to components, also in a discriminator's mapping."""
     if isinstance(value, dict):
         return {key: _relocated(item, prefix) for key, item in value.items()}
     if isinstance(value, list):
@@ -313,10 +318,14 @@ def _json(description: str, schema: Schema) -> dict[str, Any]:
 
 
 def _accepted(job: Schema, operations: str, owner: str, noun: str) -> dict[str, Any]:
-    """It links to the operations on the job, whose path parameters are ``owner`` and ``noun``."""
+    """Describe a 202 response.
+
+    It links to the operations on the job, whose path parameters are ``owner`` and ``noun``.
+    """
     parameters = {owner: f"$request.path.{owner}", noun: "$response.body#/id"}
     links = {
-        one: {"operationId": f"{operations}.{one}", "parameters": parameters} for one in ("get", "cancel", "events")
+        action: {"operationId": f"{operations}.{action}", "parameters": parameters}
+        for action in ("get", "cancel", "events")
     }
     return _json("It is stored.", job) | {"headers": {"Location": {"required": True, "schema": _TEXT}}, "links": links}
 

@@ -57,7 +57,7 @@ def chat_page(*, api: str, conversations: Collection[str], title: str = "Chat") 
 
 
 def page_routes(site: Callable[[], Mapping[str, Any]]) -> list[Route]:
-    """The page, its files, and ``site.json``, from which it learns what is served."""
+    """Return the routes of the page, its files, and ``site.json``, from which it learns what is served."""
 
     async def describe(_: Request) -> Response:
         return JSONResponse(site(), headers=_HEADERS)

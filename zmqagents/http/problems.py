@@ -52,7 +52,7 @@ STATUSES = {
     "unavailable": 503,
     "timeout": 504,
 }
-"""By the ``code`` of a problem."""
+"""The HTTP status, by the ``code`` of a problem."""
 
 _UNAVAILABLE = (
     UndeliverableException,
@@ -103,7 +103,7 @@ _JOB_OUTCOMES = (
     errors.SharedStateError,
 )
 _logged_ids: deque[str] = deque(maxlen=1_000)
-"""Of the latest failed jobs, which clients may poll."""
+"""The error ids of the latest failed jobs, which clients may poll."""
 
 
 class ProblemError(Exception):
@@ -118,24 +118,27 @@ class ProblemError(Exception):
         self._retry_after_s = retry_after_s
 
     def document(self) -> dict[str, Any]:
-        """Its ``type`` is the default, ``about:blank``, so the title is that of the status."""
+        """Return the problem document.
+
+        Its ``type`` is the default, ``about:blank``, so the title is that of the status.
+        """
         title = HTTPStatus(self.status).phrase
         return {"title": title, "status": self.status, "code": self.code, "detail": self.detail, **self.members}
 
     def headers(self) -> dict[str, str]:
-        """Those that the status calls for."""
+        """Return the headers that the status calls for."""
         if self.status == HTTPStatus.UNAUTHORIZED:
             return {"www-authenticate": "Bearer"}
         is_temporary = self.status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
         return {"retry-after": str(self._retry_after_s)} if is_temporary else {}
 
     def response(self) -> Response:
-        """The document with its status and headers."""
+        """Return a response of the document with its status and headers."""
         return JSONResponse(self.document(), self.status, self.headers(), MEDIA_TYPE)
 
 
 def problem_of(error: BaseException) -> ProblemError:
-    """What to report for an exception that has ended a request. The server's own failures are logged."""
+    """Return what to report for an exception that has ended a request. The server's own failures are logged."""
     if isinstance(error, ProblemError):
         return error
     if isinstance(error, errors.SharedStateError):  # its text is about the client's own value
@@ -153,25 +156,28 @@ def problem_of(error: BaseException) -> ProblemError:
 
 
 def lacks_jobs(error: BaseException) -> bool:
-    """Whether the error says that the agent's hosts can't run jobs at all."""
+    """Return whether the error says that the agent's hosts can't run jobs at all."""
     return isinstance(error, errors.StateError) and (error.lacks_jobs or _lacks_jobs_before_0_5_0(error))
 
 
 def _lacks_jobs_before_0_5_0(error: errors.StateError) -> bool:
-    """Those releases say so only in the text."""
+    """Return whether the error's text says that jobs can't run. Releases before 0.5.0 have no flag for it."""
     texts = ("has no store for jobs", "can't run jobs", "upgrade it to zmqagents")
     return type(error) is errors.StateError and any(text in str(error) for text in texts)
 
 
 def call_problem(error: BaseException) -> ProblemError:
-    """As ``problem_of``, for a call. An error about a job is its handler's own."""
+    """Return what to report for a call's exception. An error about a job is its handler's own."""
     if isinstance(error, errors.JobError):
         return _logged_failure("a handler", error)
     return problem_of(error)
 
 
 def job_problem(error: BaseException, job: Job, status: JobStatus) -> ProblemError:
-    """What to report for a job that has ended with this exception. Every server gives it the same ``error_id``."""
+    """Return what to report for a job that has ended with this exception.
+
+    Every server gives it the same ``error_id``.
+    """
     if isinstance(error, _JOB_OUTCOMES):
         return problem_of(error)
     subject = f"job {job.id!r} of {job.agent}"

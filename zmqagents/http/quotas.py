@@ -45,13 +45,13 @@ class _Usage:
     unfinished: int = 0
     state_bytes: int = 0
     valid_until_s: float = 0.0
-    """For those two."""
+    """The time at which ``unfinished`` and ``state_bytes`` expire."""
     job_bytes: int = 0
     added_bytes: int = 0
-    """Of the jobs that this server has accepted since it has counted ``job_bytes``."""
+    """The size of the jobs that this server has accepted since it has counted ``job_bytes``."""
     job_bytes_valid_until_s: float = 0.0
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Held from the count to the submission, so that concurrent requests can't all take the last place."""
+    """A lock held from the count to the submission, so that concurrent requests can't all take the last place."""
 
     @property
     def stored_bytes(self) -> int:
@@ -59,18 +59,18 @@ class _Usage:
 
 
 class UserQuotas:
-    """Those of the current user."""
+    """Enforces the quotas of the current user."""
 
     def __init__(self, runtime: ZmqAgentRuntime, settings: AppSettings) -> None:
         self._runtime = runtime
         self._settings = settings
         self._usages: WeakValueDictionary[str, _Usage] = WeakValueDictionary()
-        """By key prefix, while a request or ``_recent`` refers to them."""
+        """The users' usage by key prefix, while a request or ``_recent`` refers to them."""
         self._recent: OrderedDict[str, _Usage] = OrderedDict()
 
     @asynccontextmanager
     async def admitting(self, agent: AgentId, job_id: str | None, size_bytes: int) -> AsyncIterator[None]:
-        """The block submits a job of this size. Raises ProblemError, unless the job exists already."""
+        """Admit a job of this size, which the block submits. Raises ProblemError if a new job exceeds a quota."""
         if self._settings.max_turns_per_user is None and self._settings.max_bytes_per_user is None:
             yield
             return
@@ -136,10 +136,12 @@ class UserQuotas:
             usage.added_bytes = 0
 
     async def _prefixes(self, target: AgentId) -> list[AgentId]:
-        """The user's agents of each served type. A type that is down must not hold up the others."""
+        """Return the user's key prefix for each served type. A type that is down must not hold up the others."""
         chats = [await Conversation(self._runtime, name, "any").agent_id() for name in self._settings.conversations]
-        types = {*self._settings.agents, *(one.type for one in chats)}
-        return [AgentId(one, target.key) for one in types if one == target.type or await is_hosted(self._runtime, one)]
+        types = {*self._settings.agents, *(chat.type for chat in chats)}
+        return [
+            AgentId(name, target.key) for name in types if name == target.type or await is_hosted(self._runtime, name)
+        ]
 
     async def _jobs(self, prefixes: list[AgentId], states: tuple[str, ...] | None) -> AsyncIterator[Job]:
         for prefix in prefixes:
@@ -171,6 +173,6 @@ class UserQuotas:
                 with suppress(UnsupportedError):  # its hosts have no store, or are of release 0.3.0
                     counted = await summaries.stored_bytes(BytesRequest(str(prefix), "states", is_exact))
                     if counted is None:
-                        counted = sum(one.size_bytes for one in await summaries.of(str(prefix)))
+                        counted = sum(summary.size_bytes for summary in await summaries.of(str(prefix)))
                     size_bytes += counted
         return size_bytes

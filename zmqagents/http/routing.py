@@ -21,7 +21,7 @@ _UNRESERVED = ascii_letters + digits + "_.-~"
 
 class _GuardedRequest(Request):
     async def body(self) -> bytes:
-        """The guard has read it already."""
+        """Return the body that the guard has read."""
         body: bytes = self.scope.get(BODY, b"")
         return body
 
@@ -39,21 +39,21 @@ class _Endpoint:
 
 
 def route(path: str, **handlers: Handler) -> Route:
-    """One route with a handler for each method, so that the Allow header of a 405 lists them all."""
+    """Return one route with a handler for each method, so that the Allow header of a 405 lists them all."""
     return Route(path, _Endpoint(handlers), methods=list(handlers))
 
 
 def own_path(request: Request) -> str:
-    """The request's path below the app's mount point."""
+    """Return the request's path below the app's mount point."""
     path: str = request.scope["path"]
     return path.removeprefix(request.scope.get("root_path", ""))
 
 
 def app_path(request: Request, *segments: str) -> str:
-    """The URL path of these segments, below the app's mount point."""
+    """Return the URL path of these segments, below the app's mount point."""
     return "/".join([quote(request.scope.get("root_path", "")), *map(escaped, segments)])
 
 
 def escaped(segment: str) -> str:
-    """Percent-encoded. Most ids need no encoding, which is much quicker to find out here."""
+    """Percent-encode a path segment. Most ids need no encoding, which is much quicker to find out here."""
     return quote(segment, safe="") if segment.strip(_UNRESERVED) else segment

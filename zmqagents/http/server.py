@@ -33,7 +33,10 @@ YOUNG_OBJECTS = 20_000  # more than a hundred open requests hold, which then end
 
 
 class _StoppableServer(uvicorn.Server):
-    """Uvicorn would raise the signal again once it has stopped, before the runtime has left the cluster."""
+    """A server that installs no signal handlers.
+
+    Uvicorn would raise the signal again once it has stopped, before the runtime has left the cluster.
+    """
 
     linger_s = 0.0
 
@@ -42,7 +45,10 @@ class _StoppableServer(uvicorn.Server):
         yield
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """Uvicorn closes idle connections at once, which fails a request that is already on its way."""
+        """Stop listening, and let open connections linger before the shutdown.
+
+        Uvicorn closes idle connections at once, which fails a request that is already on its way.
+        """
         now_s = asyncio.get_running_loop().time
         deadline_s = now_s() + self.linger_s
         with suppress(AttributeError):  # a release of Uvicorn has changed its internals
@@ -54,7 +60,7 @@ class _StoppableServer(uvicorn.Server):
 
 
 def _closing_after(stop_requested: asyncio.Event, app: ASGIApp) -> ASGIApp:
-    """Once the event is set, each response tells its client not to use the connection again."""
+    """Wrap an app, so that its responses close their connections once the event is set."""
 
     async def serve_request(scope: Scope, receive: Receive, send: Send) -> None:
         def send_with_notice(message: Message) -> Awaitable[None]:
@@ -78,7 +84,10 @@ class _Progress:
 
 
 async def _close_stalled(server: uvicorn.Server) -> None:
-    """Uvicorn's only timeout starts after a response, and any byte stops it. And closing waits until all is read."""
+    """Abort the connections of idle and stalled clients.
+
+    Uvicorn's only timeout starts after a response, and any byte stops it. And closing waits until all is read.
+    """
     try:
         from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle  # noqa: PLC0415 - they may move
         from uvicorn.server import ServerState  # noqa: PLC0415
@@ -93,7 +102,7 @@ async def _close_stalled(server: uvicorn.Server) -> None:
     while True:
         await asyncio.sleep(SWEEP_S)
         now_s = loop.time()
-        known = {one: known.get(one) or _Progress(now_s, now_s) for one in server.server_state.connections}
+        known = {client: known.get(client) or _Progress(now_s, now_s) for client in server.server_state.connections}
         for connection, progress in known.items():
             cycle = connection.cycle
             unsent_bytes = connection.transport.get_write_buffer_size()
@@ -109,7 +118,10 @@ async def _close_stalled(server: uvicorn.Server) -> None:
 
 
 def _protocol() -> Any:
-    """Uvicorn's parser in Python serves where the extra was installed before it included httptools."""
+    """Return the HTTP protocol for Uvicorn.
+
+    The slower h11 serves where the extra was installed before it included httptools.
+    """
     if find_spec("httptools") is None:
         return "h11"
     try:
@@ -121,7 +133,7 @@ def _protocol() -> Any:
 
 
 def run(main: Coroutine[Any, Any, None]) -> None:
-    """As ``asyncio.run``, on uvloop where that is installed. It doesn't exist for Windows."""
+    """Run a coroutine on uvloop, or on asyncio's own loop where uvloop is missing, as on Windows."""
     if find_spec("uvloop") is None:
         asyncio.run(main)
         return
@@ -131,7 +143,7 @@ def run(main: Coroutine[Any, Any, None]) -> None:
 
 
 def tune_collector() -> None:
-    """For a process that only serves, once its imports are done."""
+    """Tune the garbage collector for a process that only serves, once its imports are done."""
     if not has_default_collector():  # the module of the authentication hook has set it
         return
     gc.freeze()  # or each full collection would stall all requests while it traverses the imported modules

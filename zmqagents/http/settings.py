@@ -29,7 +29,7 @@ _FORMS = {
 
 @dataclass(frozen=True, kw_only=True)
 class AppSettings:
-    """See ``create_app``. Raises ConfigError."""
+    """The arguments of ``create_app``. An invalid one raises ConfigError."""
 
     agents: Collection[str] = ()
     conversations: Collection[str] = ()
@@ -69,7 +69,7 @@ class AppSettings:
         for name in (
             "max_body_bytes",
             "max_requests",
-            *(one for one in _USER_LIMITS if getattr(self, one) is not None),
+            *(limit for limit in _USER_LIMITS if getattr(self, limit) is not None),
         ):
             check_number(name, getattr(self, name), 1, math.inf, "write a whole number above 0", whole=True)
         for name in ("timeout_s", "retention_s"):

@@ -22,7 +22,10 @@ MIN_RESERVE = 16  # requests beyond max_requests; otherwise a quarter of that
 RESERVE_PER_USER = 8  # a page or two
 CONCURRENT_STARTS = 4
 MAX_VALUES_COST_S = 0.035
-"""See ``bodies.measure``. It leaves a margin below 100 ms for the garbage collector."""
+"""The highest cost that ``bodies.measure`` may report for a body on a shared server.
+
+It leaves a margin below 100 ms for the garbage collector.
+"""
 MIN_COST_S = 0.001  # a smaller body costs less than the rest of its request
 PAUSE_PER_COST = 10  # a body is handled several times: by the server, by the store's host and by the worker
 PAUSE_PER_SUBMISSION = 3  # times its latency, which rises with the load of this server, the worker and the store
@@ -42,7 +45,7 @@ class Share:
 
 
 class UserShares:
-    """Without authentication, all clients are the one user None."""
+    """Divides the server among its users. Without authentication, all clients are the one user None."""
 
     def __init__(self, settings: AppSettings) -> None:
         self._settings = settings
@@ -58,7 +61,7 @@ class UserShares:
         return limit if self._settings.authenticate is None else limit + max(limit // 4, MIN_RESERVE)
 
     def open(self, user: str | None) -> None:
-        """The user has another open request, until ``close``. Raises ProblemError."""
+        """Count another open request of the user, until ``close``. Raises ProblemError."""
         share = self._shares.get(user) or Share()
         own_limit = self._settings.max_requests_per_user
         if own_limit is not None and share.open_requests >= own_limit:
@@ -72,7 +75,7 @@ class UserShares:
         self._open_requests += 1
 
     def close(self, user: str | None) -> None:
-        """One of the user's open requests has ended."""
+        """Count the end of one of the user's open requests."""
         self._open_requests -= 1
         self._shares[user].open_requests -= 1
         self._drop_if_unused(user)
@@ -100,11 +103,14 @@ class UserShares:
         return self._open_requests == self._shares[user].open_requests
 
     def preparing(self, user: str | None) -> asyncio.Lock:
-        """Held while a thread works on a body of this user. Many such threads would starve the event loop."""
+        """Return the lock to hold while a thread works on a body of this user.
+
+        Many such threads would starve the event loop.
+        """
         return self._shares[user].preparing
 
     def check_values(self, user: str | None, values_s: float) -> None:
-        """Raises ProblemError if a body's JSON values, which take this long, would delay other users."""
+        """Raise ProblemError if a body's JSON values, which take this long, would delay other users."""
         if values_s <= MAX_VALUES_COST_S:
             return
         detail = "the body has so many JSON values that it would delay other users: send the data as a file"
@@ -140,7 +146,10 @@ class UserShares:
 
     @asynccontextmanager
     async def submitting(self, user: str | None) -> AsyncIterator[None]:
-        """The block submits a turn. Unpaced, one user's turns would saturate a worker that has no ``per_process``."""
+        """Pace the user's turns; the block submits one.
+
+        Unpaced, one user's turns would saturate a worker that has no ``per_process``.
+        """
         if user not in self._shares or self._is_alone(user):
             yield
             return
@@ -157,14 +166,14 @@ class UserShares:
             loop.call_at(share.next_submission_s, release)
 
     def charge(self, user: str | None, cost_s: float) -> None:
-        """An open request's body or response takes this long to handle, which delays the user's next request."""
+        """Delay the user's next request, for a body or response that takes this long to handle."""
         if cost_s >= MIN_COST_S and not self._is_alone(user):
             share = self._shares[user]
             share.paused_until_s = max(share.paused_until_s, _now_s()) + PAUSE_PER_COST * cost_s
 
 
 async def _acquire(semaphore: asyncio.Semaphore) -> Callable[[], None]:
-    """Returns what releases it. Only its first call counts."""
+    """Acquire a semaphore, and return a function that releases it. Only its first call counts."""
     await semaphore.acquire()
     is_held = True
 

@@ -39,7 +39,7 @@ class _Tokens(NamedTuple):
     """One version of the file."""
 
     users: dict[bytes, User | str]
-    """By the token's digest, so that the duration of a lookup reveals nothing about a token."""
+    """The users by the token's digest, so that the duration of a lookup reveals nothing about a token."""
     lines: frozenset[str]
     is_terminated: bool
     """Whether its last line has a line break."""
@@ -75,7 +75,7 @@ class TokenFile:
         if not self._settled.users:
             raise ConfigError(f"{self._label} has no token: write one USER TOKEN per line")
         self._latest = self._settled
-        """It replaces ``_settled`` once the file has stopped changing."""
+        """The latest valid version, which replaces ``_settled`` once the file has stopped changing."""
         self._is_pipe = not self._path.is_file()
         self._seen: bytes | str = _digest(text)
         """The digest of the last read, or why that has failed."""
@@ -130,7 +130,7 @@ class TokenFile:
             self._read_s = time.monotonic()  # last, so that concurrent requests wait for this read
 
     def _note(self, seen: bytes | str, now_s: float) -> bool:
-        """Returns whether the file has changed since the last read."""
+        """Record a read, and return whether the file has changed since the last read."""
         if seen == self._seen:
             return False
         self._seen = seen
@@ -149,7 +149,7 @@ class TokenFile:
         logger.warning("%s. Until that is fixed, its earlier tokens stay valid, even deleted ones", error)
 
     def _check_is_whole(self, text: str) -> None:
-        """Raises ConfigError if a writer may have stopped before the file's end."""
+        """Raise ConfigError if a writer may have stopped before the file's end."""
         known = self._settled.lines
         if not text and len(known) > 1:  # with one line, it is also what deleting that line leaves
             raise ConfigError(f"{self._label} is empty: to revoke all tokens, leave a comment line in it")
@@ -161,14 +161,14 @@ class TokenFile:
             raise ConfigError(f"{self._label} may be half-written: end its last line with a line break")
 
     def _read(self) -> str:
-        """Raises ConfigError."""
+        """Return the file's text. Raises ConfigError."""
         try:
             return SecretFile.read(self._path).text()
         except (OSError, ValueError) as error:
             raise ConfigError(f"{self._label} can't be read: {explain(error)}") from None
 
     def _parse(self, text: str) -> _Tokens:
-        """Raises ConfigError."""
+        """Parse the file's text. Raises ConfigError."""
         users = {_digest(token): user for token, user in users_by_token(text, self._label).items()}
         lines = frozenset(line.strip() for line in credential_lines(text).values())
         return _Tokens(users, lines, is_terminated=text.endswith("\n"))

@@ -43,13 +43,13 @@ class _Credential(NamedTuple):
 
 
 def credential_lines(text: str) -> dict[int, str]:
-    """The lines that are neither blank nor comments, by their numbers."""
+    """Return the lines that are neither blank nor comments, by their numbers."""
     numbered = enumerate(text.splitlines(), 1)
     return {number: line for number, line in numbered if line.lstrip(BOM).strip()[:1] not in ("", "#")}
 
 
 def users_by_token(text: str, label: str) -> dict[str, User | str]:
-    """The literal reading of each line, and its intended one where that is unambiguous. Raises ConfigError.
+    """Return the literal reading of each line, and its intended one where that is unambiguous. Raises ConfigError.
 
     A literal reading always wins: clients may have used it, and the user's id is part of the keys of stored agents.
     """
@@ -72,7 +72,7 @@ def users_by_token(text: str, label: str) -> dict[str, User | str]:
             )
         users[credential.token] = credential.user
         line_of[credential.token] = number
-    claims = Counter(token for token, _ in {(one.token, one.user) for one in intended.values()})
+    claims = Counter(token for token, _ in {(reading.token, reading.user) for reading in intended.values()})
     for number, credential in intended.items():
         if claims[credential.token] == 1:  # a token that two users share must not give one the other's agents
             users.setdefault(credential.token, credential.user)
@@ -83,7 +83,10 @@ def users_by_token(text: str, label: str) -> dict[str, User | str]:
 
 
 def _split_groups(line: str, label: str) -> tuple[str, list[str]]:
-    """The line without its groups, and those. A line that release 0.3.0 could read has none, and keeps its meaning."""
+    """Split a line into its credential and its groups.
+
+    A line that release 0.3.0 could read has none, and keeps its meaning.
+    """
     match = _WITH_GROUPS.fullmatch(line)
     if match is None:
         return line, []
@@ -94,7 +97,7 @@ def _split_groups(line: str, label: str) -> tuple[str, list[str]]:
 
 
 def _literal_reading(line: str) -> _Credential | None:
-    """The line as one or two words, with whatever quotes and punctuation they have."""
+    """Read the line as one or two words, with whatever quotes and punctuation they have."""
     *user, token = line.split()
     if len(user) > 1 or not _TOKEN.fullmatch(token):
         return None
@@ -102,7 +105,7 @@ def _literal_reading(line: str) -> _Credential | None:
 
 
 def _intended_reading(line: str) -> _Credential | None:
-    """The line without quotes, and split at another separator if it has one."""
+    """Read the line without quotes, and split at another separator if it has one."""
     for form, text in product(_LINE_FORMS, readings(line.lstrip(BOM).strip())):
         if match := form.fullmatch(text):
             user, separator, token = match.groups(_DEFAULT_USER)
@@ -116,7 +119,7 @@ def _intended_reading(line: str) -> _Credential | None:
 
 
 def _problem(intended: _Credential, actual_user: str | None, claims: int) -> str:
-    """What to warn of; "" if nothing. It quotes no user, which may be the first part of a token."""
+    """Return what to warn of; "" if nothing. It quotes no user, which may be the first part of a token."""
     if claims > 1:
         return "another user has the same token, so the line counts only as it is written"
     if actual_user != intended.user:
@@ -127,7 +130,10 @@ def _problem(intended: _Credential, actual_user: str | None, claims: int) -> str
 
 
 def _looks_swapped(line: str) -> bool:
-    """Whether the line seems to be TOKEN USER. That only gets a warning: ids may be random, and tokens may be words."""
+    """Return whether the line seems to be TOKEN USER.
+
+    That only gets a warning: ids may be random, and tokens may be words.
+    """
     match = next(filter(None, (form.fullmatch(line.strip()) for form in _LINE_FORMS)), None)
     if match is None or match["user"] is None:
         return False

@@ -102,7 +102,9 @@ def masked_response(response: Mapping[str, Any]) -> dict[str, Any]:
         output = {key: output[key] for key in keys if isinstance(output, dict) and key in output} or None
     shown = {**response, "text": masked(response.get("text", ""), errors), "output": masked(output, errors)}
     if "messages" in response:
-        shown["messages"] = [_masked_message(one, errors) for one in response["messages"] if not one.get("internal")]
+        shown["messages"] = [
+            _masked_message(message, errors) for message in response["messages"] if not message.get("internal")
+        ]
     return shown
 
 
@@ -123,19 +125,19 @@ class ConversationService:
         self._shares = shares
 
     def name_of(self, request: Request) -> str:
-        """The name in the request's path. Raises ProblemError unless it is listed."""
+        """Return the name in the request's path. Raises ProblemError unless it is listed."""
         name: str = request.path_params["name"]
         if name not in self.settings.conversations:
             raise ProblemError("not-found", "no conversations of this name are served")
         return name
 
     def open(self, request: Request, conversation_id: str, field: str) -> MaskedConversation:
-        """The user's conversation. ``field`` names the id in an error."""
+        """Return the user's conversation. ``field`` names the id in an error."""
         name = self.name_of(request)
         return MaskedConversation(self.runtime, name, user_key(request.scope[USER], check_id(field, conversation_id)))
 
     async def jobs_of(self, chat: Conversation, states: tuple[str, ...] | None = UNFINISHED) -> list[Job]:
-        """Its turns in these states, oldest first."""
+        """Return a conversation's turns in these states, oldest first."""
         return [job async for job in self.runtime.jobs(await chat.agent_id(), state=states) if is_turn(job)][::-1]
 
     async def submit(self, chat: Conversation, turn_id: str, given: TurnInput, **options: Any) -> Job:
@@ -192,12 +194,12 @@ class TextDigest:
         self.is_empty = self.is_empty and not text
 
     def matches(self, text: str) -> bool:
-        """Whether exactly this text was added."""
+        """Return whether exactly this text was added."""
         return self._digest.digest() == hashlib.blake2b(text.encode(errors="replace")).digest()
 
 
 def open_requests(history: Sequence[HistoryEntry]) -> tuple[InputRequest, ...]:
-    """As ``Conversation.pending``, but of the same moment as the history."""
+    """Return the requests that are open at the end of this history."""
     return history[-1].requests if history and not history[-1].cancelled else ()
 
 
@@ -210,14 +212,17 @@ def with_refusal_as_text(entry: HistoryEntry) -> HistoryEntry:
 
 
 def _check_urls(files: Iterable[File]) -> None:
-    """Frameworks and model providers fetch them, and some know schemes such as ``file`` and ``s3``."""
+    """Raise ProblemError unless the files' URLs are HTTP or HTTPS.
+
+    Frameworks and model providers fetch them, and some know schemes such as ``file`` and ``s3``.
+    """
     for file in files:
         if file.url is not None and not file.url.startswith(("http://", "https://")):
             raise invalid_field("files", "the URL of a file must start with https:// or http://")
 
 
 async def history_since(chat: Conversation, turn_id: str) -> list[HistoryEntry]:
-    """The history from that turn on; empty if it has not succeeded, or has left the history."""
+    """Return the history from that turn on; empty if it has not succeeded, or has left the history."""
     turns = FIRST_SEARCHED_TURNS
     while True:
         entries = await chat.history(turns)
@@ -230,25 +235,25 @@ async def history_since(chat: Conversation, turn_id: str) -> list[HistoryEntry]:
 
 
 async def input_of(job: Job) -> TurnInput:
-    """What started a turn. Python callers may also submit a plain text, or a framework's own message."""
+    """Return what started a turn. Python callers may also submit a plain text, or a framework's own message."""
     message: Any = await job.message()
     return TurnInput(message) if isinstance(message, str) else load(TurnInput, getattr(message, "input", {}))
 
 
 async def replaced_by(job: Job) -> str:
-    """The id of the turn that this one replaces, or an empty text."""
+    """Return the id of the turn that this one replaces, or an empty text."""
     return getattr(await job.message(), "replaces", "")
 
 
 def response_of(result: UnknownPayload) -> TurnResponse:
-    """The result of a turn's job; empty if it is a framework's own."""
+    """Return the result of a turn's job; empty if it is a framework's own."""
     if result.type_name == ConversationResponse.__name__:
         return load(TurnResponse, masked_response(_decode(result, ConversationResponse).response))
     return TurnResponse(_decode(result, str) if result.type_name == "str" else "")
 
 
 def part_of(message: UnknownPayload) -> TurnPart | None:
-    """What clients may see of a part; None if a tool has sent one of its own class."""
+    """Return what clients may see of a part; None if a tool has sent one of its own class."""
     if message.type_name != ConversationPart.__name__:
         return TextDelta(_decode(message, str)) if message.type_name == "str" else None
     sent = _decode(message, ConversationPart)
@@ -270,7 +275,7 @@ def _decode(message: UnknownPayload, cls: type[T]) -> T:
 
 
 def prompt_of(request: InputRequest) -> str:
-    """What a chat page shows for an open request. Some frameworks give an approval no text."""
+    """Return what a chat page shows for an open request. Some frameworks give an approval no text."""
     if request.text:
         return request.text
     arguments = "" if request.arguments is None else f" with {encode_json(request.arguments).decode()}"

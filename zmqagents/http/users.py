@@ -33,7 +33,7 @@ class ListedConversation(Struct):
 
     @property
     def position(self) -> bytes:
-        """Sorts by time."""
+        """A key that sorts conversations by time."""
         return f"{self.updated} {self.id}".encode()
 
 
@@ -52,7 +52,7 @@ class UserRoutes:
         self._deleting: set[str] = set()
 
     def routes(self) -> list[Route]:
-        """All of them."""
+        """Return the routes that list a user's conversations, and delete the user's data."""
         return [route("/conversations/{name}", GET=self._list), route("/me", DELETE=self._delete)]
 
     async def _list(self, request: Request) -> Response:
@@ -71,7 +71,7 @@ class UserRoutes:
         return json_response(ConversationPage(page, cursor))
 
     async def _latest(self, prefix: str, end: bytes | None, count: int) -> list[ListedConversation]:
-        """The conversations whose positions are below ``end``, the latest first: all, or at least ``count``."""
+        """Return the conversations whose positions are below ``end``, the latest first: all, or at least ``count``."""
         summaries = await internals_of(self._service.runtime).summaries()
         until = _time_in(end or b"")
         found: dict[str, ListedConversation] = {}
@@ -84,7 +84,7 @@ class UserRoutes:
                     if listed.updated and (end is None or listed.position < end):
                         found[listed.id] = listed
             if len(found) >= count or not page.has_more:
-                return sorted(found.values(), key=lambda one: one.position, reverse=True)
+                return sorted(found.values(), key=lambda conversation: conversation.position, reverse=True)
             until = max((summary.updated for summary in page.items), key=place_of)
 
     async def _delete(self, request: Request) -> Response:
@@ -102,6 +102,6 @@ class UserRoutes:
 
 
 def _time_in(position: bytes) -> str:
-    """Empty if a client has made the cursor up."""
+    """Return the time in a cursor; empty if a client has made the cursor up."""
     match = _TIME.match(position)
     return "" if match is None else match[0].decode()

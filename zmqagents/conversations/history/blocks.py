@@ -44,20 +44,20 @@ class _Fingerprint:
 
     @classmethod
     def of(cls, items: list[Any]) -> _Fingerprint | None:
-        """None if something in the items could change unnoticed."""
+        """Return the items' fingerprint; None if something in them could change unnoticed."""
         fingerprint = cls()
         seen: set[int] = set()
         values = items
-        while mutable := {one for one in set(map(type, values)) - _IMMUTABLE if not issubclass(one, enum.Enum)}:
+        while mutable := {kind for kind in set(map(type, values)) - _IMMUTABLE if not issubclass(kind, enum.Enum)}:
             if not all(map(_is_transparent, mutable)):
                 return None
-            containers = [one for one in values if type(one) in mutable and id(one) not in seen]
+            containers = [value for value in values if type(value) in mutable and id(value) not in seen]
             seen.update(map(id, containers))
             values = fingerprint._add(containers)
         return fingerprint
 
     def _add(self, containers: list[Any]) -> list[Any]:
-        """Returns what they hold."""
+        """Record these containers, and return what they hold."""
         for container in containers:
             if type(container) not in (dict, list, tuple):
                 vars(container)  # CPython creates the dictionary on first use, which changes the referents
@@ -81,7 +81,7 @@ class _Fingerprint:
         return held
 
     def matches(self) -> bool:
-        """Whether nothing has changed."""
+        """Return whether nothing has changed."""
         # Equality alone would take True for 1. The referents alone lack the keys, and the bounds between containers.
         referents = gc.get_referents(*self._containers)
         has_same_objects = len(referents) == len(self._referents) and all(map(is_, referents, self._referents))
@@ -89,7 +89,7 @@ class _Fingerprint:
 
 
 def _is_transparent(cls: type[Any]) -> bool:
-    """Whether a fingerprint covers all that an instance holds."""
+    """Return whether a fingerprint covers all that an instance holds."""
     if cls in (dict, list, tuple) or issubclass(cls, BaseModel):
         return True
     has_slots = any(vars(base).get("__slots__") for base in cls.__mro__)
@@ -108,11 +108,11 @@ class Block(Generic[FormT]):
         self.form = serialize(items)
 
     def is_unchanged(self) -> bool:
-        """Whether its items certainly still have this form."""
+        """Return whether its items certainly still have this form."""
         return self._fingerprint is not None and self._fingerprint.matches()
 
     def is_at(self, items: list[Any], start: int) -> bool:
-        """Whether the list has this block's very items from that index on."""
+        """Return whether the list has this block's very items from that index on."""
         found = items[start : start + len(self.items)]
         return len(found) == len(self.items) and all(map(is_, found, self.items))
 

@@ -21,7 +21,10 @@ MAX_MISSES = 8  # searches in one list or string that find nothing, after which 
 
 
 def difference(base: Any, value: Any) -> Any:
-    """What ``restore`` needs beside ``base``. It shares objects with ``value``, so neither may change afterwards."""
+    """Return what ``restore`` needs to rebuild ``value`` from ``base``.
+
+    It shares objects with ``value``, so neither may change afterwards.
+    """
     if base is value:
         return None
     if type(base) is dict and type(value) is dict:
@@ -36,7 +39,7 @@ def difference(base: Any, value: Any) -> Any:
 
 
 def restore(base: Any, change: Any) -> Any:
-    """The inverse of ``difference``. Raises LookupError or TypeError if ``base`` has another shape now."""
+    """Apply a ``difference`` to its base. Raises LookupError or TypeError if ``base`` has another shape now."""
     if change is None:
         return base
     if "value" in change:
@@ -90,7 +93,7 @@ def _list_pieces(base: list[Any], value: list[Any]) -> list[Any]:
 
 
 def _resynchronized(base: list[Any], value: list[Any], index: int, expected: int) -> int:
-    """Where to expect ``value[index]``: at its own index, if the base has it there."""
+    """Return where to expect ``value[index]``: at its own index, if the base has it there."""
     is_in_place = index < min(len(base), len(value)) and base[index] == value[index]
     return index if is_in_place else expected
 

@@ -21,7 +21,7 @@ class FailedCall(TypedDict):
 
     id: str
     given: dict[str, Any]
-    """Its admitted input."""
+    """The call's admitted input."""
     notes: dict[str, Any]
 
 
@@ -30,7 +30,7 @@ class AnsweringJob(TypedDict):
 
     id: str
     created_us: int
-    """Tells it from a later job with its id."""
+    """The creation time, which tells the job from a later one with its id."""
     has_only_rejected: bool
 
 
@@ -47,7 +47,7 @@ class Idle:
     retry: ClassVar[None] = None
 
     def stored(self) -> None:
-        """See ``load_phase``."""
+        """Return None, the stored form of this phase."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +59,7 @@ class AwaitingAnswers:
     ids: dict[str, str]
     """The adapter's ids of the requests, by those that callers see."""
     context: Mapping[str, Any] | None = None
-    """That of the exchange's message."""
+    """The context of the exchange's message."""
     user: list[str] | None = None
     """The id of the ``requester``, and then the groups."""
     before: Mapping[str, Any] | None = None
@@ -67,7 +67,7 @@ class AwaitingAnswers:
     key: str
     """The idempotency key of the turn that answers."""
     asked: list[dict[str, Any]] | None = None
-    """If any request has approvers: all requests, also those that are answered."""
+    """All requests, including the answered ones, if any of them has approvers."""
     collected: Mapping[str, Any] | None = None
     """The owner's answers so far, as they were given."""
     failed: FailedCall | None = None
@@ -75,9 +75,9 @@ class AwaitingAnswers:
     expiry: str | None = None
     """The id of the turn by which a deadline declines approvals. An exchange has at most one."""
     retry: list[Any] | None = None
-    """If the requests have a deadline: the stored retry policy of the job that has asked, which that turn inherits."""
+    """The stored retry policy of the job that has asked, if there is a deadline. The ``expiry`` turn inherits it."""
     last_stored: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
-    """Preserves the order of the stored members, and those that a later release has added."""
+    """The members as last stored. This preserves their order, and those that a later release has added."""
 
     @property
     def requester(self) -> User | None:
@@ -85,12 +85,12 @@ class AwaitingAnswers:
         return None if self.user is None else User(self.user[0], self.user[1:])
 
     def amended(self, **changes: Any) -> Self:
-        """With these fields changed. Those that were None are stored after the others."""
+        """Return a copy with these fields changed. Those that were None are stored after the others."""
         retained = {name: value for name, value in self._members().items() if changes.get(name, value) is not None}
         return replace(self, last_stored=retained, **changes)
 
     def stored(self) -> dict[str, Any] | list[dict[str, Any]]:
-        """See ``load_phase``."""
+        """Return the stored form, which ``load_phase`` reads."""
         # Release 0.3.0 would take the requester's answers in place of the approvers'. A list fails its turns.
         return self._members() if self.asked is None else [self._members()]
 
@@ -132,7 +132,7 @@ _STORED_FIELDS: Final = (
 
 
 def load_phase(stored: dict[str, Any] | list[dict[str, Any]] | None) -> ConversationPhase:
-    """The inverse of a phase's ``stored``."""
+    """Return a phase from its stored form."""
     if stored is None:
         return Idle()
     members = stored[0] if isinstance(stored, list) else stored
@@ -177,12 +177,12 @@ LIFE_CYCLE: Final[Mapping[Move, Mapping[type[ConversationPhase], type[Conversati
     Move.ROLL_BACK: {Idle: Idle,   Asking: Idle,   Paused: Idle},
     Move.RESET:     {Idle: Idle,   Asking: Idle,   Paused: Idle},
 }
-"""For each move, the phase after it by the phase before it."""
+"""The next phase, by move and present phase."""
 # fmt: on
 
 
 def next_phase(phase: ConversationPhase, move: Move, **members: Any) -> ConversationPhase:
-    """The phase after a move, with these fields. Raises KeyError if ``LIFE_CYCLE`` doesn't allow the move."""
+    """Return the phase after a move, with these fields. Raises KeyError if ``LIFE_CYCLE`` doesn't allow the move."""
     cls = LIFE_CYCLE[move][type(phase)]
     if isinstance(phase, AwaitingAnswers) and move.leaves_requests_open:
         return phase.amended(**members)

@@ -43,24 +43,24 @@ _ABSENT_URL = "about:blank"  # of a file without its content: every release requ
 
 
 def size_of(value: Any) -> int:
-    """The length of its JSON."""
+    """Return the length of a value's JSON."""
     return len(json.dumps(value))
 
 
 def request_digest(given: Mapping[str, Any], extras: Mapping[str, Any]) -> str:
-    """Identifies a turn's input together with its context and options, whatever the order of their keys."""
+    """Return a digest of a turn's input together with its context and options, whatever the order of their keys."""
     return hashlib.blake2b(json.dumps([given, extras], sort_keys=True).encode(), digest_size=16).hexdigest()
 
 
 def is_same_request(turn: StoredTurn, given: Mapping[str, Any], extras: Mapping[str, Any]) -> bool:
-    """Whether this request repeats that of an ``expanded`` turn."""
+    """Return whether this request repeats that of an ``expanded`` turn."""
     if "digest" in turn:
         return bool(turn["digest"] == request_digest(given, extras))
     return not extras and turn["input"] == given
 
 
 def entries_of(turn: StoredTurn) -> list[HistoryEntry]:
-    """The two sides of an ``expanded`` turn."""
+    """Return the two sides of an ``expanded`` turn."""
     flags = {flag: turn.get(flag, False) for flag in ("cancelled", "stopped", "truncated")}
     common = {"turn_id": turn["id"], "finished": turn["finished"], **flags}
     response = {**turn["response"], "data": turn["response"].get("output"), "messages": messages_of(turn["response"])}
@@ -88,14 +88,16 @@ class StateFiles:
         return list(_large_values(self._state))
 
     def find(self, key: str) -> str | bytes | None:
-        """The value with this key, if the state has it."""
+        """Return the value with this key, if the state has it."""
         if key not in self._found:
             length = int(key.partition(" ")[0])
-            self._found[key] = next((one for one in self._values if len(one) == length and _key(one) == key), None)
+            self._found[key] = next(
+                (value for value in self._values if len(value) == length and _key(value) == key), None
+            )
         return self._found[key]
 
     def key_of(self, content: str) -> str | None:
-        """The key of the value that holds this Base64 content, if there is one."""
+        """Return the key of the value that holds this Base64 content, if there is one."""
         for value in self._values:
             encoded_chars = len(value) if isinstance(value, str) else (len(value) + 2) // 3 * 4
             if 0 <= encoded_chars - len(content) <= _MAX_PREFIX_CHARS and _as_base64(value) == content:
@@ -128,7 +130,7 @@ def _as_base64(value: str | bytes) -> str:
 
 
 def with_files_in(turn: StoredTurn, old: StateFiles, new: StateFiles, *, may_share: bool) -> StoredTurn:
-    """The turn after the agent's state has changed: it holds the large files that the ``new`` state lacks."""
+    """Return the turn after the agent's state has changed: it holds the large files that the ``new`` state lacks."""
     for side in _SIDES:
         files = turn[side].get("files")
         if not files or "bytes" not in turn:  # a turn of release 0.3.0 stays as that release stored it
@@ -149,7 +151,10 @@ def _with_contents(side: dict[str, Any], state: StateFiles) -> dict[str, Any]:
 
 
 def _with_content(file: dict[str, Any], state: StateFiles) -> dict[str, Any]:
-    """The file keeps its ``in_state`` if that is gone, as after a worker of release 0.3.0 has trimmed the state."""
+    """Return a file with its content from the state.
+
+    The file keeps its ``in_state`` if the content is gone, as after a worker of release 0.3.0 has trimmed the state.
+    """
     value = state.find(file["in_state"]) if "in_state" in file else None
     if value is None:
         return file
@@ -161,7 +166,7 @@ def _without_content(file: dict[str, Any]) -> dict[str, Any]:
 
 
 def with_shared_output(turns: list[StoredTurn], output: Any) -> list[StoredTurn]:
-    """The turns before one with this output is appended: the latest large output is stored in terms of it."""
+    """Return the turns with their latest large output stored as a difference from the next turn's ``output``."""
     index = next((index for index in reversed(range(len(turns))) if _has_output(turns[index])), None)
     if index is None or turns[index].get("bytes", 0) < LARGE_BYTES or "output" not in turns[index]["response"]:
         return turns
@@ -179,7 +184,7 @@ def _has_output(turn: StoredTurn) -> bool:
 
 
 def expanded(turns: Sequence[StoredTurn], state: StateFiles, count: int | None = None) -> list[StoredTurn]:
-    """The first ``count`` of the latest turns, with their own outputs and files."""
+    """Return the first ``count`` of the latest turns, with their own outputs and files."""
     result = []
     output = None
     for index in reversed(range(len(turns))):
@@ -201,7 +206,7 @@ def expanded(turns: Sequence[StoredTurn], state: StateFiles, count: int | None =
 
 
 def truncated(turns: list[StoredTurn], excess_bytes: int, state: StateFiles, *, is_forced: bool) -> list[StoredTurn]:
-    """The turns without that many bytes of contents: large files, data and calls, then the rest, oldest first.
+    """Drop that many bytes of the turns' contents: large files, data and calls, then the rest, oldest first.
 
     The newest turn and those of release 0.3.0 lose nothing, unless ``is_forced`` because the state wouldn't fit.
     """
@@ -230,7 +235,7 @@ def truncated(turns: list[StoredTurn], excess_bytes: int, state: StateFiles, *, 
 
 
 def _reduced(side: Mapping[str, Any], *, keeps_text: bool, is_newest: bool) -> dict[str, Any]:
-    """An input or a response with less content. The requests of the newest turn may be open."""
+    """Return an input or a response with less content. The requests of the newest turn may be open."""
     result: dict[str, Any] = {}
     for name, value in side.items():
         if name in ("usage", "output_type", "refusal") or (name == "requests" and is_newest):
@@ -238,7 +243,7 @@ def _reduced(side: Mapping[str, Any], *, keeps_text: bool, is_newest: bool) -> d
         elif name == "answers" and not keeps_text:
             result[name] = {}  # it tells an answer from a message
         elif name == "messages" and keeps_text:
-            result[name] = [one for one in value if one["kind"] == "text" or size_of(one) < LARGE_BYTES]
+            result[name] = [message for message in value if message["kind"] == "text" or size_of(message) < LARGE_BYTES]
         elif name == "files" and keeps_text:
             result[name] = [_without_content(file) if _is_large_file(file) else file for file in value]
         elif keeps_text and (name not in ("data", "output") or size_of(value) < LARGE_BYTES):

@@ -33,36 +33,42 @@ MAX_RECENT = 16  # their responses are part of the conversation's state
 
 @dataclass(frozen=True)
 class Transcript:
-    """It is replaced, never changed, so a snapshot needs no copy. A ``state`` is the agent's, in its stored form."""
+    """A conversation's finished turns and its phase.
+
+    It is replaced, never changed, so a snapshot needs no copy. A ``state`` is the agent's, in its stored form.
+    """
 
     revision: int = 0
-    """Counts the changes of the agent's state."""
+    """The number of the changes of the agent's state."""
     turns: list[StoredTurn] = field(default_factory=list)
     phase: ConversationPhase = field(default_factory=Idle)
     undo: dict[str, Any] | None = None
-    """After an exchange has ended: the number of its ``turns``, and the state ``before`` them as a difference.
+    """What rolls back an ended exchange: the number of its ``turns``, and the state ``before`` them as a difference.
 
     ``state`` has the shared state that came with its message, if any."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Transcript:
-        """The inverse of ``stored``. It skips what a later release has added."""
+        """Return a transcript from its stored form. It skips what a later release has added."""
         turns = stored.get("latest_turns", [])[::-1]
         return cls(stored.get("revision", 0), turns, load_phase(stored.get("waiting")), stored.get("undo"))
 
     def stored(self) -> dict[str, Any]:
-        """The newest turn comes first, next to the end of the agent's state, so that a turn changes one chunk."""
+        """Return the stored form.
+
+        The newest turn comes first, next to the end of the agent's state, so that a turn changes one chunk.
+        """
         members = {"revision": self.revision, "waiting": self.phase.stored(), "undo": self.undo}
         return {**members, "latest_turns": JsonList(reversed(self.turns))}
 
     @property
     def requests(self) -> list[dict[str, Any]]:
-        """The open ones."""
+        """The open requests."""
         return [] if isinstance(self.phase, Idle) else self.turns[-1]["response"]["requests"]
 
     @property
     def asked(self) -> list[dict[str, Any]]:
-        """As ``requests``, with those whose answers are collected."""
+        """The open requests, and those whose answers are collected."""
         return [] if isinstance(self.phase, Idle) else self.phase.asked or self.requests
 
     @property
@@ -71,7 +77,7 @@ class Transcript:
         return {} if isinstance(self.phase, Idle) else self.phase.collected or {}
 
     def find(self, turn_id: str, state: Mapping[str, Any]) -> StoredTurn | None:
-        """A finished turn with all its contents, unless it has left the history."""
+        """Return a finished turn with all its contents, unless it has left the history."""
         index = self.index_of(turn_id)
         return None if index is None else self.latest(1, state, end=index + 1)[0]
 
@@ -99,7 +105,7 @@ class Transcript:
         return list(takewhile(lambda turn: turn.get("cancelled"), reversed(self.turns)))
 
     def state_before(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
-        """The agent's state before ``exchange``. Raises ReplaceRefusedError."""
+        """Return the agent's state before ``exchange``. Raises ReplaceRefusedError."""
         if self.undo is None:
             return self.phase.before or state
         try:
@@ -109,14 +115,17 @@ class Transcript:
 
     @property
     def request_ids(self) -> list[str]:
-        """Those of the last exchange, also if it was rolled back. Its last turn may list only the unanswered ones."""
+        """The request ids of the last exchange, also if it was rolled back.
+
+        Its last turn may list only the unanswered ones.
+        """
         turns = self.exchange or self.dismissed_turns
-        return [one["id"] for turn in turns for one in turn["response"].get("requests", ())]
+        return [request["id"] for turn in turns for request in turn["response"].get("requests", ())]
 
     # -- moves ---------------------------------------------------------------------------------------------------------
 
     def appended(self, turn: StoredTurn, max_turns: int, *, may_share: bool) -> Transcript:
-        """With another finished turn in its history. A move has to follow."""
+        """Return the transcript with another finished turn in its history. A move has to follow."""
         turns = self.turns
         if may_share and "output" in turn["response"]:
             turns = stored_turns.with_shared_output(turns, turn["response"]["output"])
@@ -126,33 +135,36 @@ class Transcript:
         return replace(self, turns=turns)
 
     def moved(self, move: Move, *, undo: dict[str, Any] | None = None, **members: Any) -> Transcript:
-        """After a move. ``members`` are the fields of the next phase."""
+        """Return the transcript after a move. ``members`` are the fields of the next phase."""
         # While the same requests are open the revision stays, so that a failed answer finds its steps again.
         revision = self.revision if move.leaves_requests_open else self.revision + 1
         return Transcript(revision, self.turns, next_phase(self.phase, move, **members), undo)
 
     def rolled_back(self) -> Transcript:
-        """After ``exchange`` was dismissed or replaced."""
+        """Return the transcript after ``exchange`` was dismissed or replaced."""
         cancelled = [{**turn, "cancelled": True} for turn in self.exchange]
         return replace(self, turns=self.turns[: -len(cancelled)] + cancelled).moved(Move.ROLL_BACK)
 
     def after_failed_answer(self, failed: FailedCall) -> Transcript:
-        """After a call has answered, finished tools, and failed. See ``answering``."""
+        """Return the transcript after a call has answered, finished tools, and failed. See ``answering``."""
         turns = [*self.turns[:-1], {**self.turns[-1], "tools": True}]
         return replace(self, turns=turns).moved(Move.FAIL, failed=failed)
 
     def with_answering_job(self, job: AnsweringJob | None) -> Transcript:
-        """Before a job acts on its answers; or without one, after it has failed before any tool had finished."""
+        """Return the transcript with the job that is about to act on its answers.
+
+        None removes a job that has failed before any tool had finished.
+        """
         return self if isinstance(self.phase, Idle) else replace(self, phase=self.phase.amended(job=job))
 
     def with_expiry(self, turn_id: str) -> Transcript:
-        """After a deadline has stored the turn that declines the open approvals."""
+        """Return the transcript after a deadline has stored the turn that declines the open approvals."""
         return self if isinstance(self.phase, Idle) else replace(self, phase=self.phase.amended(expiry=turn_id))
 
     def without_requests(
         self, undo: dict[str, Any], answer: Mapping[str, Any] | None = None, *, has_tools: bool = False
     ) -> Transcript:
-        """After the open requests were dismissed with ``keep=True``.
+        """Return the transcript after the open requests were dismissed with ``keep=True``.
 
         A failed answer may have finished tools. ``answer`` is then a stored response with its messages.
         """
@@ -165,13 +177,13 @@ class Transcript:
         return replace(self, turns=turns).moved(Move.KEEP, undo=undo)
 
     def emptied(self) -> Transcript:
-        """After the agent was reset."""
+        """Return the transcript after the agent was reset."""
         return replace(self, turns=[]).moved(Move.RESET)
 
     # -- size ----------------------------------------------------------------------------------------------------------
 
     def following(self, old: StateFiles, new: StateFiles, *, may_share: bool) -> Transcript:
-        """After the agent's state has changed, with the files that it has gained or lost."""
+        """Return the transcript after the agent's state has changed, with the files that it has gained or lost."""
         turns = [
             stored_turns.with_files_in(turn, old, new, may_share=may_share)
             if "files" in turn["input"] or "files" in turn["response"]
@@ -181,7 +193,10 @@ class Transcript:
         return replace(self, turns=turns)
 
     def bounded(self, max_bytes: int, state: StateFiles) -> Transcript:
-        """With at most this many bytes of contents, apart from the newest turn and those of release 0.3.0."""
+        """Return the transcript with at most this many bytes of contents.
+
+        The newest turn and those of release 0.3.0 lose nothing.
+        """
         total_bytes = sum(turn.get("bytes", 0) for turn in self.turns)
         if total_bytes <= max_bytes:
             return self
@@ -189,7 +204,7 @@ class Transcript:
         return replace(self, turns=stored_turns.truncated(self.turns, excess_bytes, state, is_forced=False))
 
     def reduced(self, excess_bytes: int, state: StateFiles) -> Transcript | None:
-        """Smaller, for a conversation that is over the size limit of states; None if nothing is left to drop."""
+        """Return a smaller transcript, for a state that is over the size limit; None if nothing is left to drop."""
         turns = stored_turns.truncated(self.turns, excess_bytes, state, is_forced=True)
         if turns != self.turns:
             return replace(self, turns=turns)
@@ -199,7 +214,7 @@ class Transcript:
 def fitted(
     members: Mapping[str, Any], caches: Mapping[str, Any], transcript: Transcript, version: int, max_bytes: int
 ) -> tuple[Transcript, FrozenState]:
-    """The state to store, and its transcript. The history gives up contents rather than make it too large."""
+    """Return the state to store, and its transcript. The history gives up contents rather than make it too large."""
     fitting = transcript
     factor = 1
     while True:
@@ -231,7 +246,7 @@ class RecentTurns:
         self._turns: list[list[Any]] = list(state.get("recent", ()))
 
     def find(self, turn_id: str) -> tuple[str, Any] | None:
-        """The digest of the turn's messages, and its response; None if it is not cached."""
+        """Return the digest of the turn's messages, and its response; None if it is not cached."""
         return next(((digest, response) for known_id, digest, response in self._turns if known_id == turn_id), None)
 
     def add(self, turn_id: str, digest: str, response: Any) -> None:
@@ -239,5 +254,5 @@ class RecentTurns:
         self._turns = [*self._turns, [turn_id, digest, response]][-MAX_RECENT:]
 
     def state(self) -> dict[str, Any]:
-        """What to add to the conversation's state."""
+        """Return what to add to the conversation's state."""
         return {"recent": self._turns} if self._turns else {}

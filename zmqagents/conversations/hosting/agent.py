@@ -106,7 +106,7 @@ class ConversationAgent(LoadedConversation):
 
     token_class: ClassVar[type[TurnToken]] = TurnToken
     hosting: ClassVar[Hosting] = Hosting(HostOptions())
-    """``host`` registers a subclass with its own."""
+    """What the agent's conversations share. ``host`` registers a subclass with its own."""
 
     def __init__(self, source: AgentSource, name: str, max_history: int = DEFAULT_MAX_HISTORY) -> None:
         super().__init__(source, name)
@@ -243,7 +243,7 @@ class ConversationAgent(LoadedConversation):
             await self._dismiss(ctx)
 
     def _waits_after(self, turn_id: str) -> bool:
-        """Whether requests are open, and this turn has made them. The empty id stands for any turn."""
+        """Return whether requests are open, and this turn has made them. The empty id stands for any turn."""
         return not isinstance(self._transcript.phase, Idle) and turn_id in ("", self._transcript.turns[-1]["id"])
 
     # -- admission -----------------------------------------------------------------------------------------------------
@@ -272,7 +272,7 @@ class ConversationAgent(LoadedConversation):
                 return await self._run_turn(request, start, ctx)
 
     def _earlier_by_id(self, request: TurnRequest) -> EarlierWork | None:
-        """What the conversation has under the request's id; None if that is new."""
+        """Return what the conversation has under the request's id; None if that is new."""
         if not request.id:
             return None
         if request.native is not None and (cached := self._recent.find(request.id)) is not None:
@@ -281,7 +281,7 @@ class ConversationAgent(LoadedConversation):
         return None if finished is None else EarlierWork(finished)
 
     async def _wait_in_line(self, request: TurnRequest, ctx: MessageContext) -> str:
-        """A job waits for earlier turns here. A call gets the id of one that its caller has to wait for."""
+        """Wait for earlier turns if this is a job. For a call, return the id of a turn that its caller must await."""
         if self._is_in_turn:  # the runtime lets a call chain re-enter its own agent
             raise RuntimeError(
                 f"{self.id} is called by its own turn, and could never respond: use another conversation"
@@ -328,7 +328,7 @@ class ConversationAgent(LoadedConversation):
             return EarlierWork(tally=tally, overtaken_id=job_id)
         # The search for a failed job reads the headers of all retained jobs. Only complete answers need it.
         if tally is None:
-            is_complete = (given.answers or {}).keys() == {one["id"] for one in transcript.requests}
+            is_complete = (given.answers or {}).keys() == {pending["id"] for pending in transcript.requests}
         else:
             is_complete = not tally.missing
         phase = transcript.phase
@@ -351,13 +351,13 @@ class ConversationAgent(LoadedConversation):
         return TurnOutcome(response)
 
     def _publish(self, turn_id: str, user: User | None) -> None:
-        """The turn has succeeded, once the snapshot is committed. The runtime reports any other end of a job."""
+        """Report the turn's success once the snapshot is committed. The runtime reports any other end of a job."""
         if self._options.publish_to is not None or self._options.on_turn_ended is not None:
             report = OutcomeReport(str(self.id), turn_id, "succeeded", self._transcript.requests)
             internals_of(self._cluster).report_with_state(report, user)
 
     def _state_before(self) -> Any:
-        """The adapter's state before the last exchange."""
+        """Return the adapter's state before the last exchange."""
         state = self._pack(self._state)
         before = self._transcript.state_before(state)
         if before is state:  # the exchange is paused, and has changed nothing yet
@@ -421,12 +421,12 @@ class ConversationAgent(LoadedConversation):
     def _finish_run(
         self, request: TurnRequest, start: TurnStart, turn: TurnContext, result: TurnResult, *, is_paused: bool
     ) -> dict[str, Any]:
-        """As ``_finish``, for a turn that has responded or asked."""
+        """Finish a turn that has responded or asked, and return its dumped response."""
         output = result.response.output
         output_type = result.response.output_type or ("" if output is None else type(output).__name__)
         requests = tuple(map(self._approvers.assigned, result.response.requests))
         response = replace(result.response, requests=requests, usage=turn.usage, output_type=output_type)
-        if any(one.approvers is not None for one in requests) and not self._all_hosts_are_current():
+        if any(pending.approvers is not None for pending in requests) and not self._all_hosts_are_current():
             raise admission.needs_upgrade("approvers=", self._name)
         move = Move.RESPOND
         members = {}
@@ -495,7 +495,7 @@ class ConversationAgent(LoadedConversation):
 
     async def _set_options(self, turn: TurnContext) -> None:
         if self._options.frontend_tools:
-            turn.frontend_tools = [load(FrontendTool, one) for one in turn.identity.context.get(FRONTEND_TOOLS, ())]
+            turn.frontend_tools = [load(FrontendTool, tool) for tool in turn.identity.context.get(FRONTEND_TOOLS, ())]
         if self._options.options is None:
             return
         returned = self._options.options(turn)
@@ -522,12 +522,12 @@ class ConversationAgent(LoadedConversation):
         """
         asked = zip(result.response.requests, members.get("ids", ()), strict=True)
         expires = self._deadlines.after(self._options.answer_timeout_s)
-        requests = tuple(self._approvers.published(one, public_id, expires) for one, public_id in asked)
+        requests = tuple(self._approvers.published(pending, public_id, expires) for pending, public_id in asked)
         response = messages.added_to(dump(replace(result.response, requests=requests)))
         given = dict(request.input) if start.given.answers is None else dump(start.given)
         flags = {"stopped": move is Move.KEEP, "tools": has_tools}
         turn = _stored_turn(request, turn_id, given, response, flags)
-        if any(one.approvers is not None for one in requests):
+        if any(pending.approvers is not None for pending in requests):
             members["asked"] = response["requests"]
         may_share = turn["bytes"] >= stored_turns.LARGE_BYTES and self._all_hosts_are_current()
         undo = None if requests else self._undo(start, result.state, start.phase.turns + 1)
@@ -544,7 +544,7 @@ class ConversationAgent(LoadedConversation):
         return {"turns": turns, "before": difference(self._pack(state), before), **({"state": sent} if sent else {})}
 
     def _all_hosts_are_current(self) -> bool:
-        """Whether every host can expand a history that shares contents. Release 0.3.0 can't."""
+        """Return whether every host can expand a history that shares contents. Release 0.3.0 can't."""
         if not isinstance(self.runtime, ZmqAgentRuntime):
             return True
         try:
@@ -577,14 +577,14 @@ class ConversationAgent(LoadedConversation):
         return TurnStart(TurnInput(answers={}), transcript, self._state, context, transcript.phase.requester)
 
     async def _tools_under_answers(self, states: tuple[JobState, ...]) -> tuple[list[FailedAnswer], bool]:
-        """The answers to the open requests that have finished tools, and whether one has lost its steps."""
+        """Return the answers to the open requests that have finished tools, and whether one has lost its steps."""
         transcript = self._transcript
         failed = await answering.failed_answers(self.runtime, self.id, transcript.phase, states)
         has_expired = bool(await answering.expired_job(self.runtime, self.id, transcript.phase))
         return failed, has_expired or (not failed and bool(await self._approvers.used_decisions(transcript)))
 
     async def _keep_failed_answer(self, failed: Sequence[FailedAnswer], ctx: MessageContext) -> None:
-        """It enters the history as a stopped turn, which shows who has decided."""
+        """Add a failed answer to the history as a stopped turn, which shows who has decided."""
         answer, start = answering.furthest(failed, self._waiting_start())
         request = TurnRequest(answer.sent or dump(answer.given))
         stopped = await self._replay(request, answer.turn_id, start, StoppedReplay(start.failed_journal), ctx)
@@ -662,7 +662,7 @@ def _count_tokens(runtime: object, agent_type: str, usage: Usage) -> None:
 def _stored_turn(
     request: TurnRequest, turn_id: str, given: dict[str, Any], response: dict[str, Any], flags: Mapping[str, bool]
 ) -> stored_turns.StoredTurn:
-    """What the history has of a turn that ends now. ``given`` is its admitted input."""
+    """Return what the history has of a turn that ends now. ``given`` is its admitted input."""
     finished = time_of(environment.current.wall_us() // 1_000).isoformat(timespec="milliseconds")
     turn: dict[str, Any] = {"id": turn_id, "finished": finished, "input": given, "response": response}
     turn |= {name: True for name, is_set in flags.items() if is_set}

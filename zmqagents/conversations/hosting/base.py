@@ -42,7 +42,7 @@ class TurnOutcome(NamedTuple):
     native: Any = None
     """The response of a ``NativeTurn``; None if the turn has called ``ask``, or that response is no longer cached."""
     behind: str = ""
-    """If set, the turn did not run: its caller has to wait for the job with this id."""
+    """The id of a job for which the caller must wait. If it is set, the turn did not run."""
 
     @property
     def text(self) -> str:
@@ -50,7 +50,7 @@ class TurnOutcome(NamedTuple):
         return REFUSAL_TEXT if "refusal" in self.response else self.response.get("text", "")
 
     def as_text(self) -> str:
-        """What a ``RemoteAgent`` gets in place of a native response."""
+        """Return what a ``RemoteAgent`` gets in place of a native response."""
         if self.response.get("truncated") and not self.text:
             raise JobFinishedError("this turn has succeeded already, and the history no longer has its response")
         questions = (request.get("text", "") for request in self.response.get("requests", ()))
@@ -61,7 +61,7 @@ class HostedAgent(RoutedAgent):
     """Refuses calls that are not turns. A RoutedAgent would respond with None, and a job would seem to succeed."""
 
     async def on_unhandled_message(self, message: Any, ctx: MessageContext) -> None:
-        """Raises CantHandleException for a call or job."""
+        """Raise CantHandleException for a call or job."""
         if ctx.is_rpc:
             raise CantHandleException(
                 f"hosted agent {self.id.type!r} takes no {type(message).__name__}: send a string, or use Conversation"
@@ -71,12 +71,12 @@ class HostedAgent(RoutedAgent):
 
 
 def is_job(ctx: MessageContext) -> bool:
-    """Whether the running handler handles a job."""
+    """Return whether the running handler handles a job."""
     handler = running_handler()
     return ctx.is_rpc and handler is not None and handler.token is not None
 
 
 def has_reader() -> bool:
-    """Whether the running handler's parts go anywhere. Those of a job do, since a reader may come later."""
+    """Return whether the running handler's parts go anywhere. Those of a job do, since a reader may come later."""
     handler = running_handler()
     return handler is not None and handler.parts is not None

@@ -46,7 +46,10 @@ def send_turn_part(tool_errors: ToolErrors, part: TurnPart) -> Awaitable[None]:
 
 
 def _is_plain_text(part: TurnPart) -> TypeGuard[TextDelta | ReasoningDelta]:
-    """Nothing enforces the annotations. An empty text begins a message, which joining would erase."""
+    """Return whether a part is text that a step may store joined with its neighbors.
+
+    Nothing enforces the annotations. An empty text begins a message, which joining would erase.
+    """
     if not isinstance(part, TextDelta | ReasoningDelta):
         return False
     return isinstance(part.text, str) and part.text != "" and type(part.source) is str  # type: ignore[redundant-expr]
@@ -61,7 +64,7 @@ async def send_text(_: ToolErrors, part: TurnPart) -> None:
 
 
 def _send_piece(text: str, wrap: Callable[[str], Any]) -> Awaitable[None]:
-    """As ``send_part(wrap(text))``, but a step stores its pieces joined."""
+    """Send ``wrap(text)`` as a part, which a step stores joined with its neighbors."""
     handler = running_handler()
     if handler is None or handler.has_ended or not isinstance(steps := handler.parts, StepRunner):
         return send_part(wrap(text))
@@ -69,7 +72,7 @@ def _send_piece(text: str, wrap: Callable[[str], Any]) -> Awaitable[None]:
 
 
 def _encode(message: ConversationPart | str, codec: Codec) -> Payload:
-    """As ``codec.encode``, which spends most of its time on proving that plain JSON loses nothing."""
+    """Encode a part faster than ``codec.encode``, which spends most of its time on proving that JSON loses nothing."""
     if isinstance(message, ConversationPart):
         try:
             data = json.encode(message)

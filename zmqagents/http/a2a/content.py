@@ -27,7 +27,7 @@ MAX_ENVELOPE_BYTES = 32 << 10  # of what the SDK reads: ids, the configuration, 
 
 _PACKED = "zmqagents.parts"
 _PACKED_PART = re.compile(rf'\{{"raw": ?"([^"]*)", ?"filename": ?"{re.escape(_PACKED)}"\}}')
-"""No text matches, since its quotes are escaped."""
+"""The pattern of a packed part. No text matches, since its quotes are escaped."""
 
 
 class MessageContent(NamedTuple):
@@ -38,7 +38,7 @@ class MessageContent(NamedTuple):
 
 
 async def without_content(request: Request, *, is_json_rpc: bool) -> Request:
-    """The request for the SDK, with a placeholder for the parts. Raises ProblemError."""
+    """Return the request for the SDK, with a placeholder for the parts. Raises ProblemError."""
     body = await request.body()
     try:
         document = msgspec.json.decode(body)
@@ -67,17 +67,17 @@ async def without_content(request: Request, *, is_json_rpc: bool) -> Request:
 
 
 def packed(parts: list[dict[str, Any]]) -> Part:
-    """One part that stands for these, which have A2A's JSON form."""
+    """Return one part that stands for these, which have A2A's JSON form."""
     return Part(raw=encode_json(parts)[1:-1], filename=_PACKED)
 
 
 def unpacked(document: str) -> str:
-    """JSON that the SDK has written, with the parts that were ``packed``."""
+    """Return JSON that the SDK has written, with the parts that were ``packed``."""
     return _PACKED_PART.sub(lambda found: base64.b64decode(found[1]).decode(), document)
 
 
 async def unpacked_events(events: AsyncIterable[Any], line_end: str) -> AsyncGenerator[bytes, None]:
-    """The SDK's events, encoded. They are dictionaries for JSON-RPC, and objects for HTTP+JSON."""
+    """Yield the SDK's events, encoded. They are dictionaries for JSON-RPC, and objects for HTTP+JSON."""
     try:
         async for event in events:
             fields = event if isinstance(event, dict) else vars(event)

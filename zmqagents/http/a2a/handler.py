@@ -68,7 +68,7 @@ _DIGEST_CHARS = 12
 
 
 def a2a_error(problem: ProblemError) -> a2a_errors.A2AError:
-    """The nearest of A2A's errors."""
+    """Return the nearest of A2A's errors."""
     special = {
         "not-found": a2a_errors.TaskNotFoundError,
         "unsupported-media-type": a2a_errors.ContentTypeNotSupportedError,
@@ -83,7 +83,10 @@ def a2a_error(problem: ProblemError) -> a2a_errors.A2AError:
 
 @contextmanager
 def _sanitized(context: ServerCallContext) -> Iterator[Request]:
-    """The SDK would send the text of any other exception to the client."""
+    """Convert the block's exceptions to A2A errors.
+
+    The SDK would send the text of any other exception to the client.
+    """
     request: Request = context.state[REQUEST]
     try:
         yield request
@@ -106,7 +109,7 @@ class ConversationHandler(RequestHandler):
 
     @validate_request_params
     async def on_message_send(self, params: pb.SendMessageRequest, context: ServerCallContext) -> pb.Task | pb.Message:
-        """Waits until the task has ended or needs input, but returns it unfinished after ``timeout_s``."""
+        """Submit a message, and return its task once that has ended or needs input, or after ``timeout_s``."""
         with _sanitized(context) as request:
             chat, view = await self._submit(request, params)
             if view.active is not None and not params.configuration.return_immediately:
@@ -128,7 +131,7 @@ class ConversationHandler(RequestHandler):
     async def on_message_send_stream(
         self, params: pb.SendMessageRequest, context: ServerCallContext
     ) -> AsyncGenerator[Event, None]:
-        """Streams until the task has ended or needs input."""
+        """Submit a message, and stream its task until that has ended or needs input."""
         with _sanitized(context) as request:
             chat, view = await self._submit(request, params)
             yield apply_history_length(view.task(), params.configuration)
@@ -140,7 +143,7 @@ class ConversationHandler(RequestHandler):
     async def on_subscribe_to_task(
         self, params: pb.SubscribeToTaskRequest, context: ServerCallContext
     ) -> AsyncGenerator[Event, None]:
-        """Streams the running turn from its start, and goes on until the task has ended."""
+        """Stream a task from the start of its running turn, until the task has ended."""
         with _sanitized(context) as request:
             chat, view = await self._read(request, params.id)
             if view.is_terminal:
@@ -152,14 +155,14 @@ class ConversationHandler(RequestHandler):
 
     @validate_request_params
     async def on_get_task(self, params: pb.GetTaskRequest, context: ServerCallContext) -> pb.Task:
-        """Raises TaskNotFoundError, also for another user's task."""
+        """Return a task. Raises TaskNotFoundError, also for another user's task."""
         validate_history_length(params)
         with _sanitized(context) as request:
             return apply_history_length((await self._read(request, params.id))[1].task(), params)
 
     @validate_request_params
     async def on_cancel_task(self, params: pb.CancelTaskRequest, context: ServerCallContext) -> pb.Task:
-        """Cancels the running turn, and dismisses the open requests."""
+        """Cancel the running turn, and dismiss the open requests."""
         with _sanitized(context) as request:
             chat, view = await self._read(request, params.id)
             if view.active is not None:
@@ -174,7 +177,7 @@ class ConversationHandler(RequestHandler):
 
     @validate_request_params
     async def on_list_tasks(self, params: pb.ListTasksRequest, context: ServerCallContext) -> pb.ListTasksResponse:
-        """The user's tasks, the latest changed first."""
+        """Return the user's tasks, the latest changed first."""
         validate_history_length(params)
         size = params.page_size if params.HasField("page_size") else DEFAULT_LIST_TASKS_PAGE_SIZE
         validate_page_size(size)
@@ -203,7 +206,10 @@ class ConversationHandler(RequestHandler):
             )
 
     async def _recent_contexts(self, request: Request) -> list[str]:
-        """A user's keys share a prefix, so the store's order of job keys is an index by user."""
+        """Return the ids of the user's latest contexts.
+
+        A user's keys share a prefix, so the store's order of job keys is an index by user.
+        """
         agent_type = (await self._service.open(request, "any", "contextId").agent_id()).type
         prefix = user_key(request.scope[USER], "")
         contexts = {}
@@ -252,7 +258,7 @@ class ConversationHandler(RequestHandler):
         return chat, TaskView(TaskId(context_id, message_id), current=UnrecordedTurn.submitted(job, given))
 
     def _log_resend(self) -> None:
-        """Once, for clients of release 0.4.0, where a resend only read its task."""
+        """Warn once that a resent message runs again. In release 0.4.0, a resend only read its task."""
         if not self._has_logged_resend:
             self._has_logged_resend = True
             logger.warning(
@@ -261,7 +267,10 @@ class ConversationHandler(RequestHandler):
             )
 
     async def _start(self, chat: Conversation, turn_id: str, given: TurnInput, metadata: dict[str, Any] | None) -> Job:
-        """Metadata is the turn's context. It never gets a message refused, since clients add it unasked."""
+        """Submit a turn, with the metadata as its context.
+
+        Clients add metadata unasked, so it never causes a message to be refused.
+        """
         try:
             with suppress(UnsupportedError):  # a worker of release 0.3.0 takes no context
                 if metadata:
@@ -275,7 +284,10 @@ class ConversationHandler(RequestHandler):
             raise
 
     async def _answer(self, chat: Conversation, view: TaskView, message_id: str, given: TurnInput) -> TaskView:
-        """The turn's id stands for the task and the content too, so that exactly a repeated request finds it."""
+        """Submit the answer to a task's open requests.
+
+        The turn's id includes a digest of the task and the content, so only an exact repeat finds it.
+        """
         digest = digest_of([view.id.turn, message_id, dump(given)])[:_DIGEST_CHARS]
         turn_id = f"{message_id[: MAX_ID_CHARS - _DIGEST_CHARS - 1]}~{digest}"
         if turn_id in view.responses() or (view.active is not None and view.active.id == turn_id):
@@ -324,7 +336,7 @@ class ConversationHandler(RequestHandler):
                 view = await self._after_turn(chat, view)
             artifacts = view.artifacts()
             # A turn may also have begun and ended between two polls, without being streamed.
-            for turn_id in streamed | {one: None for one in artifacts if one not in earlier.responses()}:
+            for turn_id in streamed | {finished: None for finished in artifacts if finished not in earlier.responses()}:
                 # A client's task moves the message of a status into its history, with the next status.
                 for message in view.messages_beside_artifact(turn_id):
                     yield _status_update(view.id, _working(message))
@@ -340,7 +352,7 @@ class ConversationHandler(RequestHandler):
     on_list_task_push_notification_configs = on_delete_task_push_notification_config = _without_push
 
     async def on_get_extended_agent_card(self, params: Any, context: ServerCallContext) -> NoReturn:  # noqa: ARG002
-        """There is none."""
+        """Refuse the request: there is no extended card."""
         raise a2a_errors.UnsupportedOperationError("the agent has no extended card")
 
 
@@ -364,7 +376,7 @@ class ArtifactStream:
         self._exists = False
 
     async def events(self, job: Job) -> AsyncGenerator[Event, None]:
-        """Until the turn has ended."""
+        """Yield the updates until the turn has ended."""
         is_working = False
         async with aclosing(follow(job)) as items:
             async for item in items:

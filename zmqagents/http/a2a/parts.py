@@ -23,12 +23,12 @@ _APPROVALS = dict.fromkeys(("yes", "y", "true", "approve", "approved"), True) | 
 
 
 def input_of_parts(parts: Sequence[Any]) -> TurnInput:
-    """From parts as JSON data. Several texts are joined, and several data parts become a list."""
+    """Convert JSON parts to a turn's input. Several texts are joined, and several data parts become a list."""
     texts = []
     files = []
     data = []
     for part in parts:
-        if not isinstance(part, dict) or ("data" in part) + sum(part.get(one) is not None for one in _KINDS) != 1:
+        if not isinstance(part, dict) or ("data" in part) + sum(part.get(kind) is not None for kind in _KINDS) != 1:
             raise InvalidParamsError("a part needs one of text, raw, url and data")
         if "data" in part:
             data.append(part["data"])
@@ -47,7 +47,10 @@ def _string(part: dict[str, Any], name: str) -> str | None:
 
 
 def _file_of(part: dict[str, Any]) -> File:
-    """Protobuf's JSON allows both spellings of a field, and both alphabets of Base64, with or without padding."""
+    """Convert a part to a file.
+
+    Protobuf's JSON allows both spellings of a field, and both alphabets of Base64, with or without padding.
+    """
     media_type = _string(part, "mediaType") or _string(part, "media_type") or "application/octet-stream"
     raw = _string(part, "raw")
     try:
@@ -58,10 +61,10 @@ def _file_of(part: dict[str, Any]) -> File:
 
 
 def check_media_types(files: Sequence[File], media_types: Sequence[str]) -> None:
-    """Raises ContentTypeNotSupportedError for binary content of another type. Any agent can read a text or a URL."""
+    """Raise ContentTypeNotSupportedError for binary content of another type. Any agent can read a text or a URL."""
     for file in files:
         media_type = file.media_type.partition(";")[0].strip().lower()
-        if file.content is not None and not any(fnmatchcase(media_type, one) for one in media_types):
+        if file.content is not None and not any(fnmatchcase(media_type, pattern) for pattern in media_types):
             try:
                 file.content.decode()
             except UnicodeDecodeError:
@@ -69,7 +72,10 @@ def check_media_types(files: Sequence[File], media_types: Sequence[str]) -> None
 
 
 def answers_of(given: TurnInput, requests: Sequence[InputRequest]) -> TurnInput:
-    """A data part ``{"answers": {id: value}}``; or, if one request is open, its answer as data or text."""
+    """Convert a message to answers.
+
+    It has a data part ``{"answers": {id: value}}``; or, if one request is open, the answer as data or text.
+    """
     if given.files:
         raise InvalidParamsError("an answer can't have files")
     if isinstance(given.data, dict) and isinstance(given.data.get("answers"), dict):
@@ -83,7 +89,7 @@ def answers_of(given: TurnInput, requests: Sequence[InputRequest]) -> TurnInput:
 
 
 def input_parts(given: TurnInput | HistoryEntry) -> list[Part]:
-    """For a task's history."""
+    """Return the parts that show a turn's input in a task's history."""
     if given.answers is None:
         return _parts(given.text, given.files, given.data)
     [first, *others] = given.answers.values() or [None]
@@ -91,7 +97,7 @@ def input_parts(given: TurnInput | HistoryEntry) -> list[Part]:
 
 
 def response_parts(response: TurnResponse) -> list[Part]:
-    """Its text, files and output; empty if it has none."""
+    """Return the parts of a response's text, files and output; empty if it has none."""
     return _parts(response.text if response.refusal is None else REFUSAL_TEXT, response.files, response.output)
 
 
@@ -101,9 +107,9 @@ def message_parts(message: TurnMessage) -> list[Part]:
 
 
 def request_parts(requests: Sequence[InputRequest]) -> list[Part]:
-    """For people and for programs."""
+    """Return the requests as a text part for people, and a data part for programs."""
     text = "\n".join(map(prompt_of, requests))
-    return [Part(text=text), _data({"requests": [{"kind": one.kind, **dump(one)} for one in requests]})]
+    return [Part(text=text), _data({"requests": [{"kind": request.kind, **dump(request)} for request in requests]})]
 
 
 def _parts(text: str, files: Sequence[File], data: Any) -> list[Part]:

@@ -17,23 +17,23 @@ DESCRIBE_TIMEOUT_S = 2.0
 
 
 class Profile(NamedTuple):
-    """Of one agent."""
+    """What an agent's card says about it."""
 
     description: str
     media_types: tuple[str, ...] = ANY_MEDIA_TYPE
-    """Those that it takes."""
+    """The media types of the files that the agent takes."""
 
 
 class Profiles:
-    """Cached, since anybody may ask for a card."""
+    """Caches the agents' profiles, since anybody may ask for a card."""
 
     def __init__(self, runtime: ZmqAgentRuntime) -> None:
         self._runtime = runtime
         self._known: dict[str, tuple[Profile, float]] = {}
-        """By name, with the time until which it is current."""
+        """Each agent's profile and its expiry time, by name."""
 
     async def of(self, name: str) -> Profile:
-        """While the agent has no host, this is its last profile, or a generic one."""
+        """Return an agent's profile. While the agent has no host, this is its last profile, or a generic one."""
         now_s = asyncio.get_running_loop().time()
         profile, current_until_s = self._known.get(name, (Profile(f"The agent {name}"), now_s))
         if current_until_s <= now_s:

@@ -36,7 +36,7 @@ _LAST_GROUP = re.compile("[0-9a-f]{12}")  # of a UUID
 async def context_for(
     service: ConversationService, request: Request, message_id: str, parts: list[Any]
 ) -> tuple[str, bool]:
-    """The context's id, and whether it starts a new task for a message that has had one."""
+    """Return the context's id, and whether it starts a new task for a message that has had one."""
     digest = hashlib.blake2b(msgspec.json.encode([message_id, parts], order="sorted"), digest_size=16).digest()
     first = str(uuid.UUID(bytes=digest, version=4))
     prefix, _, first_group = first.rpartition("-")
@@ -64,7 +64,7 @@ async def state_of(chat: Conversation, turn_id: str) -> str | None:
 
 
 async def _key_suffixes(runtime: ZmqAgentRuntime, prefix: AgentId) -> set[str]:
-    """Of the conversations that have a job, or a state, which outlasts ``retention_s``."""
+    """Return the key suffixes of the conversations that have a job, or a state, which outlasts ``retention_s``."""
     keys = {job.agent.key async for job in runtime.jobs(prefix, prefix=True)}
     if await is_hosted(runtime, prefix.type):  # only hosts list states, but a message is accepted without any
         with suppress(UnsupportedError, *UNREACHABLE):  # the host is of release 0.3.0, or has just been lost
@@ -88,9 +88,9 @@ async def _is_answered_or_cancelled(service: ConversationService, chat: Conversa
     if task[-1].cancelled or task[-1].stopped:
         return True
     # An approver's decision says nothing about the client, whose resend must not ask for the same payment again.
-    own_requests = {one.id for entry in task for one in entry.requests if one.approvers is None}
+    own_requests = {request.id for entry in task for request in entry.requests if request.approvers is None}
     answers = [entry.answers for entry in task]
     for job in unrecorded:
         with suppress(JobNotFoundError):  # it has just expired
             answers.append((await input_of(job)).answers)
-    return any(own_requests.intersection(one or ()) for one in answers)
+    return any(own_requests.intersection(answered or ()) for answered in answers)

@@ -50,7 +50,7 @@ class A2ARoutes:
         self._profiles = Profiles(service.runtime)
 
     def routes(self) -> list[BaseRoute]:
-        """With a single name, its card is at the root too, where clients look for it."""
+        """Return the routes under /a2a. With a single name, its card is at the root too, where clients look for it."""
         handler = ConversationHandler(self._service, self._profiles)
         contexts = _ContextBuilder()
         transports = [
@@ -62,9 +62,9 @@ class A2ARoutes:
         return [
             *(route(path, GET=self._card) for path in card_paths),
             *(
-                Route(one.path, self._adapted(one.endpoint), methods=one.methods)
-                for one in transports
-                if isinstance(one, Route)
+                Route(transport.path, self._adapted(transport.endpoint), methods=transport.methods)
+                for transport in transports
+                if isinstance(transport, Route)
             ),
         ]
 
@@ -119,7 +119,7 @@ def _is_json_rpc(request: Request) -> bool:
 
 
 def refusal(request: Request, problem: ProblemError, request_id: str | int | None = None) -> Response:
-    """A problem in the form of the request's transport, with its own HTTP status; unchanged outside of A2A."""
+    """Return a problem in the form of the request's transport, with its own HTTP status; unchanged outside of A2A."""
     path = own_path(request)
     if not _PATH.fullmatch(path) or path.endswith(CARD_PATH) or problem.code == "not-found":
         return problem.response()

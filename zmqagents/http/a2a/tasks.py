@@ -48,7 +48,7 @@ _STATES = {
 
 
 class TaskId(NamedTuple):
-    """Both are as the client knows them, without its user."""
+    """The ids of a task's context and first turn, without the user's prefix."""
 
     context: str
     turn: str
@@ -58,7 +58,7 @@ class TaskId(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> TaskId:
-        """Raises TaskNotFoundError."""
+        """Parse a task's id. Raises TaskNotFoundError."""
         try:
             context, _, turn = base64.urlsafe_b64decode(text + "==").decode().partition("/")
             parsed = cls(check_id("context", context), check_id("turn", turn))
@@ -82,7 +82,7 @@ class UnrecordedTurn:
 
     @classmethod
     def submitted(cls, job: Job, given: TurnInput) -> UnrecordedTurn:
-        """As it was stored, so that a stream has the same events however quickly the turn ends."""
+        """Return the turn as queued, so that a stream has the same events however quickly the turn ends."""
         return cls(job, given, "queued", datetime.now(timezone.utc))
 
 
@@ -92,17 +92,17 @@ class TaskView:
 
     id: TaskId
     entries: list[HistoryEntry] = field(default_factory=list)
-    """Of its finished turns."""
+    """The history entries of the task's finished turns."""
     current: UnrecordedTurn | None = None
 
     @property
     def requests(self) -> tuple[InputRequest, ...]:
-        """Those of its last finished turn, unless they were dismissed."""
+        """The requests of its last finished turn, unless they were dismissed."""
         return open_requests(self.entries)
 
     @property
     def active(self) -> Job | None:
-        """Its unfinished turn."""
+        """The task's unfinished turn."""
         return self.current.job if self.current is not None and self.current.state in UNFINISHED else None
 
     @property
@@ -111,8 +111,8 @@ class TaskView:
         return self.active is None and not self.requests
 
     def responses(self) -> dict[str, TurnResponse]:
-        """By turn id."""
-        found = {one.turn_id: TurnResponse(one.text, one.data, one.files) for one in self.entries[1::2]}
+        """Return the responses of the finished turns, by turn id."""
+        found = {entry.turn_id: TurnResponse(entry.text, entry.data, entry.files) for entry in self.entries[1::2]}
         if self.current is not None and self.current.response is not None:
             found[self.current.job.id] = self.current.response
         return found
@@ -127,23 +127,23 @@ class TaskView:
 
     def messages_beside_artifact(self, turn_id: str) -> list[Message]:
         """Return what a finished turn has added to the history, without its requests and the text of its artifact."""
-        entry = next((one for one in self.entries[1::2] if one.turn_id == turn_id), None)
+        entry = next((response for response in self.entries[1::2] if response.turn_id == turn_id), None)
         if entry is None:
             return []
         answer = _answer_in(entry)
         # A workflow's response joins the texts of its agents.
-        joined = [one for one in entry.messages if one.kind == "text" and one.text in entry.text]
+        joined = [message for message in entry.messages if message.kind == "text" and message.text in entry.text]
         return self._messages_of(entry, without=joined if answer is None else [answer])
 
     def _messages_of(self, entry: HistoryEntry, without: Sequence[TurnMessage] = ()) -> list[Message]:
         return [
-            self.message(f"{entry.turn_id}:message:{number}", Role.ROLE_AGENT, message_parts(one), one.source)
-            for number, one in enumerate(entry.messages, 1)
-            if not any(one is other for other in without)
+            self.message(f"{entry.turn_id}:message:{number}", Role.ROLE_AGENT, message_parts(message), message.source)
+            for number, message in enumerate(entry.messages, 1)
+            if not any(message is other for other in without)
         ]
 
     def status(self) -> TaskStatus:
-        """A failed answer is rolled back, so the task needs input again."""
+        """Return the task's status. A failed answer is rolled back, so the task needs input again."""
         current = self.current
         message = None
         if self.requests and self.active is None:
@@ -164,7 +164,7 @@ class TaskView:
         return TaskStatus(state=state, message=message, timestamp=timestamp)
 
     def task(self) -> Task:
-        """Each turn's response is an artifact, with the turn's id."""
+        """Return the task in A2A's form. Each turn's response is an artifact, with the turn's id."""
         history = []
         for given, response in zip(self.entries[::2], self.entries[1::2], strict=True):
             history += [self.message(given.turn_id, Role.ROLE_USER, input_parts(given)), *self._messages_of(response)]
@@ -179,23 +179,23 @@ class TaskView:
         )
 
     def message(self, message_id: str, role: Role, parts: Iterable[Part], source: str = "") -> Message:
-        """Return one that belongs to this task. ``source`` is the node, subagent or team member that has said it."""
+        """Return a message of this task. ``source`` is the node, subagent or team member that has said it."""
         ids: dict[str, Any] = {"message_id": message_id, "task_id": str(self.id), "context_id": self.id.context}
         return Message(role=role, parts=parts, metadata={"source": source} if source else None, **ids)
 
 
 def _answer_in(entry: HistoryEntry) -> TurnMessage | None:
     """Return the message whose text the turn's artifact has."""
-    texts = [one for one in reversed(entry.messages) if one.kind == "text"]
+    texts = [message for message in reversed(entry.messages) if message.kind == "text"]
     if entry.text:
-        return next((one for one in texts if one.text == entry.text), None)
+        return next((message for message in texts if message.text == entry.text), None)
     # A supervisor ends without a text of its own, after a worker's. A dict is the rest of its graph's state.
     has_other_result = entry.requests or entry.output_type not in ("", "dict")
     return None if has_other_result else next(iter(texts), None)
 
 
 async def read_task(service: ConversationService, chat: Conversation, task_id: TaskId) -> TaskView:
-    """Raises TaskNotFoundError."""
+    """Read a task from the history and the jobs. Raises TaskNotFoundError."""
     unfinished = await service.jobs_of(chat)  # first, so that a turn which ends now is in at least one of the two
     entries = await history_since(chat, task_id.turn)
     if not entries:
@@ -214,7 +214,7 @@ async def read_task(service: ConversationService, chat: Conversation, task_id: T
 
 
 async def read_tasks(service: ConversationService, chat: Conversation, context: str) -> list[TaskView]:
-    """All tasks of a context."""
+    """Return all tasks of a context."""
     jobs = await service.jobs_of(chat, (*UNFINISHED, "failed", "cancelled"))
     history = await chat.history()
     views = finished_tasks(context, history)
@@ -230,7 +230,7 @@ async def read_tasks(service: ConversationService, chat: Conversation, context: 
 
 
 async def read_turn(job: Job, given: TurnInput | None = None) -> UnrecordedTurn:
-    """Raises JobNotFoundError."""
+    """Read a turn from its job. Raises JobNotFoundError."""
     document = await document_of(job, response_of)
     response, error = document.outcome()
     given = given or await input_of(job)
@@ -238,7 +238,7 @@ async def read_turn(job: Job, given: TurnInput | None = None) -> UnrecordedTurn:
 
 
 def finished_tasks(context: str, entries: Sequence[HistoryEntry]) -> list[TaskView]:
-    """The tasks that have turns among these entries, oldest first."""
+    """Return the tasks that have turns among these entries, oldest first."""
     views: list[TaskView] = []
     for entry in entries:
         if entry.role == "user" and entry.answers is None:
@@ -249,7 +249,7 @@ def finished_tasks(context: str, entries: Sequence[HistoryEntry]) -> list[TaskVi
 
 
 async def _add_answer(view: TaskView, unfinished: list[Job]) -> None:
-    """If a turn is answering the task's open requests."""
+    """Set the view's current turn to the one that is answering its open requests, if any."""
     ids = {request.id for request in view.requests}
     for job in unfinished if ids else ():
         given = await input_of(job)

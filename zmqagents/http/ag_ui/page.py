@@ -33,7 +33,7 @@ class PageLimits(NamedTuple):
     """The shares of the largest body that a page may take."""
 
     full_bytes: int
-    """Beyond this, the page is reduced. The other half is for the next message."""
+    """The size beyond which the page is reduced. The other half is for the next message."""
     turns_bytes: int
     """What a reduced page has of the newest turns, with their calls and reasoning but without their files."""
     details_bytes: int
@@ -41,7 +41,7 @@ class PageLimits(NamedTuple):
 
     @classmethod
     def of(cls, max_body_bytes: int) -> PageLimits:
-        """Return those for a server's setting."""
+        """Return the limits for a server's ``max_body_bytes``."""
         return cls(max_body_bytes // 2, max_body_bytes // 4, max_body_bytes // 8)
 
 
@@ -55,9 +55,9 @@ class ClientPage:
 
     def _reset(self, messages: list[Message], size_bytes: int) -> None:
         self.messages = {message["id"]: message for message in messages}
-        """By id."""
+        """The page's messages, by id."""
         self.settled_ids = {message["id"] for message in messages if message["role"] != "user"}
-        """Those of the agent's messages in the upload, or in the last snapshot."""
+        """The ids of the agent's messages in the upload, or in the last snapshot."""
         self._call_ids = {call_id for message in messages for call_id, _ in _calls_in(message)}
         self._size_bytes = size_bytes
 
@@ -93,19 +93,26 @@ class ClientPage:
         if sum(message["role"] == "user" for message in snapshot) > 1:
             own = list(dropwhile(lambda message: message["id"] != snapshot[0]["id"], own))
         # Clients choose the place of a result, and assistant-ui merges calls into the messages around them.
-        common = {one["id"] for one in own} & {one["id"] for one in snapshot if one["role"] != "tool"}
-        own_order, order = ([one["id"] for one in messages if one["id"] in common] for messages in (own, snapshot))
+        common = {message["id"] for message in own} & {
+            message["id"] for message in snapshot if message["role"] != "tool"
+        }
+        own_order, order = (
+            [message["id"] for message in messages if message["id"] in common] for messages in (own, snapshot)
+        )
         return own_order == order and _contents_of(own) == _contents_of(snapshot)
 
     def _clearing_for(self, snapshot: list[Message]) -> list[list[Message]]:
-        """Clients append the messages that are new to them. If that gives another order, they start from nothing."""
+        """Return the snapshots that must empty the page before this one.
+
+        Clients append the messages that are new to them, which may give the wrong order.
+        """
         ids = dict.fromkeys(message["id"] for message in snapshot)
-        retained = [one for one in self.messages if one in ids]
-        reasoning = [one for one, message in self.messages.items() if message["role"] == "reasoning"]
+        retained = [message_id for message_id in self.messages if message_id in ids]
+        reasoning = [message_id for message_id, message in self.messages.items() if message["role"] == "reasoning"]
         if retained == list(ids)[: len(retained)] and ids.keys() >= set(reasoning):
             return []
         # They retain reasoning through a snapshot without any, unless it has got another role first.
-        disguised = [{"id": one, "role": "assistant", "content": ""} for one in reasoning]
+        disguised = [{"id": message_id, "role": "assistant", "content": ""} for message_id in reasoning]
         return [disguised, []] if disguised else [[]]
 
 
@@ -125,7 +132,7 @@ class _Snapshot:
         snapshot: list[Message] = []
         size_bytes = 0
         for items in reversed(thread.exchanges()):
-            messages = [one for item in reversed(items) for one in reversed(self._messages_of(item))][::-1]
+            messages = [message for item in reversed(items) for message in reversed(self._messages_of(item))][::-1]
             size_bytes += _size_of(messages)
             base64_bytes = (self._limits.details_bytes - self._left_file_bytes) * 4 // 3
             is_beyond_limit = bool(snapshot) and size_bytes - base64_bytes > self._limits.turns_bytes
@@ -166,7 +173,7 @@ class _Snapshot:
         return card if is_too_large else replace(card, arguments=arguments, result=result)
 
     def _user_message(self, message: UserMessage) -> Message:
-        """Return it with the files that fit, and links to the others."""
+        """Return a user's message with the files that fit, and links to the others."""
         turn_id, given = message
         parts = [{"type": "text", "text": given.text}] if given.text else []
         for number, file in enumerate(given.files):
@@ -202,7 +209,10 @@ def _contents_of(messages: Iterable[Message]) -> dict[_Key, str]:
 
 
 def _text_in(content: Any) -> str:
-    """Files don't count, since a link is as good as the content. Uploaded messages are not validated."""
+    """Return the text of a message's content.
+
+    Files don't count, since a link is as good as the content. Uploaded messages are not validated.
+    """
     if isinstance(content, list):
         return "\n".join(str(part["text"]) for part in content if isinstance(part, dict) and part.get("text"))
     return str(content or "")

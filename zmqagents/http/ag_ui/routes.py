@@ -37,7 +37,7 @@ class AgUiRoutes:
         self._service = service
 
     def routes(self) -> list[Route]:
-        """The protocol has one. The other serves the files that snapshots link to."""
+        """Return the protocol's route, and one for the files that snapshots link to."""
         return [
             route("/ag-ui/{name}", POST=self._run),
             route("/ag-ui/{name}/threads/{thread}/files/{turn}/{number}", GET=self._file),
@@ -59,7 +59,7 @@ class AgUiRoutes:
         starter = RunStarter(self._service, chat, run, listed, history)
         job = await starter.start(Thread(history).frontend_results(run.messages) if open_requests(history) else {})
         jobs = starter.unfinished
-        if job is not None and job.id not in [one.id for one in jobs]:
+        if job is not None and job.id not in [unfinished.id for unfinished in jobs]:
             jobs.append(job)
         events = RunStream(run, chat, page).events(jobs, None if job is None else job.id)
         # The client doesn't reconnect, and would take a stream that just ends for a complete answer.

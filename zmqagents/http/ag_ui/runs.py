@@ -87,12 +87,12 @@ class RunInput(Struct, rename="camel"):
     forwarded_props: Any = None
 
     def turn_context(self) -> dict[str, Any]:
-        """What tools get as ``current_turn().context``."""
+        """Return what tools get as ``current_turn().context``."""
         given = {"context": self.context, "state": self.state, "forwardedProps": self.forwarded_props}
         return {name: value for name, value in {**given, FRONTEND_TOOLS: self.tools}.items() if value}
 
     def replacement(self) -> tuple[str, bool]:
-        """The message that ``forwardedProps`` names in ``replaces``, or "", and its ``force``."""
+        """Return the message that ``forwardedProps`` names in ``replaces``, or "", and its ``force``."""
         props = self.forwarded_props if isinstance(self.forwarded_props, dict) else {}
         named = props.get("replaces")
         if named is None:
@@ -103,17 +103,17 @@ class RunInput(Struct, rename="camel"):
 
 
 def message_id_of(turn_id: str) -> str:
-    """The id of the message that this turn is a version of."""
+    """Return the id of the message that this turn is a version of."""
     return _VERSION.sub("", turn_id)
 
 
 def is_frontend_call(request: InputRequest) -> bool:
-    """Whether the page itself answers it, with the result of one of its tools."""
+    """Return whether the page itself answers this request, with the result of one of its tools."""
     return request.kind == "question" and request.text == FRONTEND_CALL
 
 
 async def files_of(chat: Conversation, turn_id: str) -> Sequence[File]:
-    """The attachments of a turn's message."""
+    """Return the attachments of a turn's message."""
     try:
         entries = await history_since(chat, turn_id)
         return entries[0].files if entries else (await input_of(await chat.turn(turn_id).job())).files
@@ -122,7 +122,7 @@ async def files_of(chat: Conversation, turn_id: str) -> Sequence[File]:
 
 
 def stored_file(files: Sequence[File], number: int) -> File:
-    """One that has its content. Raises ProblemError."""
+    """Return the file with this number. Raises ProblemError unless it has its content."""
     if number >= len(files) or files[number].content is None:
         raise ProblemError("not-found", "there is no such file; the history may have dropped it")
     return files[number]
@@ -182,7 +182,9 @@ class RunStarter:
         return [job for job in self._jobs if not _is_over(job)]
 
     async def start(self, results: dict[str, Any]) -> Job | None:
-        """The run's turn; None if it has succeeded already, or if the client only wants the thread.
+        """Find or submit the run's turn.
+
+        Returns None if it has succeeded already, or if the client only wants the thread.
 
         ``results`` are those of frontend tools, by the ids of their requests.
         """
@@ -196,13 +198,15 @@ class RunStarter:
     async def _answer(self, resume: list[ResumeEntry], results: dict[str, Any]) -> Job | None:
         if resume and all(entry.status == "cancelled" for entry in resume):
             # A repeated cancellation must not dismiss the requests of a later turn.
-            if {one.id for one in self._requests} == {entry.interrupt_id for entry in resume}:
+            if {request.id for request in self._requests} == {entry.interrupt_id for entry in resume}:
                 await self._chat.dismiss()
             return None
         resumed = {entry.interrupt_id: _answer_in(entry, self._requests) for entry in resume}
         # A resumption has no id of its own, and sending it twice must not make two turns.
-        entries = [[one.interrupt_id, one.status, json.dumps(one.payload)] for one in resume]
-        turn_id = digest_of(sorted(entries or [[one, "resolved", json.dumps(value)] for one, value in results.items()]))
+        entries = [[entry.interrupt_id, entry.status, json.dumps(entry.payload)] for entry in resume]
+        turn_id = digest_of(
+            sorted(entries or [[request_id, "resolved", json.dumps(value)] for request_id, value in results.items()])
+        )
         await self._recall_attempts(turn_id)
         # A later answer may have got further than a failed one. Only a new turn would continue that.
         while turn_id in [job.id for job in self._jobs[:-1] if _is_over(job)]:
@@ -218,12 +222,17 @@ class RunStarter:
             return await self._service.submit(self._chat, turn_id, TurnInput(answers=answers), context=context)
         except UnsupportedError:  # workers of release 0.3.0 take no reason, which its server dropped
             plain = {
-                one.id: False for one in self._requests if one.kind == "approval" and _is_rejection(answers.get(one.id))
+                request.id: False
+                for request in self._requests
+                if request.kind == "approval" and _is_rejection(answers.get(request.id))
             }
             return await self._service.submit(self._chat, turn_id, TurnInput(answers={**answers, **plain}))
 
     async def _continue(self, job: Job) -> Job:
-        """A retry keeps the steps that had finished, so no tool runs twice."""
+        """Retry the job if it has failed or was cancelled.
+
+        A retry keeps the steps that had finished, so no tool runs twice.
+        """
         if _is_over(job):
             await self._service.retry(self._chat, job)
         return job
@@ -267,12 +276,12 @@ class RunStarter:
             return await self._service.submit(self._chat, turn_id, given)
 
     def _recorded(self, message_id: str) -> HistoryEntry | None:
-        """The message's newest version in the history."""
+        """Return the message's newest version in the history."""
         inputs = (entry for entry in reversed(self._history) if entry.role == "user")
         return next((entry for entry in inputs if message_id_of(entry.turn_id) == message_id), None)
 
     async def _attempt_at(self, message_id: str) -> _Attempt | None:
-        """The message's newest version, unless that is in the history."""
+        """Return the message's newest version, unless that is in the history."""
         await self._recall_attempts(message_id)
         job = next((job for job in reversed(self._jobs) if message_id_of(job.id) == message_id), None)
         if job is None:
@@ -302,7 +311,10 @@ class RunStarter:
         return TurnInput(text, await self._with_contents(files))
 
     async def _with_contents(self, files: list[File]) -> tuple[File, ...]:
-        """A snapshot may have given the page links in place of contents, which no model provider could fetch."""
+        """Replace links to this thread's files with their contents.
+
+        A snapshot may have given the page such links, which no model provider could fetch.
+        """
         stored: dict[str, Sequence[File]] = {}
         result = []
         for file in files:
@@ -336,8 +348,11 @@ def _is_rejection(answer: Any) -> bool:
 
 
 def _answer_in(entry: ResumeEntry, requests: tuple[InputRequest, ...]) -> Any:
-    """Many clients answer an approval with ``{"approved": true}``. An unknown member may approve something else."""
-    is_approval = any(one.id == entry.interrupt_id and one.kind == "approval" for one in requests)
+    """Return the answer to an interrupt.
+
+    Many clients answer an approval with ``{"approved": true}``. An unknown member may approve something else.
+    """
+    is_approval = any(request.id == entry.interrupt_id and request.kind == "approval" for request in requests)
     if entry.status == "cancelled":
         return False if is_approval else None
     if not is_approval or not isinstance(entry.payload, dict):

@@ -66,14 +66,17 @@ class RunStream:
         self._streamed: list[Message] = []
         """The texts of the present attempt."""
         self._open: dict[str, _OpenMessage] = {}
-        """By speaker."""
+        """The messages that are being streamed, by speaker."""
         self._marking_sources: set[str] = set()
-        """Those that mark where their messages begin, and so can speak at the same time."""
+        """The sources that mark where their messages begin, and so can speak at the same time."""
         self._state: dict[str, Any] | None = None if run.resume else {}
         """The shared state that was sent last. An empty one spares a new page's own, but must undo a dismissed turn."""
 
     async def events(self, jobs: list[Job], last_id: str | None) -> AsyncGenerator[bytes, None]:
-        """From RUN_STARTED to RUN_FINISHED or RUN_ERROR. The turns after ``last_id`` belong to other runs."""
+        """Yield the events from RUN_STARTED to RUN_FINISHED or RUN_ERROR.
+
+        The turns after ``last_id`` belong to other runs.
+        """
         yield encode_event("RUN_STARTED", **self._ids)
         try:
             document = None
@@ -110,7 +113,7 @@ class RunStream:
         if requests and all(is_frontend_call(request) for request, _ in requests):
             outcome = {"type": "success", "pendingToolCallIds": [card.call_id for card in cards]}
         elif requests:
-            outcome = {"type": "interrupt", "interrupts": [_interrupt(*one) for one in requests]}
+            outcome = {"type": "interrupt", "interrupts": [_interrupt(*pair) for pair in requests]}
         members = {"result": response.output, "outcome": outcome, "usage": _usage(response.usage)}
         return self._requested_calls() + encode_event("RUN_FINISHED", **self._ids, **members)
 
@@ -171,7 +174,7 @@ class RunStream:
             assert_never(part)
 
     def _speaker_of(self, part: TurnPart) -> str:
-        """As in the history, the sources that don't mark their messages take turns: they are one speaker."""
+        """Return a part's speaker. As in the history, all sources that don't mark their messages count as one."""
         return part.source if part.source in self._marking_sources else ""
 
     def _text_events(self, part: TextDelta | ReasoningDelta) -> Iterator[bytes]:
@@ -211,7 +214,7 @@ class RunStream:
         return b"".join(map(self._end_text, list(self._open)))
 
     def _call_events(self, card: Card) -> bytes:
-        """For a call that the client has already, they update its arguments."""
+        """Return the events of a tool call. For a call that the client has already, they update its arguments."""
         is_known = self._page.has_call(card)
         self._announced.add(card.call_id)
         self._page.add(card.messages()[0])
@@ -232,7 +235,7 @@ class RunStream:
     async def _reconcile(self, turn_id: str, response: TurnResponse) -> bytes:
         """Bring the client to what the history has. Parts die with their worker, and not all that is said streams."""
         own = (await history_since(self._chat, turn_id))[:2]
-        ends_with_text = response.refusal is None and any(one.kind == "text" for one in self._open.values())
+        ends_with_text = response.refusal is None and any(message.kind == "text" for message in self._open.values())
         events = [self._end_texts()]
         for text in self._unstreamed(own, ends_with_text=ends_with_text):
             events += [*self._text_events(TextDelta(text.text, text.source)), self._end_texts()]
@@ -241,22 +244,27 @@ class RunStream:
 
     def _unstreamed(self, entries: list[HistoryEntry], *, ends_with_text: bool) -> list[TurnMessage]:
         """Return the texts of a finished turn that events can add."""
-        texts = [one for entry in entries for one in with_refusal_as_text(entry).messages if one.kind == "text"]
-        streamed = [one["content"] for one in self._streamed]
-        if streamed == [one.text for one in texts[: len(streamed)]]:
+        texts = [
+            message for entry in entries for message in with_refusal_as_text(entry).messages if message.kind == "text"
+        ]
+        streamed = [message["content"] for message in self._streamed]
+        if streamed == [message.text for message in texts[: len(streamed)]]:
             return texts[len(streamed) :]
         # A snapshot follows, but a client that reads only the events must get the response too.
-        return [] if ends_with_text else [one for one in texts[-1:] if one.text not in streamed]
+        return [] if ends_with_text else [message for message in texts[-1:] if message.text not in streamed]
 
     def _show(self, thread: Thread, *, is_forced: bool = False) -> bytes:
         """Replace the client's messages with those of this thread, unless it has them."""
         ended = self._end_texts()
         self._thread = thread
         snapshots = self._page.update(thread, is_forced=is_forced)
-        return ended + b"".join(encode_event("MESSAGES_SNAPSHOT", messages=one) for one in snapshots)
+        return ended + b"".join(encode_event("MESSAGES_SNAPSHOT", messages=snapshot) for snapshot in snapshots)
 
     async def _stored_state(self, sent: Any = None) -> bytes:
-        """``sent`` is the client's state in a turn that has not stored it, which the page must not lose."""
+        """Return an event with the stored shared state, if that has changed.
+
+        ``sent`` is the client's state in a turn that has not stored it, which the page must not lose.
+        """
         state = await self._chat.shared_state_with(sent)
         return b"" if state is None else self._state_event(state)
 

@@ -69,13 +69,13 @@ class Thread:
 
     def __init__(self, history: Sequence[HistoryEntry]) -> None:
         self.requests: list[tuple[InputRequest, Card | None]] = []
-        """Those of the last finished turn, with their calls."""
+        """The requests of the last finished turn, with their calls."""
         self._exchanges: list[list[Item]] = [[]]  # the first is for answers whose message has left the history
         self._call_ids: set[str] = set()
         self._waiting: list[Card] = []
         """The calls of the present exchange that have no result."""
         self._answered: dict[Card, Any] = {}
-        """Those whose result is the person's answer, unless the agent reports another."""
+        """The calls whose result is the person's answer, unless the agent reports another."""
         self._turn_id = ""
         self._counts: Counter[str] = Counter()
         entries = [entry for entry in history if not entry.cancelled]
@@ -99,7 +99,7 @@ class Thread:
     # -- one turn ----------------------------------------------------------------------------------------------
 
     def begin_turn(self, turn_id: str, given: TurnInput | HistoryEntry) -> None:
-        """Add its message. Answers to interrupts are not messages."""
+        """Begin a turn, and add its message. Answers to interrupts are not messages."""
         self._turn_id = turn_id
         self._counts.clear()
         if given.answers is None:
@@ -127,7 +127,10 @@ class Thread:
         return message
 
     def add_call(self, call: ToolCall) -> Card:
-        """Return its card. Frameworks announce a call that has waited again, or for the first time."""
+        """Add a tool call, and return its card.
+
+        Frameworks announce a call that has waited again, or for the first time.
+        """
         arguments = None if call.arguments is None else as_text(call.arguments)
         asked = (card for _, card in self.requests if card in self._waiting and card is not None)
         resumed = [card for card in asked if card.own_id in (None, call.id) and self._answered.get(card) != REJECTED]
@@ -137,7 +140,7 @@ class Thread:
         return card
 
     def add_result(self, result: ToolResult) -> Card | None:
-        """Return its card; None if the thread lacks its call."""
+        """Add a tool's result, and return its card; None if the thread lacks its call."""
         card = _best_match(self._waiting, result.id, result.name, None)
         return None if card is None else self._close(card, result.result)
 
@@ -186,7 +189,11 @@ class Thread:
 
     def frontend_results(self, sent: Iterable[ThreadMessage]) -> dict[str, Any]:
         """Return what the page has sent for the open calls of its own tools, by the ids of their requests."""
-        results = {str(one.tool_call_id): as_text(one.error or one.content) for one in sent if one.role == "tool"}
+        results = {
+            str(message.tool_call_id): as_text(message.error or message.content)
+            for message in sent
+            if message.role == "tool"
+        }
         calls = ((request, card) for request, card in self.requests if card is not None and is_frontend_call(request))
         return {request.id: results[card.call_id] for request, card in calls if card.call_id in results}
 
@@ -199,12 +206,15 @@ class Thread:
 
 
 def as_text(value: Any) -> str:
-    """Arguments and results are strings in this protocol."""
+    """Return arguments or a result as a string, which the protocol requires."""
     return value if isinstance(value, str) else encode_json(value).decode()
 
 
 def _best_match(cards: Sequence[Card], call_id: str, name: str | None, arguments: str | None) -> Card | None:
-    """A request has no call id, and neither has a card that was rebuilt from one. ``ask`` may not even name a tool."""
+    """Find a call's card by its name, and then by its id or arguments.
+
+    A request has no call id, and neither has a card that was rebuilt from one. ``ask`` may not even name a tool.
+    """
     if name is None:
         return cards[0] if len(cards) == 1 else None
     named = [card for card in cards if card.name == name]

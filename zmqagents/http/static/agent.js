@@ -67,7 +67,7 @@ export class AgentPanel {
     const listed = await read(`${base}?limit=${SHOWN_JOBS}`);
     const jobs = await Promise.all((listed?.jobs ?? []).map(async status => {
       const url = `${base}/${encodeURIComponent(status.id)}`;
-      const job = this.jobs.find(one => one.url === url) ?? { url, parts: [], steps: new Steps(agent, status.id) };
+      const job = this.jobs.find(known => known.url === url) ?? { url, parts: [], steps: new Steps(agent, status.id) };
       const isCurrent = job.status?.updated === status.updated && !UNFINISHED.includes(status.state);
       if (!isCurrent) {
         job.status = (await read(url)) ?? job.status;

@@ -87,7 +87,7 @@ const speakerOf = ({ source }, name) => (!source || source.startsWith("#") ? `${
 
 function answersView(input, asked) {
   return Object.entries(input.answers).map(([id, answer]) => {
-    const request = asked.findLast(one => one.id === id);
+    const request = asked.findLast(candidate => candidate.id === id);
     const text = request?.kind === "approval" ? verdict(answer, input.decisions?.[id]) : asLine(answer);
     return html`<small class="answered">${request?.text || request?.tool}</small><p class="message user">${text}</p>`;
   });

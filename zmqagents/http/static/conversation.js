@@ -359,7 +359,7 @@ export class Conversation {
 
   /** Stops the active turn, or dismisses the open requests. */
   async stop() {
-    const turn = this.active ?? this.turns.findLast(one => one.response);
+    const turn = this.active ?? this.turns.findLast(finished => finished.response);
     const url = this.#urlOf(turn);
     this.isDismissing = !this.active;
     redraw();

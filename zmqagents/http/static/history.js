@@ -50,7 +50,7 @@ export class History {
   }
 
   #indexOf({ turn_id: id, finished, cancelled }) {
-    return this.#entries.findIndex(one => one.turn_id === id && one.finished === finished && one.cancelled === cancelled);
+    return this.#entries.findIndex(entry => entry.turn_id === id && entry.finished === finished && entry.cancelled === cancelled);
   }
 
   #set(entries, hasEarlier) {

@@ -30,7 +30,7 @@ function navigate() {
   inbox.link(asked.get("approval"));
   const isAgent = agents.includes(asked.get("agent")) || (!conversations.length && agents.length > 0);
   const [kind, names] = isAgent ? ["agent", agents] : ["chat", conversations];
-  const name = inbox.linked ? undefined : names.find(one => one === asked.get(kind)) ?? names[0];
+  const name = inbox.linked ? undefined : names.find(offered => offered === asked.get(kind)) ?? names[0];
   const id = isAgent ? undefined : (asked.get(kind) === name && asked.get("id")) || newId();
   if (shown && shown.name === name && shown.id === id) return;
   if (shown?.name !== name) listing = { conversations: [], next: null };

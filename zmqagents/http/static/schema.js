@@ -16,8 +16,8 @@ export function fieldOf(schema, api, names = [], isRequired = true) {
   const isGroup = schema.properties && isRequired && names.length < MAX_DEPTH;
   if (isGroup) return group(schema, api, names);
 
-  const alternatives = (schema.anyOf ?? [schema]).map(one => resolved(one, api));
-  const values = alternatives.filter(one => one.type !== "null");
+  const alternatives = (schema.anyOf ?? [schema]).map(option => resolved(option, api));
+  const values = alternatives.filter(option => option.type !== "null");
   const isNullable = values.length < alternatives.length;
   const { view, value, text } = control(values.length === 1 ? values[0] : {}, name, isRequired && !isNullable, schema.default);
   return {

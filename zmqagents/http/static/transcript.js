@@ -48,7 +48,7 @@ export class Transcript {
   /** Whether more text may be appended to this part. */
   isOpen(part) {
     if (this.#open.get(part.source) !== part) return false;
-    return this.#markingSources.has(part.source) || part === this.parts.findLast(one => one.kind !== "custom");
+    return this.#markingSources.has(part.source) || part === this.parts.findLast(other => other.kind !== "custom");
   }
 
   #discard() {
@@ -78,7 +78,7 @@ export class Transcript {
   #addResult({ source, ...result }) {
     this.#open.delete(source);
     const calls = this.parts.filter(part => part.kind === "tool" && part.id === result.id && !part.has_result);
-    const call = calls.find(one => one.source === source) ?? calls[0]; // concurrent agents may use the same id
+    const call = calls.find(part => part.source === source) ?? calls[0]; // concurrent agents may use the same id
     const ended = { kind: "tool", source, ...call, ...result, has_result: true };
     if (call) this.parts[this.parts.indexOf(call)] = ended;
     else this.parts.push(ended); // the call was in the turn that has asked for its approval

@@ -86,7 +86,7 @@ export function memo(key, inputs, template) {
 export function keyedList(key, elements) {
   const list = memo(key, [], () => null);
   const wanted = new Set(elements);
-  for (const child of [...list.children].filter(one => !wanted.has(one))) child.remove();
+  for (const child of [...list.children].filter(element => !wanted.has(element))) child.remove();
   for (const [index, element] of elements.entries()) {
     if (list.children[index] !== element) list.insertBefore(element, list.children[index] ?? null);
   }
