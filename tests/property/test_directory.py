@@ -133,9 +133,10 @@ def check_policy(directory: Directory, model: Model, agent_type: str) -> None:
         assert policy.value in said or (policy is Policy.BY_KEY and said <= {"of_a_later_version"})
     else:
         hosts = model.hosts(agent_type)
-        assert policy.one == min(hosts)
-        assert (hosts[policy.one].policy, hosts[policy.other].policy) == (policy.one_says, policy.other_says)
-        assert policy.one_says != policy.other_says
+        assert policy.first_host == min(hosts)
+        assert hosts[policy.first_host].policy == policy.first_value
+        assert hosts[policy.second_host].policy == policy.second_value
+        assert policy.first_value != policy.second_value
     assert (policy in directory.conflicts()) is (len(said) > 1)
 
 

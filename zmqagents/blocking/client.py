@@ -27,7 +27,7 @@ from zmqagents.runtime.api.users import User
 T = TypeVar("T")
 
 _PER_PROCESS: Settings = {"port": 0, "gossip_port": 0, "advertise": (), "metrics": None}
-"""Not read from the environment, which the processes of a web server share."""
+"""Settings that are not read from the environment, because the processes of a web server share it."""
 
 
 class BlockingClient:
@@ -48,7 +48,7 @@ class BlockingClient:
         intervention_handlers: As for ``ZmqAgentRuntime``.
         tracer_provider: As for ``ZmqAgentRuntime``.
         on_dead_letter: Called, in the client's thread, for each event that could not be delivered.
-        **settings: Those of ``ZmqAgentRuntime``, except that ``instance_id`` is only a prefix.
+        **settings: The settings of ``ZmqAgentRuntime``, except that ``instance_id`` is only a prefix.
 
     Raises:
         ConfigError: A setting is invalid.
@@ -272,7 +272,7 @@ class BlockingClient:
         return self._run(lambda runtime: runtime.cancel_reminder(agent, name))
 
     def reminders(self, agent: AgentId) -> list[Reminder]:
-        """The agent's pending reminders, by name."""
+        """Return the agent's pending reminders, by name."""
         return self._run(lambda runtime: runtime.reminders(agent))
 
     def conversation(self, name: str, id: str) -> BlockingConversation:  # noqa: A002

@@ -21,7 +21,7 @@ CLOSED = "the BlockingClient is closed"
 _WAKE_S = 0.2  # on Windows, Ctrl-C doesn't interrupt the wait for a lock
 
 _running: set[RuntimeThread] = set()
-"""Keeps a forked child from collecting these: their finalizers would change the epoll set of the parent."""
+"""The running threads, retained so that their finalizers in a forked child can't change the parent's epoll set."""
 
 
 class RuntimeThread:
@@ -65,7 +65,7 @@ class RuntimeThread:
         return result_or_exit(future.result())
 
     def schedule(self, work: Callable[[], Awaitable[T]]) -> Future[T | Exit] | None:
-        """Start ``work()`` without waiting for it. None if this is closed, or belongs to the parent process."""
+        """Start ``work()`` without waiting for it. Returns None if this is closed, or belongs to the parent process."""
 
         async def perform() -> T | Exit:
             return await catch_exit(work())
@@ -76,7 +76,7 @@ class RuntimeThread:
             return None if self._closing else asyncio.run_coroutine_threadsafe(perform(), self._loop)
 
     def request_close(self) -> None:
-        """As ``close``, without waiting."""
+        """Start to close, without waiting."""
         if self._process_id != this_process.id:
             return
         with self._lock:
@@ -91,7 +91,10 @@ class RuntimeThread:
             self._thread.join()
 
     def _run_loop(self) -> None:
-        """Not ``asyncio.run``, which may start a thread at its end: Python 3.12 refuses that during exit."""
+        """Run the event loop until the runtime has stopped.
+
+        ``asyncio.run`` may start a thread at its end, which Python 3.12 refuses during exit.
+        """
         at_child_exit = Finalize(None, self.close, exitpriority=0)  # children of multiprocessing skip atexit
         with closing(self._loop):
             try:

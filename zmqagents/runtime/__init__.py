@@ -1,1 +1,1 @@
-"""AutoGen's ``AgentRuntime`` over the protocol: the only part of zmqagents that imports autogen_core."""
+"""AutoGen's ``AgentRuntime`` over the protocol. No lower layer imports autogen_core."""

@@ -63,11 +63,11 @@ _lock = threading.Lock()
 _warned: WeakKeyDictionary[AgentRuntime, set[tuple[str, type[Any]]]] = WeakKeyDictionary()
 
 enter_handler = MessageHandlerContext._MESSAGE_HANDLER_CONTEXT.set  # noqa: SLF001
-"""As AutoGen's ``populate_context``, but never reset: each handler has a task, and so a context, of its own."""
+"""A setter like AutoGen's ``populate_context`` that is never reset, since each handler's task has its own context."""
 
 
 def extra_handled_types(agent_class: type[Any]) -> list[tuple[type[Any], list[MessageSerializer[Any]]]]:
-    """The message classes that AutoGen's ``@handles`` has added to an agent class, with their serializers."""
+    """Return the message classes that AutoGen's ``@handles`` has added to an agent class, with their serializers."""
     return getattr(agent_class, "internal_extra_handles_types", [])
 
 
@@ -91,7 +91,7 @@ def warn_of_unhandled_calls(runtime: AgentRuntime) -> None:
 
 
 def report_teams() -> None:
-    """If AgentChat is imported, let its teams call ``_team_registered`` of a runtime that has it. Idempotent."""
+    """Make AgentChat's teams, if imported, call ``_team_registered`` of a runtime that has it. Idempotent."""
     team_class = getattr(sys.modules.get("autogen_agentchat.teams"), "BaseGroupChat", None)
     if team_class is not None:
         patch(team_class, "_init", _with_report)
@@ -124,13 +124,13 @@ def patch(owner: object, name: str, wrap: Callable[[Any], Any]) -> None:
 
 
 def argument_of(cls: type[T], arguments: Sequence[Any], options: Mapping[str, Any]) -> T | None:
-    """A call's first argument of this class, so that a wrapper depends on neither its name nor its position."""
-    return next((one for one in (*arguments, *options.values()) if isinstance(one, cls)), None)
+    """Return a call's first argument of this class, so that a wrapper needs neither its name nor its position."""
+    return next((argument for argument in (*arguments, *options.values()) if isinstance(argument, cls)), None)
 
 
 def _with_fallback(fallback: _Lookup, original: _Lookup) -> _Lookup:
     def try_get_known_serializers_for_type(*arguments: Any, **options: Any) -> list[MessageSerializer[Any]]:
-        """AutoGen's serializers for a message type, else those of zmqagents."""
+        """Return AutoGen's serializers for a message type, or else those of zmqagents."""
         cls = arguments[0] if arguments else options.get("cls")
         try:
             return original(*arguments, **options) or fallback(cls)

@@ -59,13 +59,13 @@ class LimitedHandler(Protocol):
     per_agent: int | None
 
     def suspend(self, *, give_up_slot: bool) -> bool:
-        """The handler starts to await a call or a job. If this returns True, ``resume`` must follow."""
+        """Note that the handler awaits a call or a job. If this returns True, ``resume`` must follow."""
 
     async def resume(self, *, at_once: bool) -> None:
-        """The handler continues."""
+        """Let the handler continue after ``suspend``."""
 
     def end(self) -> None:
-        """The handler has ended."""
+        """Release the lock and the slot of a handler that has ended."""
 
 
 class RunningHandler(Struct, eq=False):
@@ -86,32 +86,32 @@ class RunningHandler(Struct, eq=False):
     tally: Tally | None = None
     """The counters of its row in the statistics."""
     paused_tally: Tally | None = None
-    """Takes its place between ``pause`` and ``resume``."""
+    """The value of ``tally`` between ``pause`` and ``resume``."""
     runs: RunRecorder | None = None
     """The recorder of individual runs, for viewers."""
     began_s: float = 0.0
     lineage: Lineage = ()
     """The contenders that wait for this handler, and its own; see ``limits/pool.py``."""
     contender: LimitedHandler | None = None
-    """Its place in its type's queue, until it ends, if its agent type has concurrency limits."""
+    """The handler's place in its type's queue, until it ends, if the type has concurrency limits."""
     cause: CausalPast | None = None
     stamp: Stamp | None = None
     """The cause and the stamp of its message; see ``dispatch/ordering.py``."""
     ancestry: Ancestry | None = None
-    """Its causal ancestry, which is created when it first sends a message."""
+    """The causal ancestry, which is created when the handler first sends a message."""
     activity: Activity | None = None
     """The activity that it counts towards, for idle detection."""
     message: Any = None
     context: MessageContext | None = None
     """The message that it handles and its context, while it runs."""
     token: str | None = None
-    """Identifies its event or job across attempts; see ``events/storage.py``."""
+    """The identity of its event or job across attempts; see ``events/storage.py``."""
     published: tuple[str, Counter[str]] | None = None
-    """What the tokens of its events derive from, and how many equal ones it has published."""
+    """The seed of its events' tokens, and the counts of the equal events that it has published."""
     published_tokens: list[str] | None = None
     """The tokens of the events that a job has published. Their receipts must last as long as the job."""
     user: User | None = None
-    """Whom it works for, until it ends: a task that it leaves behind may go on to serve others."""
+    """The user whom it works for, only until it ends: a task that it leaves behind may go on to serve others."""
 
     def begin(self, counts: Counts, agent_type: str, message: Any, context: MessageContext) -> None:
         """Make this the current handler, and start to count and time it."""
@@ -128,21 +128,21 @@ class RunningHandler(Struct, eq=False):
         self.began_s = counts.runs.start(self, self.key, message, context)
 
     def pause(self) -> None:
-        """A job's handler has become dormant. The statistics count that as its end."""
+        """Count a job's handler that has become dormant as ended in the statistics."""
         if self.tally is not None and self.runs is not None:
             self.paused_tally, self.tally = self.tally, None
             self.paused_tally.add(monotonic() - self.began_s)
             self.runs.end(self, None, self.own_chain)
 
     def resume(self) -> None:
-        """It continues, which they count as another start."""
+        """Count a dormant handler that continues as another start in the statistics."""
         if self.paused_tally is not None and self.runs is not None and self.context is not None:
             self.tally, self.paused_tally = self.paused_tally, None
             self.tally.started += 1
             self.began_s = self.runs.start(self, self.key, self.message, self.context)
 
     def call(self) -> ChainId | None:
-        """The chain for a call that the handler makes now; None once it has ended."""
+        """Return the chain for a call that the handler makes now; None once it has ended."""
         if self.has_ended:
             return None
         if self.own_chain is None:
@@ -165,7 +165,7 @@ class RunningHandler(Struct, eq=False):
         return self.own_chain if self.joined else None
 
     def end(self) -> None:
-        """The handler has ended."""
+        """Mark the handler as ended, release what it holds, and count its outcome."""
         self.has_ended = True
         self.task = None  # whose context refers to this object
         self.message = self.context = None
@@ -192,7 +192,7 @@ class RunningHandler(Struct, eq=False):
 
 
 def _as_counted(error: BaseException) -> BaseException:
-    """A cancellation at the handler's deadline counts as a timeout, which is a failure; other cancellations are not."""
+    """Return the error to count: a cancellation is a failure only at the deadline, where it counts as a timeout."""
     deadline_s = _deadline_s.get()
     if deadline_s is None or not isinstance(error, asyncio.CancelledError):
         return error
@@ -204,18 +204,18 @@ _handler: ContextVar[RunningHandler | None] = ContextVar("zmqagents_handler", de
 
 
 def running_handler() -> RunningHandler | None:
-    """The handler that this task, or the one that has started it, runs or ran; None if there is none."""
+    """Return the handler that this task, or the one that has started it, runs or ran; None if there is none."""
     return _handler.get()
 
 
 def current_chain() -> ChainId | None:
-    """The chain for a call made now; None unless a running handler makes it."""
+    """Return the chain for a call made now; None unless a running handler makes it."""
     handler = _handler.get()
     return None if handler is None else handler.call()
 
 
 def caller_of(chains: Chains) -> asyncio.Task[Any] | None:
-    """The task of the running handler of the node of ``chains`` that has led to this call, or None."""
+    """Return the task of the running handler of the node of ``chains`` that has led to this call, or None."""
     handler = _handler.get()
     return None if handler is None or handler.chains is not chains else handler.task
 
@@ -244,18 +244,18 @@ def call_timeout(timeout_s: float) -> Iterator[None]:
 
 
 def until(deadline_s: float | None) -> AbstractContextManager[None]:
-    """Calls made inside this block have the deadline ``deadline_s``, or none; outer deadlines don't apply."""
+    """Give the block's calls the deadline ``deadline_s``, or none, in place of any outer deadline."""
     return setting(_deadline_s, deadline_s)
 
 
 def set_deadline(deadline_s: float | None) -> None:
-    """As ``until``, for the rest of this task."""
+    """Set the deadline as ``until`` does, for the rest of this task."""
     if _deadline_s.get() is not deadline_s:
         _deadline_s.set(deadline_s)
 
 
 def current_deadline_s(timeout_s: float | None, default_timeout_s: float | None, now_s: float) -> float | None:
-    """The deadline of a call made now, from its own or the default timeout; the enclosing deadline if earlier.
+    """Return the deadline of a call made now: from its own or the default timeout, or an earlier enclosing one.
 
     Raises what ``check_timeout`` does.
     """
@@ -267,7 +267,7 @@ def current_deadline_s(timeout_s: float | None, default_timeout_s: float | None,
 
 
 def check_timeout(timeout_s: float) -> None:
-    """Raises TypeError if it is not a number, ValueError for NaN."""
+    """Raise TypeError if the timeout is not a number, and ValueError if it is NaN."""
     try:
         is_nan = math.isnan(0.0 + timeout_s)
     except TypeError:
@@ -276,11 +276,11 @@ def check_timeout(timeout_s: float) -> None:
         raise ValueError(f"timeout_s={timeout_s}: write a number of seconds, such as 3 or 0.5")
 
 
-def earliest(one_s: float | None, other_s: float | None) -> float | None:
-    """The earlier of two deadlines; None means none."""
-    if one_s is None or other_s is None:
-        return other_s if one_s is None else one_s
-    return min(one_s, other_s)
+def earliest(first_s: float | None, second_s: float | None) -> float | None:
+    """Return the earlier of two deadlines; None means none."""
+    if first_s is None or second_s is None:
+        return second_s if first_s is None else first_s
+    return min(first_s, second_s)
 
 
 # -- users ---------------------------------------------------------------------------------------------------------
@@ -297,7 +297,7 @@ class User:
 
     id: str
     groups: frozenset[str]
-    """What ``approvers=`` refers to. A job has those that its user had when it was submitted."""
+    """The groups that ``approvers=`` refers to. A job has those that its user had when it was submitted."""
 
     def __init__(self, id: str, groups: Collection[str] = ()) -> None:
         validation.check("id", id, str, "the user's id as a string")
@@ -337,7 +337,7 @@ def current_user() -> User | None:
 
 
 def as_user(user: User | str | None) -> User | None:
-    """The argument ``user``, whose default is the current one. Raises TypeError or ValueError."""
+    """Convert the argument ``user``, whose default is the current user. Raises TypeError or ValueError."""
     if user is None:
         return current_user()
     validation.check("user", user, (User, str), "a User, or a user's id")
@@ -345,43 +345,43 @@ def as_user(user: User | str | None) -> User | None:
 
 
 def acting_as(user: User | None) -> AbstractContextManager[None]:
-    """The calls, jobs and signals of this block, and of the tasks that it starts, are this user's, or nobody's."""
+    """Attribute the calls, jobs and signals of the block, and of the tasks that it starts, to this user or nobody."""
     return setting(current_actor, _NamedActor(user))
 
 
 def add_user(context: Context, user: User | None) -> Context:
-    """A trace context that also names the user."""
+    """Return a trace context that also names the user."""
     if user is None:
         return context
     return {**(context or {}), _USER_KEY: json.dumps([user.id, *sorted(user.groups)])}
 
 
 def add_owner(context: Context) -> Context:
-    """The trace context of a stored event, which is deleted with the current user. Its handlers have no user."""
+    """Return a trace context that has a stored event deleted with the current user. Its handlers have no user."""
     user = current_user()
     return context if user is None else {**(context or {}), _OWNER_KEY: user_prefix(user.id)}
 
 
 def belongs_to(context: Context, user_id: str) -> bool:
-    """Whether it is the trace context of this user's job or stored event."""
+    """Return whether it is the trace context of this user's job or stored event."""
     user = user_in(context)
     return user.id == user_id if user is not None else (context or {}).get(_OWNER_KEY) == user_prefix(user_id)
 
 
 def user_prefix(user_id: str) -> str:
-    """The start of the keys of the agents that a user reaches by HTTP."""
+    """Return the start of the keys of the agents that a user reaches by HTTP."""
     return f"{hashlib.blake2b(user_id.encode(errors='surrogatepass'), digest_size=16).hexdigest()}."
 
 
 def without_user(context: Context) -> Context:
-    """What tracing gets to see. It recognizes an unsampled trace by its single entry."""
+    """Return the trace context without its user, since tracing recognizes an unsampled trace by its single entry."""
     if not context or _USER_KEY not in context:
         return context
     return {key: value for key, value in context.items() if key != _USER_KEY} or None
 
 
 def user_in(context: Context) -> User | None:
-    """The user that a trace context names. A malformed entry names nobody."""
+    """Return the user that a trace context names. A malformed entry names nobody."""
     if not context or _USER_KEY not in context:
         return None
     try:

@@ -23,20 +23,20 @@ _ids: dict[AgentKey, AgentId] = {}
 
 
 def agent_key(agent_id: AgentId) -> AgentKey:
-    """The text ``type/key``. Raises TypeError for anything but an AgentId."""
+    """Return the text ``type/key``. Raises TypeError for anything but an AgentId."""
     if not isinstance(agent_id, AgentId):
         raise TypeError(f"{agent_id!r:.80} is not an AgentId: write AgentId(type, key)")
     return str(agent_id)
 
 
 def check_topic(topic_id: TopicId) -> None:
-    """Raises TypeError for anything but a TopicId."""
+    """Raise TypeError for anything but a TopicId."""
     if not isinstance(topic_id, TopicId):
         raise TypeError(f"{topic_id!r:.80} is not a TopicId: write TopicId(type, source)")
 
 
 def is_agent_key(text: object) -> bool:
-    """Whether it is a valid agent id for the wire."""
+    """Return whether it is a valid agent id for the wire."""
     if not isinstance(text, str) or text.find("/") < 1:
         return False
     try:
@@ -47,7 +47,7 @@ def is_agent_key(text: object) -> bool:
 
 
 def agent_id(key: AgentKey) -> AgentId:
-    """The AgentId of ``type/key``. Raises ValueError if AutoGen refuses its type."""
+    """Return the AgentId of ``type/key``. Raises ValueError if AutoGen refuses its type."""
     known = _ids.get(key)
     if known is None:
         if len(_ids) >= MAX_CACHED:
@@ -58,12 +58,12 @@ def agent_id(key: AgentKey) -> AgentId:
 
 @lru_cache(10_000)
 def without_uuids(name: str) -> str:
-    """An agent type or topic type for display. AgentChat puts a UUID into those of each team."""
+    """Return an agent or topic type for display, without the UUID that AgentChat adds for each team."""
     return printable(_UUID.sub("", name)) or "(uuid)"
 
 
 def is_generated_id(message_id: str) -> bool:
-    """Whether ``MessageIds`` has made the id, here or in another process, rather than the application."""
+    """Return whether ``MessageIds`` has made the id, here or in another process, rather than the application."""
     return message_id[14:15] == "8" and message_id.count("-") == _HYPHENS and len(message_id) == _UUID_CHARS
 
 
@@ -83,6 +83,6 @@ class MessageIds:
         self._count = _COUNTER
 
     def next(self) -> str:
-        """A new id."""
+        """Return a new id."""
         self._count += 1
         return self._prefix + hex(self._count)[3:]  # half the time of a format

@@ -29,30 +29,30 @@ from zmqagents.state.records import Write
 
 
 class RuntimeInternals:
-    """Those of one runtime; see ``internals_of``."""
+    """The internal interface of one runtime; see ``internals_of``."""
 
     def __init__(self, lifecycle: Lifecycle, registry: Registry) -> None:
         self._lifecycle = lifecycle
         self._registry = registry
 
     async def jobs(self) -> JobClient:
-        """The client of jobs, once the runtime has joined."""
+        """Return the client of jobs, once the runtime has joined."""
         self._lifecycle.check_caller()
         running = self._lifecycle.joined
         return (await self.durable() if running is None else running.durable).jobs
 
     async def durable(self) -> DurableService:
-        """Its durable work, once it has joined."""
+        """Return the service for durable work, once the runtime has joined."""
         await self._lifecycle.wait_until_joined()
         return self._lifecycle.require_running().durable
 
     async def may_exist(self, agent: AgentId) -> bool:
-        """False if a persisted agent is certainly new."""
+        """Return False if a persisted agent is certainly new."""
         running = self._lifecycle.joined
         return running is None or await running.agent_operations.may_exist(agent_key(agent))
 
     async def summaries(self) -> StateSummaries:
-        """What lists and measures stored states, once the runtime has joined."""
+        """Return the service that lists and measures stored states, once the runtime has joined."""
         await self._lifecycle.wait_until_joined()
         return self._lifecycle.require_running().summaries
 
@@ -61,7 +61,7 @@ class RuntimeInternals:
         await (await self.durable()).forget_user(user_id)
 
     async def journal_of(self, job: Job) -> StoredJournal:
-        """What a job has stored. Raises JobNotFoundError or StateError."""
+        """Return what a job has stored. Raises JobNotFoundError or StateError."""
         records = (await self.durable()).records
         if records is None:
             raise StateError("this process has no store for jobs: set `state` (ZMQAGENTS_STATE)", lacks_jobs=True)
@@ -80,12 +80,12 @@ class RuntimeInternals:
         return user_in(decode_body(stored.body).trace) if stored is not None and stored.body else None
 
     def records(self) -> MessageStore | None:
-        """The durable messages in this process's store; None if it has none."""
+        """Return the durable messages in this process's store; None if it has none."""
         records = self._lifecycle.require_running().durable.records
         return None if records is None else records.scheduler.storage
 
     def write_with_state(self, agent: AgentId, writes: Sequence[Write]) -> None:
-        """See ``StateManager.include``."""
+        """Add writes to the agent's next commit; see ``StateManager.include``."""
         self._registry.catalog.states.include(agent_key(agent), writes)
 
     def report_with_state(self, report: OutcomeReport, user: User | None) -> None:
@@ -119,7 +119,7 @@ class RuntimeInternals:
         self._registry.counts.output_tokens[agent_type] += output_tokens
 
     def hosts_of(self, agent_type: str) -> frozenset[bytes]:
-        """The ids of the processes that host the type now; none while the runtime is not running."""
+        """Return the ids of the processes that host the type now; none while the runtime is not running."""
         running = self._lifecycle.running
         if running is None:
             return frozenset()
@@ -134,7 +134,7 @@ class RuntimeInternals:
         return self._lifecycle.hosted_types
 
     def node_id(self) -> str:
-        """The id under which peers list the running runtime."""
+        """Return the id under which peers list the running runtime."""
         return self._lifecycle.require_running().durable.view.own.hex()
 
     def is_idle(self) -> bool:

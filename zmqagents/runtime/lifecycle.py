@@ -38,7 +38,7 @@ QUICK_STOP_S = 1.0  # for the handlers of a notebook cell that runs again: its u
 
 
 class _Starting(Awaitable[None]):
-    """What ``start`` returns. An error of the start is raised if this is awaited, and logged if not."""
+    """The awaitable that ``start`` returns. A startup error is raised if this is awaited, and logged if not."""
 
     def __init__(self, task: asyncio.Task[None]) -> None:
         self._task = task
@@ -56,7 +56,7 @@ class _Starting(Awaitable[None]):
 
 
 class Lifecycle:
-    """Whether one runtime is stopped, starting, joined or stopping, and the steps between these."""
+    """Takes one runtime through its states: stopped, starting, joined and stopping."""
 
     def __init__(self, config: RuntimeConfig, registry: Registry, *, ignore_unhandled: bool) -> None:
         self._given = config
@@ -83,9 +83,9 @@ class Lifecycle:
         self._delivery_s = 0.0
         """The minimum time that sent messages get to arrive during a stop."""
         self.running: Services | None = None
-        """Set as soon as the sockets are open."""
+        """The services, as soon as the sockets are open."""
         self.joined: Services | None = None
-        """Set as soon as messages may be sent."""
+        """The services, as soon as messages may be sent."""
         self.dead_letters: DeadLetters | None = None
         """The dead letters since the last start."""
         self.stats: StatsCollector | None = None
@@ -121,28 +121,28 @@ class Lifecycle:
         return self._starting is not None and self.process_id != this_process.id
 
     def require_started(self) -> None:
-        """Raises RuntimeError if it is not started, as AutoGen's runtime does."""
+        """Raise RuntimeError if it is not started, as AutoGen's runtime does."""
         self.check_caller()
         if self._starting is None:
             reason = f": {self._failure}" if self._failure is not None else ""
             raise RuntimeNotStartedError(f"Runtime is not started{reason}") from self._failure
 
     def require_running(self) -> Services:
-        """The running services. Raises RuntimeNotStartedError if there are none."""
+        """Return the running services. Raises RuntimeNotStartedError if there are none."""
         self.check_process()
         if self.running is None:
             raise RuntimeNotStartedError("the runtime is not started: call runtime.start() first")
         return self.running
 
     def check_process(self) -> None:
-        """Raises ForkedProcessError in a child that was forked after the start."""
+        """Raise ForkedProcessError in a child that was forked after the start."""
         if self.inherited:
             raise ForkedProcessError(
                 "this runtime was started in another process, before a fork: create a new one in this process"
             )
 
     def check_caller(self) -> None:
-        """As ``check_process``, and raises RuntimeError in the event loop of another thread.
+        """Raise ForkedProcessError after a fork, and RuntimeError in the event loop of another thread.
 
         Nothing would wake that loop when the response arrives.
         """
@@ -157,7 +157,7 @@ class Lifecycle:
             )
 
     def check_startable(self, *, is_call: bool) -> None:
-        """Raises RuntimeNotStartedError if the last start has failed, or ``close`` was called.
+        """Raise RuntimeNotStartedError if the last start has failed, or ``close`` was called.
 
         After ``stop``, events wait for the next start, as in AutoGen's own runtime. A call raises instead, as it
         would block the code that could start the runtime again.
@@ -186,7 +186,7 @@ class Lifecycle:
             self._later = create_task(closing)
 
     async def _close(self, stopping: asyncio.Task[None] | None) -> None:
-        """``stopping`` is a stop that is under way, which has to end before."""
+        """Refuse waiting messages and close the agents, once the stop under way, if any, has ended."""
         if stopping is not None:
             await asyncio.wait([stopping])
         if self._closed:  # else it has been started again meanwhile
@@ -283,13 +283,13 @@ class Lifecycle:
             self._page = None
 
     def record_changed(self) -> None:
-        """Something was registered or unregistered: announce it."""
+        """Announce that something was registered or unregistered."""
         self.check_process()
         if self.running is not None:
             self.running.record.invalidate()
 
     async def types_changed(self) -> None:
-        """An agent type was registered, maybe after the start: older runtimes of a notebook may host it, too."""
+        """Stop a notebook's older runtimes that host a type which was just registered, perhaps after the start."""
         if self.loop is not None:
             await stop_conflicting(self)
 
@@ -310,7 +310,7 @@ class Lifecycle:
         self.changed()
 
     def changed(self) -> None:
-        """Something has ended, which ``stop_when`` may wait for."""
+        """Wake ``stop_when``, because something that it may wait for has ended."""
         if self.running is not None:
             self.running.driver.changed()
 
@@ -353,7 +353,7 @@ class Lifecycle:
             raise error
 
     def _is_called_by_handler(self) -> bool:
-        """Whether a running handler has led to this call, also by a task of its own. It won't be cancelled."""
+        """Return whether a running handler, or its task, made this call, and if so exempt it from cancellation."""
         running = self.running
         caller = None if running is None else caller_of(running.node.agents.chains)
         if running is None or caller is None:
@@ -421,7 +421,7 @@ class Lifecycle:
             raise
 
     def _loop_closed(self) -> None:
-        """As ``_watch_loop``, for a loop that was closed without cancelling its tasks: nothing can be awaited."""
+        """Leave the cluster without awaiting, after the loop was closed without cancelling its tasks."""
         running = self.running
         if running is None or self.inherited:
             return

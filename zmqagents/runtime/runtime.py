@@ -126,7 +126,7 @@ class ZmqAgentRuntime(AgentRuntime):
         self.config = self._lifecycle.config
 
     def __await__(self) -> Generator[Any, None, Self]:
-        """Returns the runtime itself, so that ``runtime = await create_distributed_runtime(...)`` works, too."""
+        """Return the runtime itself, so that ``runtime = await create_distributed_runtime(...)`` works, too."""
         yield from ()
         return self
 
@@ -359,7 +359,7 @@ class ZmqAgentRuntime(AgentRuntime):
         return job
 
     def job(self, agent: AgentId, job_id: str) -> Job:
-        """A handle to a job that any process has submitted."""
+        """Return a handle to a job that any process has submitted."""
         return Job(self._internals.jobs, agent, job_id)
 
     def jobs(
@@ -591,7 +591,7 @@ class ZmqAgentRuntime(AgentRuntime):
         return agent
 
     async def agent_metadata(self, agent: AgentId) -> AgentMetadata:
-        """The agent's metadata, from whatever process it lives in."""
+        """Return the agent's metadata, from whatever process it lives in."""
         return cast("AgentMetadata", await self._operate(agent, Operation.METADATA))
 
     async def message_schemas(self, type: str | AgentType) -> dict[str, MessageSchemas]:
@@ -610,7 +610,7 @@ class ZmqAgentRuntime(AgentRuntime):
         return await running.agent_operations.schemas.schemas_of(agent_type)
 
     async def agent_save_state(self, agent: AgentId) -> Mapping[str, Any]:
-        """The agent's state, from any process. Remote state must consist of JSON or standard Python values."""
+        """Return the agent's state, from any process. Remote state must consist of JSON or standard Python values."""
         return cast("Mapping[str, Any]", await self._operate(agent, Operation.SAVE_STATE))
 
     async def agent_load_state(self, agent: AgentId, state: Mapping[str, Any]) -> None:
@@ -690,11 +690,11 @@ class ZmqAgentRuntime(AgentRuntime):
         return await (await self._internals.durable()).reminders.cancel(agent_key(agent), name)
 
     async def reminders(self, agent: AgentId) -> list[Reminder]:
-        """The agent's pending reminders, by name."""
+        """Return the agent's pending reminders, by name."""
         return await (await self._internals.durable()).reminders.of(agent_key(agent))
 
     async def save_state(self) -> Mapping[str, Any]:
-        """The states of the agents in this process, by ``type/key``."""
+        """Return the states of the agents in this process, by ``type/key``."""
         return await self._registry.catalog.save_state()
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
@@ -716,7 +716,7 @@ class ZmqAgentRuntime(AgentRuntime):
     # -- the cluster -------------------------------------------------------------------------------------------
 
     def peers(self) -> list[PeerInfo]:
-        """The other processes of the cluster. Raises RuntimeNotStartedError before ``start``."""
+        """Return the other processes of the cluster. Raises RuntimeNotStartedError before ``start``."""
         return self._lifecycle.require_running().cluster.peers()
 
     async def stats(
@@ -743,7 +743,7 @@ class ZmqAgentRuntime(AgentRuntime):
     """An alias of ``stats``."""
 
     def metric_producer(self) -> MetricProducer:
-        """This process's metrics, to pass in the ``metric_producers`` of an OpenTelemetry MetricReader."""
+        """Return this process's metrics, to pass in the ``metric_producers`` of an OpenTelemetry MetricReader."""
         from zmqagents.runtime.telemetry.otel import StatsProducer  # noqa: PLC0415 - an extra
 
         def take(timeout_s: float) -> Stats | None:
@@ -753,7 +753,7 @@ class ZmqAgentRuntime(AgentRuntime):
         return StatsProducer(take)
 
     async def recipients(self, topic_id: TopicId) -> list[AgentId]:
-        """The agents in the cluster that an event on this topic would reach now."""
+        """Return the agents in the cluster that an event on this topic would reach now."""
         await self._lifecycle.wait_until_joined()
         return [agent_id(key) for key in await self._lifecycle.require_running().publisher.recipients(topic_id)]
 
@@ -793,7 +793,7 @@ class ZmqAgentRuntime(AgentRuntime):
 
 
 def internals_of(runtime: ZmqAgentRuntime) -> RuntimeInternals:
-    """For this package's own layers. It is no public API."""
+    """Return the runtime's interface for this package's own layers. It is not public API."""
     return runtime._internals  # noqa: SLF001
 
 
@@ -840,7 +840,7 @@ def create_distributed_runtime(  # type: ignore[misc]  # these two are of Settin
 
 
 def _default_store(config: RuntimeConfig) -> str | None:
-    """The URL of this user's default SQLite file. None, with a warning, if not all processes could share it."""
+    """Return the URL of this user's default SQLite file, or warn and return None if not all processes can share it."""
     advice = (
         "agents' states are held only in memory, and end with their last process: %s. Set ZMQAGENTS_STATE to %s, or to"
         " 'memory' if that is what you want"

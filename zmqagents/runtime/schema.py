@@ -34,45 +34,29 @@ class Expiry(Enum):
     UNLESS_PINNED = auto()
     """An event's deduplication record is deleted when due, unless a job may still publish that event again."""
     WITH_JOB = auto()
-    """A record is kept for as long as its job needs it.
-
-    The periodic purge checks each record at the record's due time. A record that is still needed gets a later due time.
-    """
+    """A record lasts as long as its job needs it. The purge checks it when due, and postpones it if so."""
     WITH_MAILBOX = auto()
     """The records are deleted when their job's mailbox (the record of its signals) is purged."""
     WITH_AGENT = auto()
-    """The records are deleted in the same transaction as their agent's expired state.
-
-    The state expires when the agent has been unused for ``expire_s`` seconds.
-    """
+    """The records are deleted in one transaction with their agent's state, once that was unused for ``expire_s``."""
     BY_READER = auto()
-    """The periodic purge ignores these records.
-
-    The code that reads them also deletes them, because only that code knows whether they are still needed.
-    """
+    """The code that reads the records deletes them, since the purge can't tell whether they are still needed."""
 
 
 class RecordQueue(NamedTuple):
-    """The name and expiry rule of a queue in the store.
-
-    A name that ends with a slash is the prefix of a family of queues, for example one per agent type.
-    """
+    """The name and expiry rule of a queue, or of a family of queues if the name ends with a slash."""
 
     name: str
     expiry: Expiry
     grace_ms: int = 0
     by_sweep: bool = True
-    """Whether hosts delete the queue's expired records in each sweep (a poll of the store for due messages).
+    """Whether hosts purge the queue in each poll for due messages, rather than one member about once a minute.
 
-    If False, a single member deletes the expired records about once a minute. This setting matters only if ``expiry``
-    is ``WHEN_DUE``, ``UNLESS_PINNED`` or ``WITH_JOB``.
+    This applies only to ``WHEN_DUE``, ``UNLESS_PINNED`` and ``WITH_JOB``.
     """
 
     def matches(self, name: str) -> bool:
-        """Return whether the queue name ``name`` matches ``self.name``.
-
-        If ``self.name`` ends with a slash, any name with that prefix matches. Otherwise the names must be equal.
-        """
+        """Return whether ``name`` is this queue, or one of this family."""
         return name.startswith(self.name) if self.name.endswith("/") else name == self.name
 
 
@@ -121,26 +105,17 @@ def blocked_queue_of(agent_type: str) -> str:
 
 
 def backlog_of(agent: AgentKey) -> str:
-    """Return the name of the queue that holds an agent's backlog of unstarted jobs.
-
-    The same string is the key of the ``MARKER`` record, which tells schedulers that this queue exists.
-    """
+    """Return the name of the queue of an agent's unstarted jobs, which is also the key of its ``MARKER``."""
     return BACKLOG.name + agent
 
 
 def inbox_of(group: str) -> str:
-    """Return the name of the queue of a group's approval requests.
-
-    The group's name is hashed, because it may be any text.
-    """
+    """Return the name of the queue of a group's approval requests. The group is hashed, as it may be any text."""
     return TURN_INBOXES.name + hashlib.blake2b(group.encode(errors="surrogatepass"), digest_size=16).hexdigest()
 
 
 def markers_of(agent_type: str) -> str:
-    """Return the name of the queue that holds an agent type's ``MARKER`` records.
-
-    Each of those records names one agent that has a backlog.
-    """
+    """Return the name of the queue of an agent type's ``MARKER`` records."""
     return MARKERS.name + agent_type
 
 
@@ -151,14 +126,11 @@ class Owner(Enum):
     """The kind of entity that a record belongs to, which determines what deletes the record."""
 
     AGENT = auto()
-    """The record belongs to the agent named in the record's key. ``runtime.forget(agent)`` deletes the record."""
+    """The agent named in the record's key. ``runtime.forget(agent)`` deletes the record."""
     JOB = auto()
-    """The record belongs to the job named in the record's header, and is deleted after that job.
-
-    Such a record holds no application data.
-    """
+    """The job named in the record's header. The record holds no application data, and is deleted after the job."""
     ROW = auto()
-    """The record belongs to the row that holds an agent's state. Deleting that row also deletes the record."""
+    """The row that holds an agent's state. Deleting it deletes the record."""
     TYPE = auto()
     PROCESS = auto()
 
@@ -167,17 +139,11 @@ class AgentInKey(Enum):
     """The ways in which an agent's key is encoded in a record's key, after the prefix of the record's kind."""
 
     ESCAPED = auto()
-    """The agent's key is followed by the separator U+001F.
-
-    Inside the agent's key, that separator and the escape character U+001E are escaped.
-    """
+    """The agent's key is followed by U+001F. Within it, U+001F and the escape character U+001E are escaped."""
     COUNTED = auto()
     """The agent's key is prefixed with its length, as in ``LENGTH/AGENT/``."""
     ALONE = auto()
-    """The record's key is just the kind's prefix followed by the agent's key.
-
-    An agent can therefore have only one record of that kind.
-    """
+    """Nothing follows the agent's key, so an agent has only one such record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,17 +155,11 @@ class RecordKind:
     """The queues that can hold a record of this kind. They determine when it expires."""
     owner: Owner
     agent_in_key: AgentInKey | None = None
-    """The format in which a record's key names the agent that owns the record.
-
-    None if ``owner`` is not ``Owner.AGENT``.
-    """
+    """The format in which a key names its agent; None unless ``owner`` is ``Owner.AGENT``."""
     is_exported: bool = True
 
     def of(self, agent: AgentKey) -> str:
-        """Return the key prefix shared by all records of this kind that belong to ``agent``.
-
-        If this kind allows only one record per agent, the result is that record's whole key.
-        """
+        """Return the key prefix of an agent's records of this kind: the whole key, if it can have only one."""
         if self.agent_in_key is AgentInKey.ESCAPED:
             return f"{self.prefix}{_escaped(agent)}\x1f"
         if self.agent_in_key is AgentInKey.COUNTED:
@@ -229,10 +189,7 @@ class RecordKind:
 MESSAGE = RecordKind("message/", (PENDING, BLOCKED, BACKLOG, FINISHED, DEAD, OWNED), Owner.AGENT, AgentInKey.ESCAPED)
 """Records that hold a job, a reminder or a stored event; see ``key_of``."""
 POSITION = RecordKind("position/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
-"""Index records that list an agent's jobs by submission time. ``position_of`` builds their keys.
-
-They are left out of exports, and rebuilt when the jobs are imported.
-"""
+"""Index records that list an agent's jobs by submission time; see ``position_of``. An import rebuilds them."""
 TALLY = RecordKind("tally/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
 """Index records that each count one job towards its user's quotas; see ``jobs/tally.py``.
 
@@ -246,48 +203,29 @@ WAIT_APPROVAL = RecordKind("approval/wait/", (WAIT_INBOXES, DECIDED), Owner.AGEN
 """Records that hold the approval request of a job's ``wait_for_signal``; see ``approvals_of``."""
 APPROVALS = (TURN_APPROVAL, WAIT_APPROVAL)
 RECEIPT = RecordKind("receipt/", (RECEIPTS,), Owner.AGENT, AgentInKey.COUNTED)
-"""Records that each show that an agent has handled one event, so duplicates can be ignored.
-
-Requests to set a reminder are deduplicated in the same way. The key ends with the unique token of the event or the
-request.
-"""
+"""Records that deduplicate an agent's events and requests to set a reminder. A key ends with their token."""
 USAGE = RecordKind("@expire/", (LAST_USES,), Owner.AGENT, AgentInKey.ALONE)
 """Records that hold the time at which an agent with ``expire_s`` was last used."""
 PIN = RecordKind("pin/", (OWNED,), Owner.JOB)
-"""Records that each keep one event's receipts from expiring.
-
-The receipts are needed for as long as a job may publish the event again. A pin's key ends with the event's unique
-token.
-"""
+"""Records that keep an event's receipts while a job may publish it again. A key ends with the event's token."""
 MARKER = RecordKind("backlog/", (MARKERS,), Owner.TYPE, is_exported=False)
 """Records that each tell schedulers that one agent has a backlog queue.
 
 A marker can outlive a deleted agent. It is kept for as long as the agent's home may still add jobs to that queue.
 """
 USAGE_SCAN = RecordKind("@expire-scan/", (USAGE_SCANS,), Owner.TYPE)
-"""Records that each hold the time of one agent type's last usage scan.
-
-That scan looks for stored agents that lack a ``USAGE`` record (their time of last use).
-"""
+"""Records of when each agent type was last scanned for stored agents without a ``USAGE`` record."""
 # The ``RECEIPTS`` queue is used because earlier releases purge it, and so delete these records too when they expire.
 RATE = RecordKind("rate/", (RECEIPTS,), Owner.TYPE)
 """Records that each hold the shared state of one agent type's ``per_minute`` rate limit."""
 ANNOUNCEMENT = RecordKind("announced/", (ANNOUNCED,), Owner.TYPE)
-"""Records that each say that an agent type handles a certain message class.
-
-A record can outlive the hosts that handled the class.
-"""
+"""Records that each say that an agent type handles a message class. They can outlive its hosts."""
 SUBSCRIPTIONS = RecordKind("subscriptions/", (SUBSCRIBED,), Owner.TYPE)
-"""Records that each hold one agent type's subscriptions.
-
-They let publishers find the subscriptions even while the type has no host.
-"""
+"""Records of each agent type's subscriptions, so that publishers find them while it has no host."""
 HEARTBEAT = RecordKind("heartbeat/", (HEARTBEATS,), Owner.PROCESS)
-"""Records that each show that one process is alive.
+"""Records that each show that a process is alive, even to peers that can't reach it.
 
-Peers can read a heartbeat from the store even when they can't reach the process.
-
-One record with this key prefix is not a heartbeat. It names the cluster that owns the store; see ``ownership.py``.
+One record with this prefix instead names the cluster that owns the store; see ``ownership.py``.
 """
 NOTICE = RecordKind("notice/", (NOTICES,), Owner.PROCESS, is_exported=False)
 """Records that tell hosts that a message was changed directly in the store, for example by the command line.
@@ -298,10 +236,7 @@ The key ends with the message's key.
 SUMMARY = RecordKind(CHUNKS, (CHANGED_SUMMARIES, COUNTED_SUMMARIES), Owner.ROW, is_exported=False)
 """Index records that each hold one conversation's summary, used to list conversations; see ``summary_keys_of``."""
 BACKFILL = RecordKind(f"{INTERNAL}backfill/", (BACKFILLS,), Owner.TYPE, is_exported=False)
-"""Records that each hold the progress of one backfill; see ``hosts/backfill.py``.
-
-A backfill indexes the jobs or conversations that an earlier release stored without index records.
-"""
+"""Records of the progress in indexing an earlier release's jobs or conversations; see ``hosts/backfill.py``."""
 TOTAL = RecordKind(f"{INTERNAL}total/", (TOTALS,), Owner.TYPE, is_exported=False)
 """Records that each hold one number: the total size in bytes of a user's jobs, or of a user's conversations."""
 
@@ -332,27 +267,17 @@ KINDS = (
 
 
 def kind_of(key: str) -> RecordKind | None:
-    """Return the kind of the record with this key.
-
-    Return None if the key's prefix is unknown, for example because a newer release wrote the record.
-    """
+    """Return the kind of the record with this key; None if it is unknown, as when a newer release wrote it."""
     return next((kind for kind in KINDS if key.startswith(kind.prefix)), None)
 
 
 def owned_by_agents() -> list[RecordKind]:
-    """Return the kinds of records that belong to agents.
-
-    When an agent is deleted, its records must be deleted in the order of this list.
-    """
+    """Return the kinds of records that belong to agents, in the order in which they must be deleted."""
     return [kind for kind in KINDS if kind.owner is Owner.AGENT]
 
 
 def purged_queues(*, by_sweep: bool) -> list[RecordQueue]:
-    """Return the queues whose expired records are deleted periodically.
-
-    With ``by_sweep=True``, return the queues that hosts purge whenever they poll the store. With ``by_sweep=False``,
-    return the queues that a single member purges about once a minute.
-    """
+    """Return the periodically purged queues that have this value of ``RecordQueue.by_sweep``."""
     queues = dict.fromkeys(queue for kind in KINDS for queue in kind.queues)
     purges = Expiry.WHEN_DUE, Expiry.UNLESS_PINNED, Expiry.WITH_JOB
     return [queue for queue in queues if queue.expiry in purges and queue.by_sweep == by_sweep]
@@ -383,27 +308,18 @@ def split_key(key: str) -> tuple[AgentKey, str, str]:
 
 
 def position_of(agent: AgentKey, created_us: int, job_id: str) -> str:
-    """Return the key of a job's record in the ``POSITION`` index.
-
-    In key order, that index lists an agent's jobs from newest to oldest.
-    """
+    """Return the key of a job's ``POSITION`` record. These keys sort an agent's jobs newest first."""
     return f"{POSITION.prefix}{_escaped(agent)}\x1f{max(_LAST_US - created_us, 0):014x}{job_id}"
 
 
 def split_position(key: str) -> tuple[str, int]:
-    """Parse an index key that ``position_of`` built.
-
-    Return the key of the indexed job, and the job's creation time in microseconds.
-    """
+    """Return the job's key and its creation time in microseconds, given a key from ``position_of``."""
     agent, _, rest = key.removeprefix(POSITION.prefix).partition("\x1f")
     return f"{MESSAGE.prefix}{agent}\x1fjob\x1f{rest[14:]}", _LAST_US - int(rest[:14], 16)
 
 
 def user_scope_of(agent: AgentKey) -> str | None:
-    """Return the ``TYPE/USER_PREFIX`` at the start of an agent's id, or None if the agent belongs to no user.
-
-    All of a user's agents of one type share this prefix.
-    """
+    """Return the ``TYPE/USER_PREFIX`` that starts the ids of a user's agents, or None if the agent has no user."""
     match = _USER_SCOPE.match(agent)
     return None if match is None else match[0]
 
@@ -420,12 +336,9 @@ def job_key_of_tally(key: str) -> str:
 
 
 def summary_keys_of(agent: AgentKey) -> dict[str, str]:
-    """Return the keys of a conversation's summary records.
+    """Return the keys of a conversation's summary records, by the listing that shows each.
 
-    A conversation has one summary for each listing that shows it. The result maps each listing's name to a record key.
-
-    The listing ``TYPE/`` shows all conversations of an agent type, for apps without authentication. The listing
-    ``TYPE/USER_PREFIX`` shows only one user's conversations.
+    ``TYPE/`` lists all of a type's conversations, for apps without authentication, and ``TYPE/USER_PREFIX`` one user's.
     """
     prefix = chunk_prefix(agent)
     keys = {f"{agent_type_of(agent)}/": f"{prefix}summary/type"}
@@ -446,10 +359,9 @@ def approvals_of(key: str) -> str:
 
 
 def reminder_row_of(agent: AgentKey, name: str) -> str:
-    """Return a reminder's key in the storage format of release 0.1.0.
+    """Return a reminder's key in the format of release 0.1.0, which doesn't escape the separator U+001F.
 
-    With an empty ``name``, the result is the key prefix of all the agent's reminders. The character U+001F separates
-    ``agent`` from ``name``, and is not escaped if either contains it.
+    With an empty ``name``, it is the prefix of all the agent's reminders.
     """
     return f"{REMINDER_ROWS}{agent}\x1f{name}"
 

@@ -149,7 +149,7 @@ class Sender:
             self._ended()
 
     def _is_here(self, key: AgentKey) -> bool:
-        """Whether an agent of this process will handle a call, as far as that is known before."""
+        """Return whether an agent of this process will handle a call, as far as that is known before."""
         running = self._lifecycle.joined
         if running is None:
             return False
@@ -164,12 +164,12 @@ class Sender:
         return node.agents.locations.target(key) == node.node_id
 
     def _direct(self) -> Services | None:
-        """The running services if a message can be sent at once; None if it has to wait."""
+        """Return the running services if a message can be sent at once; None if it has to wait."""
         self._lifecycle.check_caller()
         return None if self._intervened or self._startup_queue.busy else self._lifecycle.joined
 
     def _sending(self) -> ExitStack:
-        """See ``Causality.sending``."""
+        """Count a waiting message as work until the result is closed; see ``Causality.sending``."""
         running = self._lifecycle.running
         return ExitStack() if running is None else running.causality.sending()
 

@@ -19,14 +19,14 @@ from zmqagents.runtime.serialization.exceptions import cancelled_itself, timed_o
 logger = logging.getLogger("zmqagents")
 
 STOPPED = (asyncio.CancelledError, GeneratorExit)
-"""What a stopped task ends with: GeneratorExit if it is garbage-collected together with its event loop."""
+"""The exceptions that end a stopped task: GeneratorExit if it is garbage-collected with its event loop."""
 
 HAS_TASK_CANCELLING = sys.version_info >= (3, 11)
 """Whether a task can tell its own cancellation from that of what it awaits."""
 
 
 def is_cancelled(task: asyncio.Task[Any] | None) -> bool:
-    """Whether the task itself was cancelled, and not what it awaits. Always true where that can't be told."""
+    """Return whether the task itself was cancelled, rather than what it awaits. Always True before Python 3.11."""
     return not HAS_TASK_CANCELLING or (task is not None and task.cancelling() > 0)  # type: ignore[attr-defined]
 
 
@@ -41,12 +41,11 @@ class Tasks:
         self._ended = ended
         self._cut_off = False
         self.sentinel: asyncio.Future[None] = self._loop.create_future()
-        """One task of the runtime awaits this. It is cancelled with all other tasks when the event loop ends,
-        and done when the runtime has stopped."""
+        """A future that resolves when the runtime stops. A task awaits it, so the event loop's end cancels it."""
         self._exempt: set[asyncio.Task[Any]] = set()
         self._callback_context = Context()
         self.current = cast("Callable[[], asyncio.Task[Any]]", partial(asyncio.current_task, self._loop))
-        """The task that is running now. Only tasks ask."""
+        """A function that returns the running task. Only tasks may call it."""
 
     def __len__(self) -> int:
         return len(self._running)
@@ -59,7 +58,7 @@ class Tasks:
         return task
 
     def spawn_then(self, work: Coroutine[Any, Any, Any], then: Callable[[], None]) -> asyncio.Task[Any]:
-        """As ``spawn``, and call ``then`` when it is done. A second callback would cost a step of the event loop."""
+        """Spawn a task, and call ``then`` when it is done. A second callback would cost a step of the event loop."""
 
         def done(task: asyncio.Task[Any]) -> None:
             self.end(task)
@@ -71,19 +70,19 @@ class Tasks:
         return task
 
     def spawn_handler(self, work: Coroutine[Any, Any, None]) -> None:
-        """As ``spawn`` in ``context``, for an incoming message. ``work`` must call ``end`` last.
+        """Spawn the task of an incoming message in ``context``. ``work`` must call ``end`` last.
 
         A done callback would cost each message another step of the event loop, and keep its task in memory until then.
         """
         self._running[create_task(work, self._loop, self.context)] = None
 
     def end(self, task: asyncio.Task[Any]) -> None:
-        """The task has done its work. It may be reported more than once."""
+        """Release a task that has done its work. It may be reported more than once."""
         self._running.pop(task, None)
         self._ended()
 
     def close(self) -> None:
-        """The runtime has stopped. Running tasks continue."""
+        """Mark the runtime as stopped. Running tasks continue."""
         try_set_result(self.sentinel, None)
 
     @property
@@ -96,7 +95,7 @@ class Tasks:
         self._exempt.add(task)
 
     def error_of(self, task: asyncio.Task[Any]) -> BaseException | None:
-        """The exception of a finished task, or None. Never a CancelledError: the caller has cancelled nothing."""
+        """Return a finished task's exception, if any. It is never CancelledError: the caller has cancelled nothing."""
         try:
             return task.exception()
         except asyncio.CancelledError as error:
@@ -125,7 +124,7 @@ class Tasks:
     async def follow(
         self, task: asyncio.Task[Any], token: CancellationToken | None, deadline_s: float | None, recipient: AgentId
     ) -> Any:
-        """The outcome of a handler's task, unless the token is cancelled or the deadline passes first.
+        """Return the outcome of a handler's task, unless the token is cancelled or the deadline passes first.
 
         As in AutoGen's own runtime, a cancelled token ends the caller's wait and not the handler, which has the
         same token.
@@ -153,7 +152,7 @@ class Tasks:
                 timer.cancel()
 
     def error_for(self, error: asyncio.CancelledError) -> Exception:
-        """What to raise instead of a CancelledError for a caller who has cancelled nothing."""
+        """Return what to raise instead of a CancelledError for a caller who has cancelled nothing."""
         if self.cut_off:
             return RuntimeNotStartedError("the runtime was stopped while the call was in flight")
         return cancelled_itself(error)

@@ -16,20 +16,20 @@ MAX_DURATION_S = 1_000 * 365 * 86_400  # well within the years that a datetime c
 
 
 def wrong(name: str, value: object, write: str) -> TypeError:
-    """The error for an argument."""
+    """Return the error for an argument of the wrong type."""
     return TypeError(f"{name}={value!r:.80}: write {write}")
 
 
 def check(name: str, value: object, kind: Any, write: str) -> None:
-    """Raises TypeError unless ``value`` is of this kind."""
+    """Raise TypeError unless ``value`` is of this kind."""
     if not isinstance(value, kind):
         raise wrong(name, value, write)
 
 
 def check_hooks(handlers: object, tracer_provider: object, exceptions: object, on_dead_letter: object) -> None:
-    """Raises TypeError for arguments that a runtime can't be made with."""
+    """Raise TypeError for arguments that a runtime can't be made with."""
     if handlers is not None and (
-        not isinstance(handlers, Sequence) or any(isinstance(one, (str, type)) for one in handlers)
+        not isinstance(handlers, Sequence) or any(isinstance(handler, (str, type)) for handler in handlers)
     ):
         raise wrong("intervention_handlers", handlers, "a list of them, such as [MyHandler()]")
     if tracer_provider is not None:
@@ -40,50 +40,50 @@ def check_hooks(handlers: object, tracer_provider: object, exceptions: object, o
 
 
 def check_factory(agent_factory: object, expected_class: object) -> None:
-    """Raises TypeError for arguments that no agent can be made with."""
+    """Raise TypeError for arguments that no agent can be made with."""
     check("agent_factory", agent_factory, Callable, "a function that returns a new agent, such as lambda: Worker()")
     if expected_class is not None:
         check_class("expected_class", expected_class)
 
 
 def check_class(name: str, value: object) -> None:
-    """Raises TypeError unless ``value`` is a class."""
+    """Raise TypeError unless ``value`` is a class."""
     check(name, value, type, "the class of the agent, or leave it out")
 
 
 def check_agent(agent: object) -> None:
-    """Raises TypeError for anything but an agent, such as its class."""
+    """Raise TypeError for anything but an agent, such as its class."""
     if not hasattr(type(agent), "on_message"):  # other attributes may raise before it is bound to a runtime
         raise wrong("agent_instance", agent, "an agent, such as Worker()")
 
 
 def check_condition(condition: object, check_period_s: object) -> None:
-    """Raises TypeError for arguments that ``stop_when`` can't use."""
+    """Raise TypeError for arguments that ``stop_when`` can't use."""
     if not callable(condition) or inspect.iscoroutinefunction(condition):
         raise wrong("condition", condition, "a plain function that returns whether to stop")
     check("check_period", check_period_s, (int, float), "a number of seconds, such as 1 or 0.1")
 
 
 def check_subscription(subscription: object) -> None:
-    """Raises TypeError for anything but a subscription, such as its class."""
+    """Raise TypeError for anything but a subscription, such as its class."""
     if not hasattr(type(subscription), "is_match"):
         raise wrong("subscription", subscription, "one, such as TypeSubscription(topic, agent_type)")
 
 
 def check_serializers(serializer: object) -> None:
-    """Raises TypeError for what is neither a serializer nor a sequence of them, but a text or a class."""
+    """Raise TypeError for a string or a class in place of a serializer."""
     if isinstance(serializer, (str, type)):
         raise wrong("serializer", serializer, "an instance of a MessageSerializer")
 
 
 def check_signals(signals: object) -> None:
-    """Raises TypeError for anything but a sequence of signals."""
+    """Raise TypeError for anything but a sequence of signals."""
     if not isinstance(signals, Sequence) or not all(isinstance(number, int) for number in signals):
         raise wrong("signals", signals, "a list of them, such as [signal.SIGTERM]")
 
 
 def check_message(sender: object, token: object, message_id: object) -> None:
-    """Raises TypeError for a wrong argument beside a message and its address, SerializationError for a wrong text."""
+    """Raise TypeError for an invalid sender, token or message id, and SerializationError if the id can't be sent."""
     if not (sender is None or isinstance(sender, AgentId)):
         raise wrong("sender", sender, "AgentId(type, key), or leave it out")
     if not (token is None or isinstance(token, CancellationToken)):
@@ -95,7 +95,7 @@ def check_message(sender: object, token: object, message_id: object) -> None:
 
 
 def as_agent_type(given: str | AgentType) -> AgentType:
-    """Raises TypeError if it is no agent type, ValueError if its name isn't valid."""
+    """Convert to an AgentType. Raises TypeError for the wrong type, and ValueError for an invalid name."""
     if isinstance(given, AgentType):
         return given
     check("type", given, str, "the name of an agent type, such as 'worker'")
@@ -103,7 +103,7 @@ def as_agent_type(given: str | AgentType) -> AgentType:
 
 
 def as_agent_id(given: AgentId | AgentType | str, key: str) -> AgentId:
-    """The id from an id, or from a type and a key. Raises what ``as_agent_type`` does."""
+    """Return the id from an id, or from a type and a key. Raises what ``as_agent_type`` does."""
     if isinstance(given, AgentId):
         return given
     check("key", key, str, "a string, such as 'default'")
@@ -111,13 +111,13 @@ def as_agent_id(given: AgentId | AgentType | str, key: str) -> AgentId:
 
 
 def as_state(given: Mapping[str, Any], source: str) -> dict[str, Any]:
-    """A copy of a state. Raises TypeError if it is none; ``source`` names what returns one."""
+    """Return a copy of a state. Raises TypeError unless it is a mapping; ``source`` names what returns one."""
     check("state", given, Mapping, f"what {source} has returned")
     return dict(given)
 
 
 def as_milliseconds(name: str, duration_s: float) -> int:
-    """A duration to store. Raises TypeError if it is not a number, ValueError if it is negative or absurd."""
+    """Convert a duration for storage. Raises TypeError unless it is a number, ValueError if it is negative or huge."""
     if not hasattr(duration_s, "__float__"):
         raise wrong(name, duration_s, "a number of seconds, such as 60 or 0.5")
     if not 0 <= duration_s <= MAX_DURATION_S:
@@ -126,7 +126,7 @@ def as_milliseconds(name: str, duration_s: float) -> int:
 
 
 def as_delay_ms(in_s: float) -> int:
-    """As ``as_milliseconds``, for the argument ``in_s``, which may be negative: a time in the past is due at once."""
+    """Convert ``in_s`` like ``as_milliseconds``, but allow a negative value: a time in the past is due at once."""
     if hasattr(in_s, "__float__") and -MAX_DURATION_S <= in_s < 0:
         return -min(as_milliseconds("in_s", -in_s), environment.current.wall_us() // 1_000_000 * 1_000)
     return as_milliseconds("in_s", in_s)

@@ -80,7 +80,7 @@ class Teams:
         self._dropped: deque[Sequence[AgentKey]] = deque()
 
     def add(self, team: object, agents: Sequence[AgentKey], node: Node | None) -> None:
-        """A team has registered the types of these agents. ``node`` is None unless the runtime is started."""
+        """Track a new team's agents, and unregister collected teams. ``node`` is None unless the runtime is started."""
         weakref.finalize(team, self._dropped.append, agents)
         unused: list[AgentKey] = []
         for _ in range(len(self._dropped)):
@@ -144,7 +144,7 @@ class Registry:
         self.pauses_after_crashes = True
         """Whether a message that was running in a lost process pauses before its retry."""
         self.wire_durable = wire_durable
-        """Builds the durable work of one start. ``jobs check`` replaces it, to get clients that send nothing."""
+        """The builder of one start's durable work. ``jobs check`` replaces it, to get clients that send nothing."""
 
 
 class Services:
@@ -372,7 +372,7 @@ class Services:
         self.operations.serve(handlers, self.agent_operations.agent_handlers())
 
     def _cluster_changed(self) -> None:
-        """Our registrations or the hosts have changed. There is no caller to raise to, and sending must continue."""
+        """React to changed registrations or hosts. There is no caller to raise to, and sending must continue."""
         try:
             self.record.refresh()
         except (ValueError, LocalProtocolError):  # a name that a record can't hold, or too many of them
@@ -392,18 +392,18 @@ class Services:
             await self.driver.wait_until(lambda: not agents.is_handing_over or agents.migrated > migrated, patience_s)  # noqa: B023
 
     def work(self) -> str:
-        """What the running tasks do, for the log."""
+        """Describe what the running tasks do, for the log."""
         factories, waiting = self._registry.catalog.count_activating()
         handlers = len(self.tasks) + len(self.durable.executor) - waiting
         counts = {"handlers": handlers, "agent factories": factories}
         return ", ".join(f"{count} {what}" for what, count in counts.items() if count > 0)
 
     def is_working(self) -> bool:
-        """Whether anything runs that a stop waits for."""
+        """Return whether anything runs that a stop waits for."""
         return bool(self.tasks or self.durable.executor)
 
     def is_idle(self) -> bool:
-        """Whether no handler runs here, and all that this process has sent has been handled."""
+        """Return whether no handler runs here, and all that this process has sent has been handled."""
         return (
             not self.tasks
             and not self.node.unfinished_events

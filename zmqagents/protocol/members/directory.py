@@ -34,10 +34,10 @@ class PolicyConflict(NamedTuple):
     """Two hosts of a type that disagree: the lowest node id, and the lowest that announces another value."""
 
     agent_type: str
-    one: NodeId
-    one_says: str
-    other: NodeId
-    other_says: str
+    first_host: NodeId
+    first_value: str
+    second_host: NodeId
+    second_value: str
     stores: bool = False
     """Whether they name different stores for its agents' states, and not different policies."""
 

@@ -25,10 +25,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class SnapshotRequest:
-    """A pending commit of an agent's state.
-
-    It collects the call outcomes and record writes to store with the state, and the futures that await the commit.
-    """
+    """A pending commit of an agent's state, with the outcomes and record writes that belong to it."""
 
     waiters: list[asyncio.Future[None]] = field(default_factory=list)
     """The futures that resolve once the snapshot is committed, so that handlers can respond."""
@@ -38,10 +35,10 @@ class SnapshotRequest:
     """The record writes to commit in the same transaction as the agent's state, by record key."""
 
     def add(self, write: Write) -> None:
-        """Include a write of a store record in this commit.
+        """Include a record write in this commit.
 
-        ``write`` replaces any earlier write with the same key, but takes over the earlier write's expected version. If
-        the new record has no body, the earlier body is kept too.
+        It replaces an earlier write of the same key, but keeps that one's expected version, and its body if the new
+        record has none.
         """
         earlier = self.writes.get(write.key, write)
         record = write.record
@@ -50,10 +47,7 @@ class SnapshotRequest:
         self.writes[write.key] = Write(write.key, earlier.expected, record)
 
     def committed(self) -> asyncio.Future[None]:
-        """Return a new future that resolves when the snapshot is committed.
-
-        If the commit fails, awaiting the future raises StateError.
-        """
+        """Return a new future that resolves when the snapshot is committed, or fails with StateError."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.waiters.append(waiter)
         return waiter
@@ -79,10 +73,7 @@ class Activation:
     timer: asyncio.TimerHandle | None = None
     """The timer that requests a snapshot ``every_s`` seconds after the state changes; None if no timer is running."""
     deferred: SnapshotRequest | None = None
-    """The call outcomes and event receipts to include in the next commit, or None.
-
-    Used only for an agent that commits on a timer (``every_s`` > 0).
-    """
+    """The call outcomes and event receipts for the next commit of an agent with ``every_s``."""
     request: SnapshotRequest | None = None
     """The request for the next snapshot of the agent's state; None if no snapshot is due."""
     saving: SnapshotRequest | None = None
@@ -92,19 +83,13 @@ class Activation:
     is_lock_due: bool = False
     """Whether a handler is waiting for a pending commit to finish before it takes the agent's lock."""
     other_changes: OtherChanges | None = None
-    """The tracked state changes of handlers that run without the agent's lock; None while tracking is off.
-
-    These changes are kept if the handler that holds the lock is rolled back.
-    """
+    """The changes of handlers without the lock, which survive its holder's rollback; None while tracking is off."""
     other_handlers: list[OtherHandler] = field(default_factory=list)
     """The running handlers that don't hold the agent's lock: interleaved and re-entrant ones."""
     handlers_begun: int = 0
     handlers_running: int = 0
     initial_digest: int | None = None
-    """The hash of the state before this instance's first job; None if it has not been computed.
-
-    Until the instance is first saved, jobs compare the current state with this hash to detect changes.
-    """
+    """The hash of the state before the first job, if computed. Until the first save, jobs detect changes by it."""
     was_saved: bool = False
     """Whether a snapshot of this instance has been committed, or found equal to the stored state.
 
@@ -130,36 +115,29 @@ class Activation:
 
     @property
     def solitude(self) -> int | None:
-        """A token for checking that a handler runs alone; None unless exactly one handler is running.
+        """The number of handlers started so far; None unless exactly one is running.
 
-        The token is the number of handlers started so far. If a handler reads the same number twice, no other handler
-        ran in between.
+        A handler that reads the same number twice has run alone in between.
         """
         return self.handlers_begun if self.handlers_running == 1 else None
 
     @property
     def solitude_of_next(self) -> int | None:
-        """A token for checking later that the agent's next handler has run alone.
-
-        The token equals ``handlers_begun`` from that handler's start until another handler starts. None if a handler is
-        already running.
-        """
+        """The ``solitude`` that the next handler will have while it runs alone; None if a handler is running."""
         return None if self.handlers_running else self.handlers_begun + 1
 
     def uncommitted_outcome(self, message_id: str) -> bytes | None:
         """Return a call's encoded outcome if it is waiting to be committed, or else None."""
-        return next((one.outcomes[message_id] for one in self._uncommitted() if message_id in one.outcomes), None)
+        return next(
+            (request.outcomes[message_id] for request in self._uncommitted() if message_id in request.outcomes), None
+        )
 
     def has_uncommitted_record(self, key: str) -> bool:
         """Return whether a write of the record with this key is waiting to be committed."""
-        return any(key in one.writes for one in self._uncommitted())
+        return any(key in request.writes for request in self._uncommitted())
 
     def begin_snapshot(self) -> SnapshotRequest:
-        """Mark the pending ``SnapshotRequest`` as in progress and return it, creating one if necessary.
-
-        The result holds all call outcomes and record writes collected for this commit, and the futures that await the
-        commit. Anything collected afterwards belongs to the next commit.
-        """
+        """Mark the pending request, or a new one, as in progress and return it. Later writes go to the next commit."""
         request = self.saving = self.request or SnapshotRequest()
         if self.deferred is not None:
             request.outcomes |= self.deferred.outcomes
@@ -169,18 +147,12 @@ class Activation:
 
     @property
     def is_stored(self) -> bool:
-        """Whether the agent's current state is known to be in the store.
-
-        The check takes no snapshot, so False means only that there may be uncommitted changes.
-        """
+        """Whether the current state is known to be in the store. False means only that it may have changed."""
         has_unsaved_changes = self.timer is not None or self.other_handlers or any(self._uncommitted())
         return self.was_saved and not self.is_pinned and not has_unsaved_changes
 
     def commit_error(self) -> StateError:
-        """Build the error that says a handler ran but its commit failed or was not confirmed.
-
-        The error's text includes the reason why this activation ended.
-        """
+        """Return the error for a handler that ran, but whose commit failed or was not confirmed."""
         result = "whether its state was committed is unknown" if self.in_doubt else "its state was not committed"
         error = StateError(
             f"the handler of {self.key} ran, but {result}: {self.ended}. The agent continues from the state"
@@ -193,11 +165,7 @@ class Activation:
         return mark_unavailable(error, THE_STORE) if self.store_failed else error
 
     async def run_without_lock(self, handler: OtherHandler, work: Coroutine[Any, Any, T]) -> T:
-        """Run a handler that doesn't hold the agent's lock, and return the handler's result.
-
-        ``work`` is the handler's coroutine. The handler's changes to the agent's state are tracked. They can then be
-        kept if another handler, which holds the lock, is rolled back.
-        """
+        """Run a handler without the agent's lock, tracking its changes so that they survive the holder's rollback."""
         self.other_handlers.append(handler)
         try:
             result = await Stepwise(work, partial(self._begin_step, handler))

@@ -54,10 +54,7 @@ _VARIADIC = frozenset({inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_K
 
 
 class Factories:
-    """Holds the registered agent factories, and uses them to construct agents for ``runtime``.
-
-    The rules for registering and calling a factory match those of AutoGen's own runtime.
-    """
+    """The registered agent factories, which construct agents by the rules of AutoGen's own runtime."""
 
     def __init__(self, runtime: AgentRuntime, log: EventLog) -> None:
         self._runtime = runtime
@@ -66,18 +63,14 @@ class Factories:
         self.classes: dict[str, type[Agent] | None] = {}
         """The agent class of each type that has a factory; None if the class is unknown."""
         self.keyless: set[str] = set()
-        """The agent types whose placement policy lets the same agent run on several hosts at once.
-
-        Agents of these types are never persisted.
-        """
+        """The types whose agents may run on several hosts at once, and so are never persisted."""
         self._pinned_classes: dict[str, type[Agent]] = {}
         warn_of_unhandled_calls(runtime)
 
     def add(self, agent_type: str, factory: Factory, expected_class: type[Agent] | None, *, keyed: bool) -> None:
         """Register the factory of an agent type. Raises ValueError if the type is already registered.
 
-        ``expected_class`` is the class that the factory's agents must have; None accepts any class. ``keyed`` is True
-        if each agent lives on one host, and False if the same agent may run on several hosts at once.
+        An ``expected_class`` of None accepts any class. ``keyed`` says that each agent lives on only one host.
         """
         if self.hosts(agent_type):
             raise ValueError(f"Agent with type {AgentType(agent_type)} already exists.")
@@ -87,18 +80,14 @@ class Factories:
             self.keyless.add(agent_type)
 
     def remove(self, agent_type: str) -> None:
-        """Unregister the factory of an agent type.
-
-        Call this only if the type has no instances.
-        """
+        """Unregister the factory of an agent type, which must have no instances."""
         self._factories.pop(agent_type, None)
         self.classes.pop(agent_type, None)
 
     async def bind(self, agent: Agent, identity: AgentId) -> None:
         """Give an existing agent instance its id and its runtime.
 
-        Raises ValueError if the agent type is already registered with a factory, or with an instance of a different
-        class.
+        Raises ValueError if its type is registered with a factory, or with an instance of another class.
         """
         if identity.type in self._factories:
             raise ValueError("Agent factories and agent instances cannot be registered to the same type.")
@@ -111,11 +100,9 @@ class Factories:
         return agent_type in self._factories or agent_type in self._pinned_classes
 
     def call(self, identity: AgentId) -> Agent | Awaitable[Agent]:
-        """Call the agent's factory, and return the factory's result.
+        """Call the agent's factory, and return the instance, or an awaitable to pass to ``create``.
 
-        An asynchronous factory returns an awaitable. Pass that awaitable to ``create`` to get the instance.
-
-        Raises LookupError if this process doesn't host the agent type. Exceptions from the factory propagate.
+        Raises LookupError if this process doesn't host the type, or what the factory raises.
         """
         factory = self._factory_of(identity)
         with self._constructing(identity):
@@ -123,10 +110,7 @@ class Factories:
             return created if inspect.isawaitable(created) else self._checked(created, identity)
 
     async def create(self, identity: AgentId, started: Agent | Awaitable[Agent] | None = None) -> Agent:
-        """Construct and return a new instance of an agent.
-
-        If its factory has already been called, pass the factory's result as ``started``.
-        """
+        """Construct a new instance of an agent. ``started`` is the result of ``call``, if that was made already."""
         created = self.call(identity) if started is None else started
         if not inspect.isawaitable(created):
             return created
@@ -150,10 +134,7 @@ class Factories:
 
     @contextmanager
     def _constructing(self, identity: AgentId) -> Iterator[None]:
-        """Set AutoGen's instantiation context while the ``with`` block constructs an agent.
-
-        An exception from the block is logged and re-raised.
-        """
+        """Set AutoGen's instantiation context for the block, and log any exception that passes."""
         with AgentInstantiationContext.populate_context((self._runtime, identity)):
             try:
                 yield
@@ -173,7 +154,9 @@ class Factories:
 
     def _call(self, factory: Factory, identity: AgentId) -> Agent | Awaitable[Agent]:
         parameters = inspect.signature(factory).parameters.values()
-        required = sum(one.default is one.empty and one.kind not in _VARIADIC for one in parameters)
+        required = sum(
+            parameter.default is parameter.empty and parameter.kind not in _VARIADIC for parameter in parameters
+        )
         if required == 0:
             return cast("Callable[[], Agent | Awaitable[Agent]]", factory)()
         if required != 2:
@@ -193,10 +176,9 @@ class Evictable:
     """A base class for persisted agents that may be removed from memory while idle; see ``eviction.py``."""
 
     idle_s: ClassVar[float | None] = None
-    """The idle time, in seconds, after which the agent is evicted.
+    """The idle time after which the agent is evicted.
 
-    None selects the runtime's ``idle_s`` setting. With ``math.inf`` the agent is never evicted, even if too many agents
-    are idle.
+    None selects the runtime's setting. ``math.inf`` prevents eviction, even if too many agents are idle.
     """
 
     def is_restorable(self) -> bool:
@@ -209,33 +191,23 @@ class Evictable:
     def outlives_attempt(self) -> bool:
         """Return whether this instance can stay in memory after a job's attempt has failed or been suspended.
 
-        By default the instance is dropped, to undo the attempt's state changes. An override may return True if the
-        attempt has left no uncommitted changes.
+        Dropping it undoes the attempt's changes, so return True only if there are no uncommitted ones.
         """
         return False
 
 
 class Catalog:
-    """Holds this process's agent instances, and activates them on demand.
-
-    Agents are looked up by their ``type/key`` string. If ``store`` is None, their states exist only in memory.
-    """
+    """Holds this process's agents, and activates them on demand. Without a ``store``, none is persisted."""
 
     def __init__(self, factories: Factories, store: GroupCommit | None = None, max_state_bytes: int = 1 << 27) -> None:
         self.factories = factories
         self.states = StateManager(store, max_state_bytes, self._activation_ended)
         self.usage = LastUses(store)
         self.pinned: dict[AgentKey, AgentId] = {}
-        """The ids of the agents that the application registered as existing instances.
-
-        These agents never migrate.
-        """
+        """The agents that the application registered as instances, which never migrate."""
         self.instances: dict[AgentKey, Agent] = {}
         self.by_type: Counter[str] = Counter()
-        """The number of instances of each agent type.
-
-        The counts are kept up to date, because counting 100,000 instances on demand is slow.
-        """
+        """The number of instances of each type, maintained because counting 100,000 on demand is slow."""
         self.arrived: dict[AgentKey, bytes] = {}
         """The encoded states of agents that have migrated to this process and are not yet activated."""
         self.evictable: dict[AgentKey, Evictable] = {}
@@ -243,10 +215,9 @@ class Catalog:
         self.vacated: set[AgentKey] = set()
         """The agents that have lost their instance, but that the protocol layer may still list as active."""
         self.dormant: dict[AgentKey, Callable[[], asyncio.Event]] = {}
-        """For each agent with a dormant handler, a function that ends the handler.
+        """The functions that end dormant handlers, by agent; see ``durable/attempt/dormancy.py``.
 
-        The function returns an ``asyncio.Event``, which is set once other messages may use the agent. See
-        ``durable/attempt/dormancy.py``.
+        Each returns an event that is set once other messages may use the agent.
         """
         self._in_memory: dict[AgentKey, Agent] = {}
         """The instances that are not persisted."""
@@ -260,11 +231,7 @@ class Catalog:
     def add_factory(
         self, agent_type: str, factory: Factory, expected_class: type[Agent] | None, *, keyed: bool = True
     ) -> None:
-        """Register the factory of an agent type. Raises ValueError if the type is already registered.
-
-        ``expected_class`` is the class that the factory's agents must have; None accepts any class. ``keyed`` is True
-        if each agent lives on one host, and False if the same agent may run on several hosts at once.
-        """
+        """Register a factory as ``Factories.add`` does, and track its agents' expiry. Raises ValueError."""
         self.factories.add(agent_type, factory, expected_class, keyed=keyed)
         self._track_usage(agent_type, expected_class)
 
@@ -273,10 +240,9 @@ class Catalog:
             self.usage.add_type(agent_type, expire_s_of(cls))
 
     async def add_instance(self, agent: Agent, identity: AgentId) -> None:
-        """Register an existing agent instance. The agent will never migrate.
+        """Register an existing agent instance, which will never migrate.
 
-        Raises ValueError if ``identity`` is taken. Also raises ValueError if the agent type is already registered with
-        a factory, or with an instance of a different class.
+        Raises ValueError if ``identity`` is taken, or its type has a factory or an instance of another class.
         """
         key = agent_key(identity)
         if key in self.instances:
@@ -290,10 +256,7 @@ class Catalog:
     # -- queries -----------------------------------------------------------------------------------------------
 
     def ready(self, key: AgentKey) -> Agent | None:
-        """Return the agent's instance if it can handle a message at once, or else None.
-
-        The instance must exist and be up to date, and no earlier message may be waiting for it.
-        """
+        """Return the agent's instance if it is up to date and no earlier message waits for it, or else None."""
         if key in self._pending or key in self.dormant:
             return None
         activation = self.states.get(key)
@@ -301,10 +264,7 @@ class Catalog:
         return None if is_stale else self.instances.get(key)
 
     def ready_in_memory(self, key: AgentKey) -> Agent | None:
-        """Return the instance of a non-persisted agent that can handle a message at once.
-
-        Returns None for any other agent. This is a faster variant of ``ready``, which also covers persisted agents.
-        """
+        """Return what ``ready`` does, but faster, and None for any persisted agent."""
         return None if key in self._pending or key in self.dormant else self._in_memory.get(key)
 
     def _is_persisted(self, agent: Agent, key: AgentKey) -> bool:
@@ -314,25 +274,18 @@ class Catalog:
     def may_persist(self, key: AgentKey) -> bool:
         """Return True unless the agent is known not to be persisted.
 
-        The answer is exact if the agent has an instance. Without an instance, the answer is True whenever this process
-        has a store, because the factory could return an instance of a persisted subclass.
+        Without an instance, any store suffices, because the factory could return a persisted subclass.
         """
         agent = self.instances.get(key)
         return self.states.has_store if agent is None else self._is_persisted(agent, key)
 
     def class_of(self, key: AgentKey) -> type[Agent] | None:
-        """Return the class of the agent's instance.
-
-        If there is no instance, return the class registered for the agent type, or None if no class is registered.
-        """
+        """Return the class of the agent's instance, or else the class registered for its type, if any."""
         agent = self.instances.get(key)
         return self.factories.classes.get(agent_type_of(key)) if agent is None else type(agent)
 
     def is_activating(self, key: AgentKey) -> bool:
-        """Return whether the agent is being activated.
-
-        That covers constructing the agent, loading its state, and checking that an existing instance is up to date.
-        """
+        """Return whether the agent is being constructed, loaded, or checked against the store."""
         return key in self._pending
 
     def activation_task(self, key: AgentKey) -> asyncio.Task[Any] | None:
@@ -341,10 +294,7 @@ class Catalog:
 
     @property
     def awaited(self) -> Counter[str]:
-        """The number of messages that are waiting for their agent to be activated, by agent type.
-
-        Each agent's first message is left out, because it counts as running.
-        """
+        """The number of messages that wait for an activation, by agent type, except each agent's first."""
         counts: Counter[str] = Counter()
         for key, pending in self._pending.items():
             counts[agent_type_of(key)] += max(pending.waiting - 1, 0)  # the first one counts as running
@@ -390,11 +340,7 @@ class Catalog:
         return await self.get(key)
 
     async def evict_dormant(self, key: AgentKey) -> None:
-        """End the agent's dormant handler, if there is one.
-
-        This waits until other messages may use the agent. Ending the handler may also drop the agent's instance from
-        memory.
-        """
+        """End any dormant handler, which may drop the instance, and wait until other messages may use the agent."""
         if key in self.dormant:
             await self.dormant[key]().wait()
 
@@ -402,10 +348,9 @@ class Catalog:
         return key in self.arrived or self._is_persisted(agent, key)
 
     def _is_current(self, key: AgentKey, agent: Agent, arrived_s: float) -> bool:
-        """Return whether the newly activated instance ``agent`` is up to date enough to handle a message.
+        """Return whether a newly activated instance may handle a message that arrived at loop time ``arrived_s``.
 
-        ``arrived_s`` is the event loop time when the message arrived. Even a new instance can be outdated: this process
-        may have frozen while loading the state, and another process may have taken the agent over.
+        This process may have frozen while loading the state, and another may have taken the agent over.
         """
         if self.instances.get(key) is not agent or key in self._unloaded:
             return False
@@ -413,10 +358,9 @@ class Catalog:
         return activation is None or self.states.is_fresh(activation, arrived_s)
 
     async def _activate(self, key: AgentKey, identity: AgentId, started: Agent | Awaitable[Agent] | None) -> Agent:
-        """Activate the agent, and return an instance with an up-to-date state.
+        """Return an up-to-date instance, reusing the existing one if the store confirms its version.
 
-        An existing activation is reused if the store confirms its row version. If the caller has already called the
-        agent's factory, ``started`` is the factory's result.
+        ``started`` is the factory's result, if it was called already.
         """
         await self.evict_dormant(key)
         if key in self.usage.deleting:  # it has expired: loading it now would race with the deletion of its row
@@ -444,10 +388,9 @@ class Catalog:
         return agent
 
     async def _load_migrated(self, agent: Agent, key: AgentKey) -> bool:
-        """Load the state sent by the agent's previous host into ``agent``.
+        """Load the state sent by the agent's previous host, and return whether that succeeded.
 
-        Returns True on success. A StateVersionError propagates, and the state is kept for a host that can read it.
-        After any other error, the state is discarded and the result is False.
+        A StateVersionError propagates, and keeps the state for a host that can read it. Other errors discard it.
         """
         loaded = True
         try:
@@ -480,10 +423,7 @@ class Catalog:
     # -- deactivation ------------------------------------------------------------------------------------------
 
     def remove(self, key: AgentKey) -> Agent | None:
-        """Remove the agent from memory, without saving or closing it.
-
-        Returns the removed instance, or None if there was no instance.
-        """
+        """Remove and return the agent's instance, if any, without saving or closing it."""
         if key in self.dormant:
             self.dormant[key]()
         self._abandon(key)
@@ -492,10 +432,7 @@ class Catalog:
         return self._pop(key)
 
     def _abandon(self, key: AgentKey) -> None:
-        """Cancel the task that is activating the agent, if there is one.
-
-        The task keeps running if a message is waiting for the agent.
-        """
+        """Cancel the agent's pending activation, unless a message is waiting for it."""
         pending = self._pending.get(key)
         if pending is not None and not pending.waiting:
             del self._pending[key]
@@ -516,8 +453,7 @@ class Catalog:
     def _activation_ended(self, activation: Activation) -> None:
         """Drop and close the instance of an activation that has ended.
 
-        The agent's next message creates a new instance. However, an instance that the application registered directly
-        can't be recreated. Such an instance stays in memory, and reloads its state before its next message.
+        A pinned instance can't be recreated, so it stays, and reloads its state before its next message.
         """
         key = activation.key
         if self.instances.get(key) is not activation.agent:
@@ -532,17 +468,11 @@ class Catalog:
         closing.add_done_callback(self._closing.discard)
 
     def invalidate(self) -> None:
-        """Make all persisted instances reload their states before their next message.
-
-        Called when the runtime starts.
-        """
+        """Make all persisted instances reload their states before their next message, as the runtime starts."""
         self._unloaded = {key for key, agent in self.instances.items() if self._is_persisted(agent, key)}
 
     def abandon_activations(self) -> None:
-        """Stop activating each agent that has no message waiting for it.
-
-        Called when the runtime stops.
-        """
+        """Cancel the pending activations that no message waits for, as the runtime stops."""
         for key in list(self._pending):
             self._abandon(key)
 
@@ -554,11 +484,9 @@ class Catalog:
     # -- operations --------------------------------------------------------------------------------------------
 
     async def operate(self, operation: Operation, key: AgentKey, state: Any = None) -> Any:
-        """Perform an operation on the agent, such as saving, loading or deleting its state.
+        """Perform an operation on the agent (SPEC.md section 8.4), and return its result, if any.
 
-        ``state`` is the input for ``LOAD_STATE``. ``SAVE_STATE`` returns the agent's state, ``METADATA`` returns its
-        metadata, and other operations return None. Every operation except ``FORGET`` first activates the agent if
-        necessary. See SPEC.md section 8.4.
+        ``state`` is the input for ``LOAD_STATE``. Every operation except ``FORGET`` activates the agent.
         """
         if operation is Operation.FORGET:
             await self._delete(key)
@@ -603,22 +531,16 @@ class Catalog:
         return decode_state(state) if cls is None else dict(await present_state(key, cls, state))
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
-        """Load saved states into their agents.
-
-        ``state`` maps each agent's ``type/key`` string to its saved state. An agent is skipped if this process doesn't
-        host its type.
-        """
+        """Load saved states by ``type/key``, skipping the types that this process doesn't host."""
         for key, agent_state in state.items():
             if self.factories.hosts(parse_agent_id(key).type):
                 await self._restore(key, await self.get(key), agent_state)
 
 
 class _PendingActivation:
-    """An activation in progress, shared by all messages that are waiting for the agent.
+    """An activation that runs ``work`` in its own task, for all messages that wait for the agent.
 
-    The coroutine ``work`` constructs the agent, loads its state and returns it. ``work`` runs in its own asyncio task.
-    The waiting messages get its result or exception in their order of arrival. ``ended`` is called after all those
-    messages have resumed.
+    They get its outcome in their order of arrival. ``ended`` is called after all have resumed.
     """
 
     def __init__(self, work: Coroutine[Any, Any, Agent], ended: Callable[[_PendingActivation], None]) -> None:
@@ -634,10 +556,7 @@ class _PendingActivation:
         return len(self._waiting)
 
     async def wait(self) -> Agent:
-        """Return the agent once it is activated, or raise the activation's error.
-
-        Cancelling the caller doesn't cancel the activation.
-        """
+        """Return the activated agent, or raise the activation's error. Cancelling this doesn't cancel that work."""
         waiter: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
         self._waiting[waiter] = None
         try:
@@ -652,11 +571,7 @@ class _PendingActivation:
             self._release(cancelled_itself(error))
 
     def _release(self, outcome: Agent | Exit | BaseException) -> None:
-        """Wake the messages that are waiting for this activation.
-
-        ``outcome`` is the activated agent, or the error to raise in each ``wait`` call. An ``Exit`` wraps an exception
-        such as SystemExit. Only the first message gets that exception, and the others get a RuntimeError.
-        """
+        """Wake the waiting messages with the agent or the error."""
         waiting = [waiter for waiter in self._waiting if not waiter.done()]
         for waiter in waiting:
             if isinstance(outcome, Exit):  # only the first message gets the request to exit

@@ -63,15 +63,12 @@ class Evictor:
         self._context = contextvars.copy_context()
         """The context of scans. Growth is reported in a handler's context, which they must not inherit."""
         self._grown_bytes = 0
-        """By how much the loaded states have grown since that last caused a scan."""
+        """The growth of the loaded states since growth last caused a scan."""
         self._quick_scans = 0
         """How many of the next scans come after ``QUICK_SCAN_S``."""
 
     def start(self) -> None:
-        """Start the periodic scan for idle agents.
-
-        Scanning stops when the runtime's driver closes. A runtime without a store never scans.
-        """
+        """Scan periodically for idle agents until the driver closes, if there is a store."""
         if self._states.has_store:
             self._scan()
             self._states.watch_growth(self._note_growth)
@@ -102,10 +99,7 @@ class Evictor:
         self._next_scan = asyncio.get_running_loop().call_later(interval_s, self._scan)
 
     def _retire_vacated(self) -> None:
-        """Tell the protocol layer that agents without an instance are no longer active.
-
-        An agent can lose its instance while it is listed as active, for example when a failed job is rolled back.
-        """
+        """Tell the protocol layer that agents which lost their instance, as in a rollback, are no longer active."""
         catalog = self._catalog
         for key in list(catalog.vacated):
             is_back = key in catalog.instances or key in catalog.arrived or catalog.is_activating(key)
@@ -114,11 +108,7 @@ class Evictor:
                 catalog.vacated.remove(key)
 
     def _surplus(self) -> dict[Activation, float]:
-        """Return the activations of the ``Evictable`` agents that should be evicted now, with their last uses.
-
-        An agent is included if it has been idle for its own ``idle_s``. If the idle agents are too many or too large,
-        the least recently used ones are included too.
-        """
+        """Return the ``Evictable`` agents that exceed their own ``idle_s`` or the bounds, with their last uses."""
         now_s = asyncio.get_running_loop().time()
         expired = []
         idle = []
@@ -130,34 +120,39 @@ class Evictor:
                 expired.append(activation)
             else:
                 idle.append(activation)
-        return {one: one.checked_s for one in expired + self._beyond_bounds(idle, now_s)}
+        return {evicted: evicted.checked_s for evicted in expired + self._beyond_bounds(idle, now_s)}
 
     def _beyond_bounds(self, idle: Sequence[Activation], now_s: float) -> list[Activation]:
         """Return those of the idle agents that can be restored, and that the bounds leave no room for."""
-        if len(idle) <= MAX_EVICTABLE and sum(one.stored_bytes for one in idle) <= self._max_idle_bytes:
+        if len(idle) <= MAX_EVICTABLE and sum(activation.stored_bytes for activation in idle) <= self._max_idle_bytes:
             return []
-        restorable = [one for one in idle if cast("Evictable", one.agent).is_restorable()]
+        restorable = [activation for activation in idle if cast("Evictable", activation.agent).is_restorable()]
         restorable.sort(key=attrgetter("checked_s"), reverse=True)
-        totals = accumulate(one.stored_bytes for one in restorable)
+        totals = accumulate(activation.stored_bytes for activation in restorable)
         fitting = max(sum(total <= self._max_idle_bytes for total in totals), 1)  # the newest stays
         # Recently used agents stay even if they are too many, or a large busy set would be reloaded all the time.
-        too_many = [one for one in restorable[MAX_EVICTABLE:fitting] if now_s - one.checked_s >= MIN_IDLE_S]
+        too_many = [
+            activation for activation in restorable[MAX_EVICTABLE:fitting] if now_s - activation.checked_s >= MIN_IDLE_S
+        ]
         return too_many + restorable[fitting:]
 
     async def _evict_all(self, surplus: Mapping[Activation, float]) -> None:
         selected = list(surplus)
         for start in range(0, len(selected), SAVES):
-            await self._evict([one for one in selected[start : start + SAVES] if self._is_surplus(one, surplus[one])])
+            await self._evict(
+                [
+                    candidate
+                    for candidate in selected[start : start + SAVES]
+                    if self._is_surplus(candidate, surplus[candidate])
+                ]
+            )
         for batch in self._states.idle(self._idle_s):
-            await self._evict([one for one in batch if self._own_idle_s(one) is None])
+            await self._evict([candidate for candidate in batch if self._own_idle_s(candidate) is None])
             for activation in batch:  # otherwise the agents that stay would fill the next batch too
                 self._states.used(activation)
 
     def _is_surplus(self, activation: Activation, used_s: float) -> bool:
-        """Return whether an agent that was selected for eviction should still be evicted.
-
-        The agent may have handled a message since it was selected, when its last use was at ``used_s``.
-        """
+        """Return whether to still evict an agent that was selected when its last use was at ``used_s``."""
         agent = cast("Evictable", activation.agent)
         unused_s = asyncio.get_running_loop().time() - activation.checked_s
         is_expired = agent.idle_s is not None and unused_s >= agent.idle_s
@@ -171,15 +166,14 @@ class Evictor:
         return entry is not None and entry.running > 0
 
     async def _evict(self, batch: Sequence[Activation]) -> None:
-        """Evict a batch of idle agents from memory, after committing their states.
-
-        An agent that becomes busy during the commit stays in memory.
-        """
-        unused = [one for one in batch if not one.ended and not self._is_running(one.key)]
+        """Commit and evict a batch of idle agents, except those that become busy during the commit."""
+        unused = [candidate for candidate in batch if not candidate.ended and not self._is_running(candidate.key)]
         flushed = await asyncio.gather(*(self._states.flush(activation.key) for activation in unused))
         for activation, is_flushed in zip(unused, flushed, strict=True):
             # A handler may have run during the flush, whose changes are not written yet.
-            has_changes = any(one is not None for one in (activation.timer, activation.request, activation.saving))
+            has_changes = any(
+                pending is not None for pending in (activation.timer, activation.request, activation.saving)
+            )
             is_safe_to_drop = is_flushed and not activation.ended and not has_changes
             if is_safe_to_drop and self._agents.retire(activation.key):
                 if isinstance(activation.agent, Evictable):

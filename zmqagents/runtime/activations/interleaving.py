@@ -41,21 +41,16 @@ class _ConflictError(Exception):
 
 @dataclass(slots=True, eq=False)
 class OtherHandler:
-    """A handler that runs without its agent's lock, because it is interleaved or re-entrant.
-
-    Such a handler may already be running when another handler takes the lock. It may also still be running when the
-    lock is released.
-    """
+    """An interleaved or re-entrant handler, which runs without the lock, and may precede or outlast its holder."""
 
     lineage: Collection[int] = ()
     """The message ids of this handler and of its direct and indirect callers."""
     has_begun: bool = False
     is_cut_off: bool = False
     has_left_no_changes: bool = False
-    """True if this handler is known to have ended without changing the agent's state.
+    """Whether it ended without changing the state, so that no rollback affects its result.
 
-    A rollback can't affect the result of such a handler. The flag is set only if a call or a reminder holds the agent's
-    lock when this handler ends.
+    This is set only if the holder at that time is a call or a reminder.
     """
 
 
@@ -68,21 +63,16 @@ class _Change(NamedTuple):
 
 @dataclass(slots=True)
 class _Observed:
-    """What has been observed about one concurrent handler's state changes.
-
-    A concurrent handler runs without the agent's lock. Observation starts when another handler takes that lock.
-    """
+    """What is known of one other handler's changes since the holder took the lock."""
 
     steps: int = 0
     has_changes: bool = False
     is_in_doubt: bool = False
-    """True if a state change has an unknown author: either this handler or the lock-holding handler."""
+    """Whether a state change may be either this handler's or the holder's."""
 
 
 class OtherChanges:
-    """Tracks the state changes of handlers that run without the agent's lock.
-
-    The handler that holds the lock is the *holder*. If the holder is rolled back, the tracked changes are kept.
+    """Tracks the state changes of handlers without the agent's lock, so that they survive the holder's rollback.
 
     Args:
         running: The agent's running handlers, except the holder. The caller keeps this collection up to date.
@@ -109,24 +99,13 @@ class OtherChanges:
         self.start_from(None)
 
     def start_from(self, base: bytes | None) -> None:
-        """Forget all tracked changes, and restart tracking from ``base``.
-
-        ``base`` is the agent's encoded state, or None if that state is not known yet. Call this when a handler takes
-        the agent's lock, and whenever that handler commits while holding the lock.
-        """
+        """Restart tracking from the encoded state ``base``, whenever the holder takes the lock or commits."""
         self.base = base
-        """The agent's encoded state from before the lock-holding handler made its uncommitted changes.
-
-        None while that state is unknown.
-        """
+        """The encoded state before the holder's uncommitted changes; None while it is unknown."""
         self.state: bytes | None = None
-        """The encoded state to restore if the lock-holding handler is rolled back.
-
-        It consists of ``base`` plus the changes of finished concurrent handlers. The value is None while there are no
-        such changes.
-        """
+        """The state to roll back to: ``base`` plus the changes of finished handlers; None without such changes."""
         self.is_mixed = False
-        """True if the lock-holding handler's state changes can't be separated from other handlers' changes."""
+        """Whether the holder's changes can't be separated from the other handlers'."""
         self._stays_mixed = False  # whether is_mixed is final; otherwise the end of a handler may clear it
         self._observed: dict[OtherHandler, _Observed] = {}
         self._holder_steps = 0  # since it last was the only handler
@@ -136,21 +115,13 @@ class OtherChanges:
         self._last_position = self._position()
 
     async def load_base(self) -> None:
-        """Load ``self.base`` from the store, unless it is already set.
-
-        ``self.base`` is the agent's state from before the lock-holding handler began. It stays None if the store fails
-        or doesn't have that state.
-        """
+        """Load ``base`` from the store, unless it is set. It stays None if the store fails or lacks it."""
         if self.base is None:
             with suppress(StoreError):
                 self.base = await self._read_base()
 
     def with_running(self) -> bytes | None:
-        """Return the encoded state that a rollback would restore, plus the changes of running handlers.
-
-        The result omits the changes of the lock-holding handler, and includes those of all other handlers. Returns None
-        if the other handlers have changed nothing, or if their changes can't be separated out.
-        """
+        """Return ``state`` plus the changes of running handlers; None if there are none, or they are inseparable."""
         with suppress(_ConflictError):
             return self._applied(self._settled, self._changes)
         return None
@@ -158,12 +129,9 @@ class OtherChanges:
     # -- observing ---------------------------------------------------------------------------------------------
 
     def begin_holder_step(self) -> EndStep:
-        """Snapshot the agent's state before the lock-holding handler resumes.
+        """Snapshot the state before a step of the holder, and return the callback for the step's end.
 
-        Returns a callback that takes a second snapshot. Call it when the handler next pauses at an ``await``. Any
-        difference between the two snapshots is that handler's change.
-
-        Returns None if no snapshot is taken, for example because no other handler is running.
+        Returns None if no snapshot is taken, as when no other handler is running.
         """
         self._holder_steps = self._holder_steps + 1 if self.running else 0
         skips_snapshots = not self.running or self._stays_mixed or self._holder_steps > MAX_STEPS
@@ -173,13 +141,9 @@ class OtherChanges:
         return self._compare
 
     def begin_step(self, handler: OtherHandler) -> EndStep:
-        """Snapshot the agent's state before a concurrent handler starts or resumes.
+        """Snapshot the state before a step of another handler, and return the callback for the step's end.
 
-        Returns a callback that finds the handler's changes since the snapshot. Call it when the handler next pauses at
-        an ``await`` or finishes.
-
-        Returns None and takes no snapshot if the handler has resumed too often (``MAX_STEPS``). The same applies if the
-        handler's changes can no longer be separated from the lock-holding handler's changes.
+        Returns None without a snapshot after ``MAX_STEPS``, or once the handler's changes are inseparable.
         """
         observed = self._observed.setdefault(handler, _Observed())
         observed.steps += 1
@@ -190,10 +154,7 @@ class OtherChanges:
         return partial(self._end_step, handler)
 
     def _end_step(self, handler: OtherHandler) -> None:
-        """Find the state changes that ``handler`` has made since it last resumed.
-
-        The changes are kept in memory, so that they can survive a rollback of the lock-holding handler.
-        """
+        """Record the state changes of the step that ``handler`` has just ended."""
         before, after = self._compare()
         observed = self._observed[handler]
         if before is None or after is None:
@@ -203,15 +164,13 @@ class OtherChanges:
             self._changes.append(_Change(handler, before, after))
 
     def _end_suspension(self) -> None:
-        """Work out who changed the agent's state while the concurrent handlers were paused.
+        """Attribute any change that was made between steps, as by a background task.
 
-        For example, a background task may have changed the state since the last snapshot. If the lock-holding handler
-        hasn't run since then, the change counts as the paused handlers' change, and survives a rollback. Otherwise the
-        author is unknown, and the paused handlers are flagged with ``is_in_doubt``.
+        It counts as the paused handlers' change, unless the holder has run meanwhile. Then they are in doubt.
         """
         position = self._last_position
         before, after = self._compare()
-        suspended = [self._observed.setdefault(one, _Observed()) for one in self.running if one.has_begun]
+        suspended = [self._observed.setdefault(other, _Observed()) for other in self.running if other.has_begun]
         has_nothing_to_attribute = not suspended or (before is not None and before == after)
         if has_nothing_to_attribute:
             return
@@ -226,10 +185,7 @@ class OtherChanges:
                 observed.is_in_doubt = True
 
     def _compare(self) -> tuple[bytes | None, bytes | None]:
-        """Snapshot the agent's state, and return ``(previous, new)`` snapshots for the caller to compare.
-
-        A snapshot is None if it was not taken or if it failed.
-        """
+        """Take a snapshot, and return the previous and the new one. Each is None if it was skipped or failed."""
         before = self._last
         self._last = snapshot_of(self._agent)
         self._last_position = self._position()
@@ -238,10 +194,9 @@ class OtherChanges:
     # -- separating --------------------------------------------------------------------------------------------
 
     async def prepare_end(self, handler: OtherHandler) -> None:
-        """Gather the data that the synchronous ``end`` method needs about a finished concurrent handler.
+        """Find a finished handler's untracked changes, and load ``base`` if it has changed anything.
 
-        This looks for state changes that have not been tracked yet. If the handler has changed anything, this also
-        loads ``self.base``, the starting state for a rollback. Call ``end`` afterwards, even if this method raises.
+        Call the synchronous ``end`` afterwards, even if this raises.
         """
         observed = self._observed.setdefault(handler, _Observed())
         has_unobserved_steps = observed.is_in_doubt or observed.steps > MAX_STEPS
@@ -251,10 +206,7 @@ class OtherChanges:
             await self.load_base()
 
     def end(self, handler: OtherHandler) -> None:
-        """Merge a finished concurrent handler's changes into the state that a rollback would restore.
-
-        The caller must first remove the handler from ``running``.
-        """
+        """Merge a finished handler's changes into ``state``. The caller must first remove it from ``running``."""
         observed = self._observed.pop(handler, _Observed())
         may_have_changes = self._stays_mixed or observed.has_changes or observed.is_in_doubt
         if not may_have_changes:
@@ -270,11 +222,7 @@ class OtherChanges:
         self._separate()
 
     def _separate(self) -> None:
-        """Recompute ``self.state``, the state that a rollback would restore.
-
-        That state includes the changes of finished concurrent handlers, but not those of the lock-holding handler. If
-        the two sets of changes can't be separated, ``self.is_mixed`` becomes True instead.
-        """
+        """Recompute ``state``, or set ``is_mixed`` if the holder's changes can't be separated from the others'."""
         try:
             while self._changes and self._changes[0].author not in self.running:
                 self._settled = self._applied(self._settled, [self._changes.popleft()])
@@ -285,15 +233,16 @@ class OtherChanges:
             self._changes.clear()
             return
         try:
-            self.state = self._applied(self._settled, [one for one in self._changes if one.author not in self.running])
+            self.state = self._applied(
+                self._settled, [change for change in self._changes if change.author not in self.running]
+            )
         except _ConflictError:  # with a handler that is still running, perhaps
             self.is_mixed = True
 
     def _applied(self, state: bytes | None, changes: Iterable[_Change]) -> bytes | None:
-        """Apply ``changes`` to the encoded ``state``, and return the new encoded state.
+        """Return the encoded ``state`` with the changes applied. Raises _ConflictError if they can't be merged.
 
-        If ``changes`` is empty, ``state`` is returned unchanged. Otherwise a ``state`` of None stands for
-        ``self.base``. Raises _ConflictError if the changes can't be merged.
+        If there are any changes, a ``state`` of None stands for ``base``.
         """
         for _, before, after in changes:
             earlier = state or self.base
@@ -308,11 +257,7 @@ class OtherChanges:
 
 
 class Stepwise(Generic[T]):
-    """An awaitable wrapper that runs callbacks whenever a coroutine resumes or pauses.
-
-    ``begin_step`` is called just before the coroutine starts or resumes. It may return a second callback, which is
-    called when the coroutine next pauses or finishes.
-    """
+    """An awaitable that calls ``begin_step`` before each step of a coroutine, and any returned callback after it."""
 
     __slots__ = ("_begin_step", "_coroutine")
 
@@ -327,10 +272,7 @@ class Stepwise(Generic[T]):
 
     @property
     def cr_await(self) -> Coroutine[Any, Any, T]:
-        """The wrapped coroutine.
-
-        Debugging tools read this attribute to find out where a task is waiting.
-        """
+        """The wrapped coroutine, by which debugging tools find where a task is waiting."""
         return self._coroutine
 
     def __next__(self) -> Any:
@@ -360,17 +302,13 @@ class Stepwise(Generic[T]):
 def snapshot_of(agent: Agent) -> bytes | None:
     """Return the agent's encoded state, without yielding to the event loop.
 
-    Returns None if ``save_state`` raises or has to wait. Either can happen while one of the agent's handlers is
-    unfinished.
+    Returns None if ``save_state`` raises or has to wait, as it may while a handler is unfinished.
     """
     return at_once(state_of(agent))
 
 
 def at_once(saving: Coroutine[Any, Any, T]) -> T | None:
-    """Run the coroutine ``saving`` synchronously, and return its result.
-
-    Returns None if the coroutine raises. If the coroutine has to wait, it is closed, and the result is also None.
-    """
+    """Run a coroutine synchronously. Returns None if it raises, or if it has to wait, which closes it."""
     try:
         saving.send(None)
     except StopIteration as finished:
@@ -382,10 +320,7 @@ def at_once(saving: Coroutine[Any, Any, T]) -> T | None:
 
 
 def _merged(base: Any, before: Any, after: Any) -> Any:
-    """Return ``base`` with the change from ``before`` to ``after`` applied (a three-way merge).
-
-    Raises _ConflictError if ``base`` and ``after`` change the same value in ways that can't be combined.
-    """
+    """Merge the change from ``before`` to ``after`` into ``base``, three-way. Raises _ConflictError."""
     if before == after:
         return base
     if base == before:
@@ -393,7 +328,7 @@ def _merged(base: Any, before: Any, after: Any) -> Any:
     # Both sides have changed this value. Dictionaries merge by key; lists and sets only if the change just adds items.
     if all(type(value) is dict for value in (base, before, after)):
         keys = {**base, **before, **after}
-        merged = {key: _merged(*(one.get(key, _MISSING) for one in (base, before, after))) for key in keys}
+        merged = {key: _merged(*(side.get(key, _MISSING) for side in (base, before, after))) for key in keys}
         return {key: value for key, value in merged.items() if value is not _MISSING}
     if all(type(value) is list for value in (base, before, after)) and after[: len(before)] == before:
         return base + after[len(before) :]

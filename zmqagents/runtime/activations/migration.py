@@ -47,10 +47,7 @@ class Handoff:
         self._max_bytes = max_bytes
         self._releases = releases
         self.packers = Tasks(driver.changed)
-        """The asyncio tasks that save the states of agents migrating to other hosts.
-
-        During shutdown, these tasks keep running after all handlers have ended.
-        """
+        """The tasks that save the states of departing agents. In a shutdown they outlast all handlers."""
         self._to_pack: deque[AgentKey] = deque()
         self._is_packer_starting = False
         self._to_activate: deque[AgentKey] = deque()
@@ -58,18 +55,12 @@ class Handoff:
     # -- departures --------------------------------------------------------------------------------------------
 
     def pack(self, key: AgentKey) -> None:
-        """Queue a migrating agent to have its state saved.
-
-        A background task saves the state. The protocol node then sends the state to the agent's new host.
-        """
+        """Queue a migrating agent to have its state saved in the background, and sent to its new host."""
         self._to_pack.append(key)
         self._start_packer()
 
     def _start_packer(self) -> None:
-        """Start an asyncio task that saves the states of the agents queued for migration.
-
-        Does nothing if the queue is empty, if such a task is about to start, or if ``PACKERS`` such tasks are running.
-        """
+        """Start a task for the queued agents, unless one is about to start or ``PACKERS`` are running."""
         needs_packer = self._to_pack and not self._is_packer_starting
         if needs_packer and len(self.packers) < PACKERS:
             self._is_packer_starting = True
@@ -93,10 +84,10 @@ class Handoff:
         self.packers.end(self.packers.current())  # at once, so that the next agent starts another
 
     async def _pack(self, key: AgentKey) -> None:
-        """Save a migrating agent's state, and give the state to the protocol node for sending.
+        """Save a migrating agent's state, and give it to the node for sending.
 
-        If the state can't be saved or is too large, an error is logged. The migration is then aborted if possible.
-        Otherwise the agent migrates without its state.
+        If saving fails or the state is too large, this logs an error. It aborts the migration if it can, and otherwise
+        the agent migrates without its state.
         """
         agents = self._node.agents
         try:
@@ -118,11 +109,7 @@ class Handoff:
         agents.packed(key, state)
 
     async def _saved(self, key: AgentKey) -> bytes | None:
-        """Save a migrating agent's state, and return the bytes to send to the new host.
-
-        Returns None if the agent has no state, or if the new host should load the state from the store. Exceptions from
-        ``save_state`` propagate.
-        """
+        """Return the state to send; None if the agent has none, or it is stored. Raises what ``save_state`` does."""
         await self._catalog.evict_dormant(key)
         arrived = self._catalog.arrived
         if key in arrived and self._catalog.is_activating(key):
@@ -176,10 +163,9 @@ class Handoff:
     # -- arrivals ----------------------------------------------------------------------------------------------
 
     def adopt(self, key: AgentKey, state: bytes) -> None:
-        """Accept an agent that has migrated to this process.
+        """Accept an agent that has migrated here, and activate it in the background.
 
-        A background task activates the agent with the encoded ``state``. An empty ``state`` means that the agent is
-        stateless, or that its state is in the store. Such an agent is activated only by its next message.
+        If ``state`` is empty, the agent is stateless or in the store, and only its next message activates it.
         """
         self.drop(key)  # an instance from an earlier activation
         if not state:
@@ -190,10 +176,7 @@ class Handoff:
             self._tasks.spawn(self._activate_all())
 
     async def _activate_all(self) -> None:
-        """Activate the agents that have migrated to this process.
-
-        An agent may run background tasks, which would otherwise not restart until its next message.
-        """
+        """Activate the agents that have migrated here, so that their background tasks restart without a message."""
         until_s = self._driver.now_s + TURN_S
         while self._to_activate:
             if self._node.record.phase is Phase.LEAVING:  # their encoded states migrate again without being loaded

@@ -134,18 +134,12 @@ def rolls_back(cls: type[Any]) -> bool:
 
 
 def has_state(cls: type[Any]) -> bool:
-    """Return whether the class implements ``save_state``.
-
-    The default method of ``BaseAgent`` doesn't count. Without an implementation, a migration has no state to transfer.
-    """
+    """Return whether the class overrides ``BaseAgent.save_state``, and so has a state to migrate."""
     return getattr(cls, "save_state", None) not in (None, BaseAgent.save_state)
 
 
 def saves_state(cls: type[Any]) -> bool:
-    """Return whether the class implements both ``save_state`` and ``load_state``.
-
-    Methods that are defined in AutoGen's packages don't count.
-    """
+    """Return whether the class has both ``save_state`` and ``load_state`` from outside AutoGen's packages."""
     return all(_is_own(cls, name) for name in ("save_state", "load_state"))
 
 
@@ -156,10 +150,7 @@ def _is_own(cls: type[Any], name: str) -> bool:
 
 @cache
 def snapshot_interval_s(cls: type[Any]) -> float | None:
-    """Return the delay between a state change and its commit, for the agents of a class.
-
-    Returns 0 if the state is committed before each response is sent. Returns None if the class is not persisted.
-    """
+    """Return the delay between a change and its commit: 0 if it precedes the response, None if nothing is persisted."""
     every_s: float | None = getattr(cls, _EVERY_S, 0.0)
     return every_s if every_s is not None and saves_state(cls) else None
 
@@ -174,19 +165,14 @@ def state_version_of(cls: type[Any] | None) -> int:
 
 
 async def state_of(agent: Agent) -> bytes:
-    """Call the agent's ``save_state``, and return the result as bytes.
-
-    The bytes include the class's state version. Raises SerializationError if the state can't be encoded. Exceptions
-    from ``save_state`` propagate.
-    """
+    """Return the agent's encoded state, with its version. Raises SerializationError, or what ``save_state`` raises."""
     return encode_state(await agent.save_state(), state_version_of(type(agent)))
 
 
 async def present_state(key: AgentKey, cls: type[Any], payload: bytes) -> Mapping[str, Any]:
-    """Decode the saved state in ``payload``, and upgrade it to the current state version of ``cls``.
+    """Decode a saved state, and upgrade it to the state version of ``cls``.
 
-    ``key`` names the agent in error messages. Raises StateVersionError if the state is too new or the upgrade fails.
-    Raises SerializationError if the payload can't be decoded.
+    Raises StateVersionError if it is too new or the upgrade fails, and SerializationError if it can't be decoded.
     """
     stored = version_of(payload)
     version, migrate = getattr(cls, _VERSION, (1, None))
@@ -227,19 +213,12 @@ def _version_error(text: str, key: AgentKey, stored: int, version: int) -> State
 
 
 def usage_record(key: AgentKey, used_ms: int) -> StoredRecord:
-    """Build the store record that holds an agent's last-use time.
-
-    ``used_ms`` is an upper bound: the actual last use may be earlier.
-    """
+    """Return the record that says an agent was last used no later than ``used_ms``."""
     return StoredRecord(USAGE.of(key), used_ms, LAST_USES.name + agent_type_of(key), used_ms, b"")
 
 
 class LastUses:
-    """Tracks when this process's agents were last used, so that unused agents can be deleted.
-
-    Only agent types with ``expire_s`` are tracked. The times are kept in memory, and also in ``store`` if it supports
-    records.
-    """
+    """Tracks the last uses of agents with ``expire_s``: in memory, and in ``store`` if that has records."""
 
     def __init__(self, store: GroupCommit | None) -> None:
         self.store = store if store is not None and store.has_records else None
@@ -247,30 +226,18 @@ class LastUses:
         self.expire_ms: dict[str, int] = {}
         """The idle time after which an agent is deleted, for each agent type that has such a limit."""
         self.used_ms: dict[str, OrderedDict[AgentKey, int]] = {}
-        """The last-use time of each agent in memory, grouped by agent type.
-
-        Within a type, the least recently used agent comes first.
-        """
+        """The last use of each agent in memory, by agent type, least recent first."""
         self.deleting: dict[AgentKey, asyncio.Event] = {}
-        """For each expired agent that is being deleted, an event that is set when the deletion ends.
-
-        Wait for the event before loading the agent again.
-        """
+        """The ends of the running deletions of expired agents. Wait for one before loading its agent again."""
 
     def add_type(self, agent_type: str, expire_s: float | None) -> None:
-        """Start tracking when the agents of a type were last used.
-
-        ``expire_s`` is the idle time after which such an agent is deleted. If it is None, the type is not tracked.
-        """
+        """Start tracking the agents of a type, unless ``expire_s`` is None."""
         if expire_s is not None and agent_type not in self.expire_ms:
             self.expire_ms[agent_type] = round(expire_s * 1_000)
             self.used_ms[agent_type] = OrderedDict()
 
     def mark(self, key: AgentKey) -> None:
-        """Postpone the agent's expiry, because the agent is being used now.
-
-        When necessary, this updates the agent's last-use time, both in memory and in the store.
-        """
+        """Postpone the expiry of an agent that is being used now."""
         agent_type = agent_type_of(key)
         now_ms = self._now_us() // 1_000
         used = self.used_ms.get(agent_type)
@@ -290,11 +257,7 @@ class LastUses:
             self._write(key, None)
 
     def _write(self, key: AgentKey, record: StoredRecord | None) -> None:
-        """Write ``record``, the agent's last-use time, to the store in the background.
-
-        If ``record`` is None, the stored record is deleted. After a failed write, the agent's next use writes a new
-        record.
-        """
+        """Write a usage record in the background, or delete it if None. After a failure, the next use writes again."""
         if self.store is not None:
             with suppress(StoreError):  # the runtime is not started
                 written = self.store.submit([Transaction([Write(USAGE.of(key), None, record)])])

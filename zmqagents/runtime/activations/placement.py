@@ -45,12 +45,9 @@ _DISPATCH = ("on_message", "on_message_impl", "on_unhandled_message")
 
 
 def release_of(cls: type[Agent], name_of: Callable[[type[Any]], str]) -> Release | None:
-    """Describe the version of an agent class's code, for a host to announce.
+    """Return the release of an agent class: its handled message types and its state version.
 
-    The result lists the handled message types and the state version. ``name_of`` maps a message class to its type name.
-
-    The result is None if ``cls`` neither derives from ``RoutedAgent`` nor implements ``save_state``. The proxy class
-    for a gRPC worker's agents is an example.
+    Returns None if it is no ``RoutedAgent`` and lacks ``save_state``, like the proxy for a gRPC worker's agents.
     """
     if not issubclass(cls, RoutedAgent) and not has_state(cls):
         return None
@@ -61,13 +58,10 @@ def release_of(cls: type[Agent], name_of: Callable[[type[Any]], str]) -> Release
 
 @lru_cache(maxsize=1_024)
 def _handled_classes(cls: type[Any]) -> tuple[type[Any], ...] | None:
-    """Return the exact message classes that the handlers of an agent class declare.
-
-    Returns None if the agent class does its own dispatch, and so might handle any message.
-    """
+    """Return the exact message classes that an agent class handles; None if it does its own dispatch."""
     if not issubclass(cls, RoutedAgent):
         return None
-    if any(getattr(cls, one) is not getattr(RoutedAgent, one) for one in _DISPATCH):
+    if any(getattr(cls, method) is not getattr(RoutedAgent, method) for method in _DISPATCH):
         # A class that overrides dispatch may handle messages that no decorator declares.
         return None
     members = (getattr(cls, name, None) for name in dir(cls))
@@ -76,11 +70,7 @@ def _handled_classes(cls: type[Any]) -> tuple[type[Any], ...] | None:
 
 
 class ReleaseMonitor:
-    """Handles the cases in which this host's code is too old for an agent.
-
-    If the agent's state is too new, the monitor migrates the agent to a host that can load the state. If only other
-    hosts can handle a message, the monitor logs a warning.
-    """
+    """Migrates agents whose state is too new for this host, and warns of messages that only other hosts handle."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -90,13 +80,9 @@ class ReleaseMonitor:
         self._warned: set[tuple[str, str]] = set()
 
     def redirects(self, key: AgentKey, error: BaseException | None) -> bool:
-        """Try to redirect an agent to another host if its state is too new for this host.
+        """Start a migration if an activation's ``error`` says that the state is too new, and another host can load it.
 
-        ``error`` is the exception from activating the agent. If the state is too new and another host can load it, this
-        starts a migration and returns True. Otherwise it returns False.
-
-        After a True result, the caller must give any message that it was delivering back to the protocol node. The node
-        redirects that message to the new host.
+        Returns whether it did. If so, the caller must hand its message back to the node, which redirects it.
         """
         if not isinstance(error, StateVersionError) or error.agent != key or error.stored_version <= error.host_version:
             return False
@@ -106,11 +92,7 @@ class ReleaseMonitor:
         return True
 
     def warn_if_unhandled(self, key: AgentKey, type_name: str) -> None:
-        """Log a warning if this host lacks a handler for a message type that another host handles.
-
-        ``key`` is the recipient, and ``type_name`` is the message type. The warning is logged once for each pair of
-        agent type and message type.
-        """
+        """Warn, once per agent type and message type, if this host lacks a handler that another host has."""
         agent_type = agent_type_of(key)
         directory = self._node.directory
         if directory.handles(agent_type, type_name, self._node.node_id) or not directory.handles(agent_type, type_name):
@@ -182,20 +164,16 @@ def idempotent(handler: HandlerT) -> HandlerT:
 
 
 def placement_of(cls: type[Any]) -> Placement:
-    """Return the class's ``@placement`` options, including inherited ones.
-
-    Returns a default ``Placement`` if neither the class nor a base class has the decorator.
-    """
+    """Return the class's own or inherited ``@placement`` options, or else the defaults."""
     placed = getattr(cls, _PLACEMENT, None)
     return placed if isinstance(placed, Placement) else Placement()
 
 
 @lru_cache(maxsize=1_024)
 def idempotent_messages(cls: type[Any]) -> frozenset[type[Any]]:
-    """Return the message classes that have an ``@idempotent`` handler in the agent class ``cls``.
+    """Return the message classes that have an ``@idempotent`` handler in an agent class.
 
-    Raises ConfigError if an ``@idempotent`` method is not a message handler. Also raises ConfigError if a message class
-    has both idempotent and non-idempotent handlers.
+    Raises ConfigError if such a method is no handler, or if its message class also has an unmarked handler.
     """
     marked: dict[type[Any], str] = {}
     unmarked: dict[type[Any], str] = {}
@@ -225,13 +203,9 @@ def hosted_type(
     name_of: Callable[[type[Any]], str],
     store: str = IN_MEMORY,
 ) -> HostedType:
-    """Build the description of an agent type for this process to announce to its peers.
+    """Return the description of an agent type that this process announces. ``store`` is the store's identity.
 
-    ``cls`` is the agent class, if known. ``name_of`` returns the type name of a message class. ``store`` is the string
-    that identifies the state store.
-
-    Raises ConfigError if the type's placement policy needs methods that ``cls`` lacks, or if ``@idempotent`` is
-    misused.
+    Raises ConfigError if the placement policy needs methods that ``cls`` lacks, or if ``@idempotent`` is misused.
     """
     placed = config.placement(agent_type)
     if cls is not None:
@@ -276,16 +250,17 @@ def _require_state(agent_type: str, cls: type[Agent] | None) -> None:
 
 def conflict_text(conflict: PolicyConflict, label_of: Callable[[NodeId], str]) -> str:
     """Return the error message for two hosts that disagree about an agent type's placement policy or store."""
-    agent_type, one, one_says, other, other_says, stores = conflict
+    agent_type, first_host, first_value, second_host, second_value, stores = conflict
+    first, second = label_of(first_host), label_of(second_host)
     if stores:
         return (
-            f"the states of agents of type {agent_type!r:.100} are stored {_place_of(one_says)} by {label_of(one)} and"
-            f" {_place_of(other_says)} by {label_of(other)}: nothing is sent to them until all processes that host the"
+            f"the states of agents of type {agent_type!r:.100} are stored {_place_of(first_value)} by {first} and"
+            f" {_place_of(second_value)} by {second}: nothing is sent to them until all processes that host the"
             " type have the same setting `state` (ZMQAGENTS_STATE). An SQLite file serves the processes of one machine"
         )
     return (
-        f"agents of type {agent_type!r:.100} are placed by {one_says!r:.40} in {label_of(one)} and by"
-        f" {other_says!r:.40} in {label_of(other)}: nothing is sent to them until all processes that host the type"
+        f"agents of type {agent_type!r:.100} are placed by {first_value!r:.40} in {first} and by"
+        f" {second_value!r:.40} in {second}: nothing is sent to them until all processes that host the type"
         " name one policy, with @placement on its class or in the setting placements"
     )
 
@@ -295,10 +270,7 @@ def _place_of(store: str) -> str:
 
 
 class ConflictLog:
-    """Logs an error when two hosts disagree about an agent type's placement policy or store.
-
-    Each disagreement is logged once.
-    """
+    """Logs each disagreement between two hosts about a type's placement policy or store, once."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -312,7 +284,7 @@ class ConflictLog:
             return
         self._version = directory.version
         for conflict in directory.conflicts():
-            pair = (conflict.agent_type, conflict.one, conflict.other)
+            pair = (conflict.agent_type, conflict.first_host, conflict.second_host)
             if pair not in self._logged and len(self._logged) < MAX_LOGGED:
                 self._logged.add(pair)
                 logger.error("%s", conflict_text(conflict, self._node.label))

@@ -32,7 +32,7 @@ class Reclaimer:
         self._unreleased_bytes += size_bytes
 
     def reclaim(self) -> None:
-        """Do what is due. Call it regularly, since a collection may have to wait for its share of the time."""
+        """Collect garbage and release memory if due. Call it regularly: a collection may await its share of time."""
         has_collected = self._collect_if_due()
         if has_collected or self._unreleased_bytes >= RELEASE_BYTES:
             self._unreleased_bytes = 0
@@ -50,4 +50,4 @@ class Reclaimer:
 
 
 reclaimer = Reclaimer()
-"""That of this process. A collection pauses all its runtimes, so they share the time."""
+"""The reclaimer of this process. A collection pauses all its runtimes, so they share the time."""

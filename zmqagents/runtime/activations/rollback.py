@@ -45,13 +45,10 @@ class Rollbacks:
         self._warned: set[tuple[type[Agent], type[Any]]] = set()
 
     async def undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> None:
-        """Undo the state changes of a failed or interrupted handler.
+        """Undo a failed or interrupted handler's changes, but keep those in ``others``, even if this is cancelled.
 
-        ``others`` tracks the changes of concurrent handlers, which are kept. ``message_class`` identifies the handler
-        in log messages, and ``what`` says what happened to it, such as "was cut off".
-
-        A rollback ends the activation. So if ``activation`` has not ended afterwards, nothing was undone, and the
-        caller must commit the state. The rollback completes even if the caller is cancelled.
+        ``what`` tells the log what happened, such as "was cut off". Unless the activation has ended afterwards, nothing
+        was undone, and the caller must commit the state.
         """
         with self._states.lock_extended(activation):
             undoing = create_task(self._undo(activation, others, message_class, what))
@@ -137,10 +134,7 @@ async def _state_of(agent: Agent) -> bytes | None:
 
 
 def changed_keys(before: bytes | None, after: bytes | None) -> list[str] | None:
-    """Return the top-level keys whose values differ between two encoded states.
-
-    Each key is given as its ``repr``. Returns None if either state is None or can't be decoded.
-    """
+    """Return the ``repr`` of each top-level key that differs; None if either state is missing or unreadable."""
     if before is None or after is None:
         return None
     try:
@@ -151,9 +145,8 @@ def changed_keys(before: bytes | None, after: bytes | None) -> list[str] | None:
 
 
 def members_of_state(state: bytes) -> dict[Any, bytes]:
-    """Split an encoded state into a dict from each top-level key to its encoded value.
+    """Split an encoded state into its top-level keys and their encoded values.
 
-    The values stay encoded so that they can be compared exactly. Among decoded values, 1 equals True, and NaN doesn't
-    equal itself.
+    Decoded values would not compare exactly: 1 equals True, and NaN doesn't equal itself.
     """
     return {key: encode_state({"value": value}) for key, value in decode_state(state).items()}

@@ -54,11 +54,9 @@ _Snapshot: TypeAlias = tuple[Activation, SnapshotRequest, int, Transaction]  # t
 
 
 class StateManager:
-    """Loads and commits the states of this process's persisted agents.
+    """Loads and commits the states of this process's persisted agents, each of at most ``max_bytes``.
 
-    If ``store`` is None, nothing is persisted. ``max_bytes`` limits the size of a state. ``ended`` is called with each
-    activation that must handle no more messages, for example because its commit has failed or another process has taken
-    the agent over.
+    ``ended`` is called with each activation that must handle no more messages, as after a failed commit or a takeover.
     """
 
     def __init__(self, store: GroupCommit | None, max_bytes: int, ended: Callable[[Activation], None]) -> None:
@@ -72,16 +70,10 @@ class StateManager:
         self._ended = ended
         self._activations: dict[AgentKey, Activation] = {}
         self.get = self._activations.get
-        """A function that looks up an activation by agent key.
-
-        The function returns None if this process has no activation of that agent.
-        """
+        """A function that returns an agent's activation in this process, or None."""
         self._attached: dict[AgentKey, dict[str, Callable[[], Write]]] = {}
         self._restoring: dict[AgentKey, asyncio.Event] = {}
-        """For each agent that is being rolled back, an event that is set when the rollback's commit ends.
-
-        Wait for the event before loading the agent again.
-        """
+        """The ends of the commits of running rollbacks. Wait for one before loading its agent again."""
         self._changed: deque[Activation] = deque()
         self._snapshots: list[_Snapshot] = []
         self._is_closing = False
@@ -111,13 +103,10 @@ class StateManager:
         hosts_read_chunks: Callable[[AgentKey], bool],
         wait_until_free: Callable[[AgentKey], Awaitable[None]],
     ) -> None:
-        """Connect to the store, if one is configured.
+        """Connect to the store, if there is one. Raises StoreError if it fails or is read-only.
 
-        ``hosts_read_chunks`` returns whether all of an agent's hosts can read a state that is stored in chunks.
-        ``wait_until_free`` is awaited before an agent is loaded. It must wait as long as a process across a network
-        partition is still running that agent.
-
-        Raises StoreError if the store fails or is read-only.
+        ``hosts_read_chunks`` says whether all of an agent's hosts can read a chunked state. ``wait_until_free`` is
+        awaited before each load, and must wait while a process across a partition still runs the agent.
         """
         if self.has_store:
             self.store_identity = await self.store.start(cluster)
@@ -169,14 +158,10 @@ class StateManager:
         *,
         is_pinned: bool = False,
     ) -> None:
-        """Claim the agent's row in the store, and load the stored state into ``agent``.
+        """Claim the agent's row, load its state into ``agent``, and persist it from now on.
 
-        From then on, this manager persists the agent. ``every_s`` is the delay between a change and its commit.
-        ``migrated`` is a state that the previous host could not commit. If given, it replaces the stored state.
-        ``is_pinned`` is True if the application registered ``agent`` as an existing instance.
-
-        Raises StateError if the store fails, and StateVersionError if the state's version can't be loaded. Exceptions
-        from ``load_state`` propagate.
+        ``migrated`` is a state that the previous host could not commit, and replaces the stored one. Raises StateError,
+        StateVersionError, or what ``load_state`` raises.
         """
         if key in self._restoring:
             await self._restoring[key].wait()
@@ -215,28 +200,20 @@ class StateManager:
         return outcome
 
     def _may_chunk(self, key: AgentKey) -> bool:
-        """Return whether the agent's state may be stored in chunks.
+        """Return whether the agent's state may be stored in chunks, which older releases can't read.
 
-        Older zmqagents versions can't read chunks. So the result is False if any of the agent's hosts is too old. It is
-        also False during shutdown, because this process's replacement may run an older version.
+        It may not during shutdown, because this process's replacement may run such a release.
         """
         return not self._is_closing and self._hosts_read_chunks(key)
 
     def _release(self, key: AgentKey) -> None:
-        """Tell the store client to free the data that it has cached for the agent.
-
-        Call this once the agent is no longer active in this process.
-        """
+        """Free what the store's client has cached for an agent that is no longer active here."""
         # A rollback's commit is still in flight after its activation has ended, and builds on the row's chunks.
         if self.store.engine is not None and key not in self._restoring:
             self.store.engine.release(key)
 
     def discard(self, activation: Activation, reason: str) -> None:
-        """End the activation, and discard its uncommitted state changes.
-
-        The agent's next message loads the last committed state. Pending commits fail with an error that quotes
-        ``reason``.
-        """
+        """End the activation, and discard its uncommitted changes. Pending commits fail, quoting ``reason``."""
         activation.discarded = True
         self._end(activation, reason)
 
@@ -256,19 +233,11 @@ class StateManager:
             raise StateError(f"deleting the state of {key} failed: {error}", committed=error.committed) from error
 
     def is_fresh(self, activation: Activation, at_s: float | None = None) -> bool:
-        """Return whether the store confirmed the activation's row version less than ``FRESH_S`` seconds ago.
-
-        A fresh activation may handle a message without another check. If ``at_s`` is given, it is used in place of the
-        event loop's current time.
-        """
+        """Return whether the store confirmed the activation's version within ``FRESH_S`` before now, or ``at_s``."""
         return (asyncio.get_running_loop().time() if at_s is None else at_s) - activation.checked_s < FRESH_S
 
     async def check(self, activation: Activation, *, even_if_fresh: bool = False) -> None:
-        """End the activation if the store reports that its row version is outdated.
-
-        The check is skipped if the store confirmed the version recently. Pass ``even_if_fresh=True`` to check anyway.
-        Raises StateError if the store fails.
-        """
+        """End the activation if its version is outdated. A fresh one is skipped by default. Raises StateError."""
         if self.is_fresh(activation) and not even_if_fresh:
             return
         now_s = asyncio.get_running_loop().time()
@@ -290,10 +259,9 @@ class StateManager:
             self._activations[activation.key] = self._activations.pop(activation.key)
 
     def idle(self, idle_s: float) -> Iterator[list[Activation]]:
-        """Yield batches of the activations that have been unused for ``idle_s`` seconds.
+        """Yield batches of the activations unused for ``idle_s``, least recently used first.
 
-        The least recently used come first. Before taking the next batch, either end each activation or call
-        ``used(activation)``. Otherwise the next batch repeats that activation.
+        End each activation or pass it to ``used``, or the next batch repeats it.
         """
         until_s = asyncio.get_running_loop().time() - idle_s
         for _ in range(0, len(self._activations), SAVES):
@@ -315,15 +283,11 @@ class StateManager:
         at_once: bool = False,
         writes: Sequence[Write] = (),
     ) -> None:
-        """Commit the agent's current state.
+        """Commit the agent's state, a call's ``outcome`` and ``writes`` in one transaction. Raises StateError.
 
-        Normally this waits for the store, and raises StateError if the commit fails. While a handler holds the agent's
-        lock, this only schedules the commit. It also only schedules the commit if the agent has a commit delay
-        (``every_s``). Pass ``at_once=True`` to skip that delay.
-
-        ``outcome`` is a call's encoded outcome. It is stored under ``message_id``, and also under the second id
-        ``alias`` if given. The state, the outcome and ``writes`` share one transaction. If a write's version check
-        fails, nothing is committed and the activation ends.
+        This only schedules the commit while a handler holds the lock, or if the agent has ``every_s`` and ``at_once``
+        is False. The outcome is stored under ``message_id`` and ``alias``. If a write's version check fails, nothing is
+        committed and the activation ends.
         """
         if activation.ended:
             raise activation.commit_error()
@@ -349,33 +313,29 @@ class StateManager:
         await request.committed()
 
     async def flush(self, key: AgentKey) -> bool:
-        """Commit the agent's state now, for example before the agent migrates or is evicted.
+        """Commit the agent's state now, and return whether its next instance should load from the store.
 
-        Returns True if the agent's next instance should load the stored state. Returns False if the in-memory state is
-        still needed, because the agent is not persisted or the commit failed.
-
-        There is one exception: a failed commit returns True if the in-memory state is unusable. A state is unusable if
-        it is outdated, or contains changes from a message that will be retried.
+        Returns False if the agent is not persisted. So does a failed commit, unless the state in memory is outdated, or
+        has changes from a message that will be retried.
         """
         activation = self._activations.get(key)
         if activation is None:
             return False
-        requests = [one for one in (activation.saving, self._request(activation)) if one is not None]
+        requests = [request for request in (activation.saving, self._request(activation)) if request is not None]
         try:
             await self.commit(activation, at_once=True)
         except StateError:
             # One waiter is this flush. Any other is a handler, whose sender is now told that nothing was committed.
-            is_shared = sum(len(one.waiters) for one in requests) > 1
+            is_shared = sum(len(request.waiters) for request in requests) > 1
             # With every_s, the outcomes belong to messages that were already acknowledged, and won't be retried.
-            has_outcomes = not activation.every_s and any(one.outcomes or one.writes for one in requests)
+            has_outcomes = not activation.every_s and any(request.outcomes or request.writes for request in requests)
             return activation.replaced or activation.discarded or is_shared or has_outcomes
         return True
 
     def include(self, key: AgentKey, writes: Sequence[Write]) -> SnapshotRequest | None:
-        """Add ``writes`` to the agent's next commit, and return the request for that commit if there will be one.
+        """Add ``writes`` to the agent's next commit, and return its request if there will be one.
 
-        Call this while a handler holds the agent's lock. The writes are then committed together with that handler's
-        changes. They are dropped if the activation is discarded first.
+        Call this while a handler holds the lock. The writes are committed or discarded with that handler's changes.
         """
         activation = self._activations.get(key)
         if activation is None or activation.ended:  # nothing of the holder is committed
@@ -386,18 +346,11 @@ class StateManager:
         return request
 
     def attach(self, key: AgentKey, record_key: str, write: Callable[[], Write]) -> None:
-        """Arrange for the record ``record_key`` to be written with the agent's next commit.
-
-        If that commit fails, later commits include the record until one succeeds or ``detach`` is called. Each of these
-        commits calls ``write`` to get an up-to-date ``Write`` for the record.
-        """
+        """Include a record in the agent's commits until one succeeds. Each calls ``write`` for the current value."""
         self._attached.setdefault(key, {})[record_key] = write
 
     def detach(self, key: AgentKey, record_key: str) -> None:
-        """Undo ``attach``: stop writing the record ``record_key`` with the agent's commits.
-
-        Does nothing if the record is not attached.
-        """
+        """Stop writing a record with the agent's commits, if it is attached."""
         attached = self._attached.get(key)
         was_attached = attached is not None and attached.pop(record_key, None) is not None
         if was_attached and not attached:
@@ -409,10 +362,7 @@ class StateManager:
         return activation is not None and activation.saving is not None and record_key in activation.saving.writes
 
     async def commit_attached(self, key: AgentKey) -> None:
-        """Immediately write the records that ``attach`` has queued for the agent's next commit.
-
-        The agent's state is not written. Raises StoreError if the store fails.
-        """
+        """Write the agent's attached records now, without its state. Raises StoreError."""
         if attached := dict(self._attached.get(key, ())):
             await self.store.transact([Transaction([write()]) for write in attached.values()])
             for record_key in attached:
@@ -421,14 +371,9 @@ class StateManager:
     async def watch_others(
         self, activation: Activation, position: Callable[[], int | None], contender_id: int | None = None
     ) -> OtherChanges:
-        """Start tracking the state changes of handlers that run without the agent's lock.
+        """Start tracking the changes of other handlers, as one takes the agent's lock.
 
-        Call this when a handler, the *holder*, takes the lock. The returned tracker lets a rollback of the holder keep
-        the other handlers' changes.
-
-        ``position`` reports the holder's progress: its result changes whenever the holder's code runs, and is None if
-        the progress is unknown. ``contender_id`` is the id of the holder's message. Pass it only for a call or a
-        reminder.
+        ``OtherChanges`` explains the arguments. Pass ``contender_id`` only for a call or a reminder.
         """
         is_stored = activation.is_stored
         read_base = partial(self._read_base, activation.key, is_stored=is_stored)
@@ -441,29 +386,19 @@ class StateManager:
         return others
 
     async def _read_base(self, key: AgentKey, *, is_stored: bool) -> bytes | None:
-        """Read the agent's stored state, as the starting point for rolling a handler back.
-
-        ``is_stored`` says whether the stored state was up to date when that handler began. Returns None if
-        ``is_stored`` is False, or if the store has no state for the agent.
-        """
+        """Read the stored state for a rollback; None if there is none, or it was outdated when the handler began."""
         rows = await self.store.rows(key, "", 1) if is_stored else []
         return next((row.value for row in rows if row.key == key), None)
 
     async def wait_for_snapshot(self, activation: Activation) -> None:
-        """Wait until the agent's current state snapshot has been committed or has failed.
-
-        Returns at once if no snapshot is in progress.
-        """
+        """Wait until the snapshot in progress, if any, has been committed or has failed."""
         if activation.saving is not None and not activation.ended:
             with suppress(StateError):  # the activation has ended
                 await activation.saving.committed()
 
     @contextmanager
     def snapshots_held(self, activation: Activation) -> Iterator[None]:
-        """Postpone snapshots of the agent's state until the ``with`` block ends.
-
-        Enter the block only while no snapshot of the agent is in progress.
-        """
+        """Postpone the agent's snapshots during the block. None may be in progress at its start."""
         held = activation.saving = SnapshotRequest()
         try:
             yield
@@ -471,10 +406,9 @@ class StateManager:
             self._end_snapshot(activation, held)
 
     def commit_state(self, activation: Activation, state: bytes, writes: Sequence[Write] = ()) -> asyncio.Future[None]:
-        """Start committing the given ``state``, even if a handler holds the agent's lock.
+        """Start committing ``state`` even if the agent is locked, and return a future for the commit.
 
-        The commit includes ``writes``, and also the agent's pending call outcomes and record writes. The returned
-        future completes when the commit does. Call this only while no snapshot of the agent is in progress.
+        It includes ``writes``, and the pending outcomes and record writes. No snapshot may be in progress.
         """
         request = activation.begin_snapshot()
         for write in writes:
@@ -485,12 +419,9 @@ class StateManager:
         return committed
 
     async def roll_back(self, activation: Activation, state: bytes, reason: str) -> None:
-        """Roll the agent back by committing ``state`` and discarding the activation.
+        """Commit ``state`` with the pending outcomes and record writes, and discard the activation.
 
-        The agent's pending call outcomes and record writes are committed too. ``reason`` explains in error messages why
-        the activation ended.
-
-        Call this only while no snapshot of the agent is in progress. Raises StateError if the commit fails.
+        No snapshot may be in progress. Raises StateError if the commit fails.
         """
         key = activation.key
         committed = self.commit_state(activation, state)
@@ -505,13 +436,10 @@ class StateManager:
             restored.set()
 
     async def discard_holder(self, activation: Activation, reason: str) -> None:
-        """Discard the state changes of the job that holds the agent's lock.
+        """Discard the changes of the job that holds the lock, commit the other handlers', and end the activation.
 
-        The changes of other handlers are committed. The activation then ends, with ``reason`` as the explanation.
-        Raises StoreError if the commit fails.
-
-        If the job's changes can't be separated from the others, nothing is discarded. The activation continues, and a
-        commit of its whole state is scheduled.
+        If they are inseparable, the activation continues, and a commit of its whole state is scheduled. Raises
+        StoreError.
         """
         others, committed = activation.other_changes, None
         # Another handler may end during each write, so repeat until the store has the latest changes.
@@ -528,10 +456,7 @@ class StateManager:
             self.discard(activation, reason)
 
     def touch(self, activation: Activation) -> None:
-        """Schedule a commit of the agent's state, without waiting for the commit.
-
-        If the agent has a commit delay (``every_s``), the commit starts after that delay.
-        """
+        """Schedule a commit of the agent's state, after its ``every_s`` if it has one."""
         if activation.ended or activation.timer is not None:
             return
         if activation.every_s:
@@ -541,10 +466,7 @@ class StateManager:
             self._request(activation)
 
     async def settle(self, key: AgentKey) -> None:
-        """Wait until the agent's pending commits have finished.
-
-        Call this before a handler takes the agent's lock, so that those commits don't include that handler's changes.
-        """
+        """Wait for the agent's pending commits, so that they include no changes of the lock's next holder."""
         if key in self._restoring:
             await self._restoring[key].wait()
         activation = self._activations.get(key)
@@ -553,10 +475,7 @@ class StateManager:
                 await self.commit(activation, at_once=True)
 
     async def begin_lock(self, activation: Activation) -> None:
-        """Postpone the agent's commits until ``end_lock``, because a handler has taken the agent's lock.
-
-        If other handlers are already waiting for the next commit, this first waits for that commit.
-        """
+        """Postpone the agent's commits until ``end_lock``, after any that other handlers already wait for."""
         request = activation.request
         # Interleaved handlers have ended since ``settle``, and await a snapshot. They must not await the holder too.
         if request is not None and request.waiters and not activation.ended:
@@ -570,10 +489,9 @@ class StateManager:
 
     @contextmanager
     def lock_extended(self, activation: Activation | None) -> Iterator[None]:
-        """Postpone the agent's commits during the ``with`` block, as if a handler still held the lock.
+        """Postpone the agent's commits during the block, while an ended handler may still have to be rolled back.
 
-        Use this after a handler has ended, while its changes may still have to be rolled back. If the block raises, the
-        instance is dropped with its uncommitted changes. Does nothing if ``activation`` is None.
+        If the block raises, the instance is dropped with its uncommitted changes.
         """
         if activation is None:
             yield
@@ -588,29 +506,20 @@ class StateManager:
             self.end_lock(activation)
 
     def end_lock(self, activation: Activation) -> None:
-        """Allow the agent's commits again, after a handler has released the agent's lock.
-
-        Any commit that the lock has postponed is scheduled now.
-        """
+        """Allow the agent's commits again, and schedule any that the lock has postponed."""
         activation.is_locked = False
         if activation.request is not None:
             self._changed.append(activation)
             self._start_worker()
 
     def _is_due(self, activation: Activation) -> None:
-        """Schedule the agent's delayed commit, which is now due.
-
-        This is the callback of the agent's ``every_s`` timer.
-        """
+        """Schedule a commit when the agent's ``every_s`` timer fires."""
         activation.timer = None
         if not activation.ended:
             self._request(activation)
 
     def _request(self, activation: Activation) -> SnapshotRequest:
-        """Schedule a snapshot of the agent's state, unless one is already scheduled.
-
-        Returns the ``SnapshotRequest`` of the scheduled snapshot. Callers can add writes to it, or await its commit.
-        """
+        """Return the request for the agent's next snapshot, scheduling one if necessary."""
         request = activation.request
         if request is None:
             request = activation.request = SnapshotRequest()
@@ -620,10 +529,7 @@ class StateManager:
         return request
 
     def _start_worker(self) -> None:
-        """Start an asyncio task that snapshots the states of the queued agents.
-
-        Does nothing if the queue is empty, or if such a task is about to start.
-        """
+        """Start a task that snapshots the queued agents, unless one is about to start."""
         if self._is_starting or not self._changed:
             return
         self._is_starting = True
@@ -632,10 +538,7 @@ class StateManager:
         worker.add_done_callback(self._workers.discard)
 
     async def _work(self) -> None:
-        """Snapshot the states of up to ``SAVES`` queued agents, and submit the snapshots to the store.
-
-        The snapshots are sent in groups, but each is a separate transaction.
-        """
+        """Snapshot up to ``SAVES`` queued agents, and submit them in groups, each as its own transaction."""
         self._is_starting = False
         for _ in range(SAVES):
             if not self._changed:
@@ -650,21 +553,13 @@ class StateManager:
         self._flush()
 
     def _resume(self) -> None:
-        """Continue taking the queued state snapshots in a new asyncio task.
-
-        The previous task may be waiting in a slow ``save_state``, or may have reached its limit of snapshots. The
-        snapshots already taken are submitted to the store first.
-        """
+        """Submit the snapshots so far, and start a new task: the last may be in a slow ``save_state``, or done."""
         self._is_watching = False
         self._flush()
         self._start_worker()
 
     async def _save(self, activation: Activation) -> None:
-        """Snapshot the agent's state, and add the snapshot to the next group commit.
-
-        Does nothing if no snapshot was requested. The snapshot is postponed if the agent is locked or an earlier
-        snapshot is in progress. The activation ends if the state can't be saved.
-        """
+        """Take a requested snapshot for the next group commit, or end the activation if that fails."""
         if activation.is_locked or activation.saving is not None:  # it is queued again afterwards
             return
         if activation.request is None or activation.ended:
@@ -683,11 +578,7 @@ class StateManager:
         self._add_snapshot(activation, request, state)
 
     def _add_snapshot(self, activation: Activation, request: SnapshotRequest, state: bytes) -> None:
-        """Add the encoded ``state`` to the next group commit.
-
-        ``request`` holds the outcomes and record writes to commit with the state. If there is nothing new to write,
-        ``request`` completes at once.
-        """
+        """Add an encoded state to the next group commit, or complete ``request`` at once if nothing is new."""
         # The activation may have been discarded or replaced while save_state() was suspended.
         if activation.ended:
             self._end(activation, activation.ended, request)
@@ -731,12 +622,7 @@ class StateManager:
             result.add_done_callback(partial(self._committed, snapshots, result.get_loop().time()))
 
     def _committed(self, snapshots: list[_Snapshot], sent_s: float, result: asyncio.Future[Sequence[bool]]) -> None:
-        """Handle the store's response to a group commit.
-
-        ``result`` says for each snapshot whether the store accepted it. For an accepted snapshot, the callers that
-        await its commit resume. For a refused snapshot, the activation ends. ``sent_s`` is the event loop time when the
-        group was submitted.
-        """
+        """Complete the accepted snapshots of a group sent at ``sent_s``, and end the refused ones' activations."""
         try:
             applied = result.result()
         except StoreError as error:
@@ -755,11 +641,7 @@ class StateManager:
                 self._replaced(activation, request)
 
     def _failed(self, snapshots: list[_Snapshot], error: StoreError) -> None:
-        """Handle a failed group commit of ``snapshots``.
-
-        If the store rejected a group of several snapshots (``RejectedError``), each snapshot is retried separately.
-        After any other failure, every snapshot's activation ends.
-        """
+        """End the activations of a failed group commit, or retry each alone if the store rejected a group."""
         # One bad or locked row has failed the whole group. Committed separately, only its own agent fails.
         if isinstance(error, RejectedError) and len(snapshots) > 1:
             for snapshot in snapshots:
@@ -784,25 +666,18 @@ class StateManager:
             self._start_worker()
 
     def _replaced(self, activation: Activation, request: SnapshotRequest | None) -> None:
-        """End an activation because the store has refused its version as outdated.
-
-        ``request`` is the refused commit, or None if the refusal came from a check without a write.
-        """
+        """End an activation whose version the store has refused, in the commit ``request`` or in a check."""
         activation.replaced = True
         # The store reports only that the version differs, not why.
         reason = "its stored state was forgotten or imported meanwhile, or another process has taken the agent over"
         self._end(activation, reason, request)
 
     def _end(self, activation: Activation, reason: str, request: SnapshotRequest | None = None) -> None:
-        """End the activation, so that it handles no more messages.
-
-        Callers that await the agent's next commit get a StateError that quotes ``reason``. ``request`` is a commit that
-        has already begun, if any. Callers that await it get that error too.
-        """
+        """End the activation, and fail the waiters of its next commit and of the begun ``request`` with StateError."""
         is_first = not activation.ended
         activation.ended = activation.ended or reason
-        for one in (request, activation.request):
-            for waiter in one.waiters if one is not None else ():
+        for unfinished in (request, activation.request):
+            for waiter in unfinished.waiters if unfinished is not None else ():
                 try_set_exception(waiter, activation.commit_error())
         activation.request = None
         if is_first:

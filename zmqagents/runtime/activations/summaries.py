@@ -30,26 +30,17 @@ class StateSummary(Struct, frozen=True, array_like=True):
     agent: AgentKey
     size_bytes: int
     updated: str
-    """The time of the conversation's last update, in ISO 8601.
-
-    Empty if the agent's state holds no conversation to list.
-    """
+    """The time of the last update, in ISO 8601; empty if the state holds no conversation to list."""
     title: str
 
 
 def summarizer_of(cls: type | None) -> Summarize | None:
-    """Return the agent class's function for summarizing a saved conversation.
-
-    Returns None if the class has no such function.
-    """
+    """Return the agent class's function for summarizing a saved conversation, if it has one."""
     return getattr(cls, "_summarize", None)
 
 
 def summary_writes(agent: AgentKey, state: bytes, summarize: Summarize) -> list[Write]:
-    """Return the store writes that update an agent's summary to match ``state``.
-
-    Commit the writes together with the state. If ``state`` is empty, the writes delete the summary.
-    """
+    """Return the writes to commit with ``state`` that update its summary, or delete it if ``state`` is empty."""
     keys = summary_keys_of(agent)
     if not state:
         return [Write(key, None, None) for key in keys.values()]
@@ -63,11 +54,7 @@ def summary_writes(agent: AgentKey, state: bytes, summarize: Summarize) -> list[
 
 
 def place_of(updated: str) -> int:
-    """Return a conversation's sort key for listings.
-
-    ``updated`` is the time of the conversation's last update, in ISO 8601. Newer conversations get smaller keys. An
-    empty ``updated`` gets the largest key.
-    """
+    """Return the sort key for an ISO 8601 update time: newest first, and an empty time last."""
     # The key is stored as the due time of the summary's record, since the store orders records by due time.
     if not updated:
         return MAX_NUMBER

@@ -27,19 +27,15 @@ logger = logging.getLogger("zmqagents")
 
 
 def is_recording() -> bool:
-    """Return whether all hosts of the calling job's agent type support stored steps.
-
-    If so, the job can safely record steps in its journal. Outside a job, the result is False.
-    """
+    """Return whether a job is calling, and all hosts of its agent type support stored steps."""
     attempt = current_job_handler()
     return attempt is not None and attempt.all_hosts_run_steps()
 
 
 def all_hosts_read_notes() -> bool:
-    """Return whether all hosts of the calling job's agent type can read notes.
+    """Return whether a job is calling, and all hosts of its agent type read what ``add_note`` stores.
 
-    A note is data stored with ``add_note``. Hosts of release 0.3.0 ignore notes, and also ignore the stored failures of
-    steps. Outside a job, the result is False.
+    Hosts of release 0.3.0 ignore notes, and the stored failures of steps.
     """
     attempt = current_job_handler()
     return attempt is not None and attempt.all_hosts_replay()
@@ -57,23 +53,17 @@ def begin_turn() -> None:
 
 
 async def commit_change(function: Callable[[], None]) -> None:
-    """Call ``function`` to change the agent's state, and commit the state immediately.
+    """Call ``function`` to change the agent's state, and commit that now, whatever becomes of the attempt.
 
-    The agent is the one that runs the calling job. The change survives even if the job's attempt fails later. Raises
-    StateError if the commit fails. Outside a job, ``function`` is not called.
-
-    Call this only while no other handler of the agent is running. The calling handler must have no other uncommitted
-    changes.
+    No other handler of the agent may be running, and the caller may have no other uncommitted changes. Outside a job,
+    ``function`` is not called. Raises StateError.
     """
     if (attempt := current_job_handler()) is not None and attempt.state is not None:
         await attempt.state.commit_change(function)
 
 
 def warn_of_tool_change(text: str) -> None:
-    """Warn that a replay may lose or repeat a state change made by a tool.
-
-    ``text`` is added to the calling job's warnings. Outside a job, the text is only sent to the logger.
-    """
+    """Warn that a replay may lose or repeat a tool's state change: in the calling job's warnings, or else the log."""
     if (attempt := current_job_handler()) is not None:
         attempt.warn(WarningKind.LOST_TOOL_CHANGE, text)
     else:
@@ -81,19 +71,13 @@ def warn_of_tool_change(text: str) -> None:
 
 
 def hide_message() -> None:
-    """Hide the calling job's input message from approvers.
-
-    By default, a job's approval requests show that message. Conversations call this because their messages are private.
-    """
+    """Hide the calling job's message from its approval requests, since a conversation's messages are private."""
     if (attempt := current_job_handler()) is not None:
         attempt.shows_message = False
 
 
 def current_run() -> JobRun | None:
-    """Return the identity of the calling job's current run, or None outside a job.
-
-    A run spans all of a job's attempts until ``retry()`` starts the job over.
-    """
+    """Return the calling job's run, which spans its attempts until ``retry()``, or None outside a job."""
     attempt = current_job_handler()
     return JobRun.of(attempt.stored) if attempt is not None else None
 
@@ -105,12 +89,9 @@ def current_retry() -> RetryPolicy | None:
 
 
 async def postpone(delay_s: float) -> None:
-    """Postpone the calling job by ``delay_s`` seconds.
+    """Cancel the calling job's handler, and run it again after ``delay_s`` or the ``GO_AHEAD`` signal.
 
-    The job's handler is cancelled, and runs again from the start after the delay.
-
-    The postponement is not a failed attempt, and adds no journal entry. The ``GO_AHEAD`` signal ends the delay early.
-    Call this only while no other handler of the agent is running.
+    This uses no attempt and adds no journal entry. No other handler of the agent may be running.
     """
     if (attempt := current_job_handler()) is None:
         raise RuntimeError("postpone was called outside the handler of a job")
@@ -119,10 +100,7 @@ async def postpone(delay_s: float) -> None:
 
 
 async def start_from(other: StoredJournal) -> None:
-    """Restart the calling job with a copy of another job's stored steps and notes.
-
-    The restarted handler replays the copied steps. Does nothing if the calling job's journal already has entries.
-    """
+    """Restart the calling job with a copy of another job's steps and notes, unless its own journal has entries."""
     steps = current_steps()
     if steps is not None and not steps.journal.entries.count:
         steps.notes.copy(other.entries)
@@ -131,12 +109,9 @@ async def start_from(other: StoredJournal) -> None:
 
 
 async def adapter_step(name: str, function: Callable[[], Any], *, is_ordered: bool) -> Any:
-    """Run ``function`` as a durable step for a framework adapter, and return its result.
+    """Run ``function`` as an adapter's durable step, which a replay finds by ``name`` alone.
 
-    A replay finds the stored result by ``name`` alone.
-
-    With ``is_ordered=True``, a replay finishes this step and concurrent steps in their original order. With
-    ``is_ordered=False``, this step may finish out of order, and a cancellation of the step is not stored.
+    Unless ``is_ordered``, a replay may finish it out of its original order, and its cancellation is not stored.
     """
     return await run_step(StepPolicy(is_ordered=is_ordered, is_of_adapter=True), name, function)
 

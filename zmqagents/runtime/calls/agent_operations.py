@@ -52,7 +52,7 @@ DESCRIBE_TIMEOUT_S = 3.0  # then the next host of the same release is asked
 MAX_ASKED_HOSTS = 3  # of one release
 
 _FRAMEWORKS = {"autogen_core", "autogen_agentchat", "autogen_ext"}
-"""The messages between their agents are internal."""
+"""AutoGen's packages, whose agents' messages are internal."""
 
 _CALL: Any = SimpleNamespace(is_rpc=True)
 _PARTS = "__zmqagents_parts__"
@@ -63,11 +63,11 @@ class MessageSchemas:
     """The JSON Schemas of one message that an agent handles in a call."""
 
     message: Schema
-    """Its ``description`` is the handler's docstring."""
+    """The message's schema, whose ``description`` is the handler's docstring."""
     responses: dict[str, Schema] | None = None
-    """By type name; None if the response may be anything."""
+    """The responses' schemas by type name; None if the response may be anything."""
     parts: dict[str, Schema] | None = None
-    """By type name; None unless the handler declares them with ``@streams``."""
+    """The parts' schemas by type name; None unless the handler declares them with ``@streams``."""
 
 
 TypeSchemas: TypeAlias = dict[str, MessageSchemas]
@@ -76,7 +76,7 @@ DESCRIBE = OperationSpec[str, TypeSchemas | None](Operation.DESCRIBE, str, TypeS
 
 
 def streams(*classes: type) -> Callable[[HandlerT], HandlerT]:
-    """Handler decorator: declare what it passes to ``send_part``, for the OpenAPI document. It is not enforced.
+    """Declare what the decorated handler passes to ``send_part``, for the OpenAPI document. It is not enforced.
 
     Args:
         classes: The classes of its parts.
@@ -111,14 +111,14 @@ class SchemaDirectory:
         self._payloads = payloads
         self._ask_agent = ask_agent
         self._known: dict[str, dict[NodeId, TypeSchemas]] = {}
-        """By type, and by the newest host of each release. A host's classes never change."""
+        """The cached schemas by type, and by the newest host of each release. A host's classes never change."""
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handler of DESCRIBE."""
         return [DESCRIBE.served_by(self._describe)]
 
     async def schemas_of(self, agent_type: str) -> TypeSchemas:
-        """See ``ZmqAgentRuntime.message_schemas``."""
+        """Return the schemas of a type's messages across its releases; see ``ZmqAgentRuntime.message_schemas``."""
         releases: dict[object, list[Record]] = {}
         for host in sorted(self._hosts_of(agent_type), key=lambda record: record.started_ms, reverse=True):
             hosted = host.types.get(agent_type)
@@ -131,7 +131,7 @@ class SchemaDirectory:
             newest = hosts[0].node_id
             current[newest] = known[newest] if newest in known else await self._ask(agent_type, hosts)
         self._known[agent_type] = current
-        return {name: one for schemas in current.values() for name, one in schemas.items()}
+        return {name: schema for schemas in current.values() for name, schema in schemas.items()}
 
     def _hosts_of(self, agent_type: str) -> list[Record]:
         node = self._node
@@ -169,7 +169,10 @@ def _pinned(record: Record, agent_type: str) -> list[AgentKey]:
 
 
 def handler_schemas(cls: type[Agent], payloads: PayloadRegistry) -> TypeSchemas:
-    """The messages that the class handles in a call, by type name; not those without a schema, such as Protobuf's."""
+    """Return the schemas of the messages that the class handles in calls, by type name.
+
+    Messages without a schema, such as Protobuf's, are left out.
+    """
     schemas = {}
     for name in dir(cls):
         handler = getattr(cls, name, None)
@@ -198,7 +201,7 @@ def _output_schemas(classes: Iterable[Any], payloads: PayloadRegistry) -> dict[s
 
 
 def _is_called(handler: Any) -> bool:
-    """Whether calls reach the handler, and not events alone."""
+    """Return whether calls reach the handler, and not events alone."""
     if handler.__module__.partition(".")[0] in _FRAMEWORKS:
         return False
     try:
@@ -210,7 +213,10 @@ def _is_called(handler: Any) -> bool:
 
 @cache
 def _schema(cls: Any, *, is_output: bool = False) -> Schema | None:
-    """Models are read by alias or by name, but written by name unless they say otherwise."""
+    """Return a class's JSON Schema, or None if it has none.
+
+    Models are read by alias or by name, but written by name unless they say otherwise.
+    """
     by_alias = not is_output or getattr(cls, "model_config", {}).get("serialize_by_alias", False)
     try:
         return TypeAdapter(cls).json_schema(by_alias=by_alias, mode="serialization" if is_output else "validation")
@@ -234,7 +240,7 @@ MAY_EXIST_TIMEOUT_S = 2.0
 
 
 class AgentOperations:
-    """Both ends of these operations. They are routed like calls, and states travel in their own encoding."""
+    """Sends and serves operations on agents. They are routed like calls, and states travel in their own encoding."""
 
     def __init__(
         self,
@@ -259,11 +265,11 @@ class AgentOperations:
         )
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handlers of MAY_EXIST and DESCRIBE."""
         return [MAY_EXIST.served_by(self._may_exist_here), *self.schemas.handlers()]
 
     def agent_handlers(self) -> dict[int, OperationHandler]:
-        """The operations that it serves for an agent, by wire code."""
+        """Return the handlers of the operations on one agent, by wire code."""
         return {code: OperationHandler(partial(self._perform, code)) for code in _SERVED}
 
     async def ask(self, operation: Operation, key: AgentKey, state: Any = None) -> Any:
@@ -289,7 +295,7 @@ class AgentOperations:
         await self.ask(Operation.FORGET, key)
 
     async def may_exist(self, key: AgentKey) -> bool:
-        """False if a persisted agent is certainly new. Sending it a message would create its row."""
+        """Return False if a persisted agent is certainly new. Sending it a message would create its row."""
         home = self._driver.node.directory.home(key)
         if home is None:
             return True
@@ -311,7 +317,7 @@ class AgentOperations:
             raise
         if operation is Operation.MESSAGES:
             schemas = handler_schemas(type(self._catalog.instances[key]), self._payloads)
-            return {name: one.message for name, one in schemas.items()}
+            return {name: schema.message for name, schema in schemas.items()}
         return result
 
     async def _perform(self, operation: Operation, key: AgentKey, argument: bytes) -> bytes:

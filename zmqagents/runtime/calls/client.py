@@ -72,10 +72,10 @@ WARN_AFTER_S = 5.0  # by default a search ends by then, with an error
 
 
 class Clues(Protocol):
-    """Why an agent may not be found."""
+    """Explains why an agent is not found."""
 
     def explain(self, agent_type: str) -> str:
-        """What may be the reason, or else what to check."""
+        """Return the possible reasons, or else what to check."""
 
     def warn_of_absent(self, agent_type: str) -> None:
         """Log that something still waits for a process that hosts the type, unless that is known."""
@@ -102,9 +102,9 @@ class Route:
         cause: f.CausalPast | None = None,
         is_ordered: bool = False,
     ) -> None:
-        """``seeking`` counts, by agent type, the searches that wait. ``CallRoute`` explains the last three arguments.
+        """Start the search. Raises SerializationError for an invalid id.
 
-        Raises SerializationError for an invalid id.
+        ``seeking`` counts the waiting searches by agent type. ``CallRoute`` explains the last three arguments.
         """
         check_text("the agent id", key)
         self._config = config
@@ -137,7 +137,7 @@ class Route:
         return self._route.hops
 
     async def next(self, *, enter: bool = True) -> NodeId:
-        """The node to send the call to; waits until there is one. AgentNotFound after ``discovery_timeout_s``.
+        """Wait for a node to send the call to, and return it. Raises AgentNotFound after ``discovery_timeout_s``.
 
         If it is this node, the call has been admitted to the agent, unless ``enter`` is false.
         """
@@ -176,7 +176,7 @@ class Route:
             raise asyncio.CancelledError
 
     def should_retry(self, node_id: NodeId, outcome: f.Reply | f.Error | CallFailure) -> bool:
-        """Whether the call has certainly not run, and should be sent again. ``next`` says where."""
+        """Return whether the call has certainly not run, and should be sent again. ``next`` says where."""
         return self._route.should_retry(node_id, outcome, self._driver.now_s)
 
     def _error(self, end: End) -> PolicyConflictError | UndeliverableException | CallTimeoutError:
@@ -185,7 +185,7 @@ class Route:
         agent_type = agent_type_of(key)
         policy = node.directory.policy(agent_type)
         if isinstance(policy, PolicyConflict):
-            return PolicyConflictError(conflict_text(policy, node.label), peer=node.label(policy.one))
+            return PolicyConflictError(conflict_text(policy, node.label), peer=node.label(policy.first_host))
         if end is End.UNREACHABLE:
             return unreachable(key, node.label(self._route.unreachable), node.why_cut_off(self._route.unreachable))
         hosted = node.directory.process_count(agent_type) > 0
@@ -225,7 +225,7 @@ class Call(Struct, eq=False):
     deadline_s: float | None
     began_s: float
     chain: ChainId | None
-    """Set if a running handler makes the call; see ``runtime/context.py``."""
+    """The call chain, if a running handler makes the call; see ``runtime/context.py``."""
     carrier: f.Context = None
     """The trace context that travels with the call."""
     hops: int = 0
@@ -240,7 +240,7 @@ class Call(Struct, eq=False):
     lineage: Lineage = ()
     """The contenders that wait for it."""
     cause: f.CausalPast = DETACHED
-    """``Sender`` sets it. The runtime's own calls, such as reminders, stay out of idle detection."""
+    """The causal past, set by ``Sender``. The runtime's own calls, such as reminders, stay out of idle detection."""
     is_here: bool = False
     """Whether an agent of this process handles it."""
     parts: PartQueue | None = None
@@ -332,7 +332,7 @@ class RpcClient:
                 tally.add(self._loop.time() - call.began_s)
 
     async def _call_routed(self, call: Call, tried: tuple[Record, CallResult] | None) -> Any:
-        """As ``call``, if the agent has to be found first, or was not where it was ``tried``, with that outcome."""
+        """Find the agent and call it. ``tried`` is the host and the outcome of an earlier attempt, if any."""
         route = self._route(
             call.key,
             deadline_s=call.deadline_s,
@@ -395,7 +395,7 @@ class RpcClient:
                 raise self.failure(result, route.key, host)
 
     async def _next_host(self, route: Route) -> Record | None:
-        """The process to send to; None if it is this one. Raises what ``Route.next`` does."""
+        """Return the process to send to; None if it is this one. Raises what ``Route.next`` does."""
         while (node_id := await route.next()) != self._node.node_id:
             record = self._node.membership.get(node_id)
             if record is not None:
@@ -404,7 +404,7 @@ class RpcClient:
         return None
 
     def _may_run_twice(self, record: Record, call: Call) -> bool:
-        """Whether the node of ``record`` marks its handlers of this message type as idempotent."""
+        """Return whether the node of ``record`` marks its handlers of this message type as idempotent."""
         if call.parts is not None and call.parts.has_started:
             return False
         hosted = record.types.get(agent_type_of(call.key))
@@ -423,11 +423,11 @@ class RpcClient:
         )
 
     async def where(self, key: AgentKey) -> NodeId:
-        """The node where the agent is, or will be created. Raises AgentNotFound after ``discovery_timeout_s``."""
+        """Return the node that has or will create the agent. Raises AgentNotFound after ``discovery_timeout_s``."""
         return await self.route_to(key, None).next(enter=False)
 
     def left(self, key: AgentKey) -> None:
-        """A handler or operation that was admitted, by ``Route.next`` for instance, has ended."""
+        """Tell the node that a handler or operation that it admitted, as in ``Route.next``, has ended."""
         self._node.agents.left(key)
         if self._node.effects:
             self._driver.perform()
@@ -479,7 +479,7 @@ class RpcClient:
         raise outcome.error
 
     def _request(self, call: Call, record: Record) -> f.Request:
-        """The request frame for the node of ``record``."""
+        """Return the request frame for the node of ``record``."""
         sender = agent_key(call.sender) if call.sender is not None else None
         type_name, content_type, payload = self._payloads.encode(call.message, record.readable)
         check_size(payload, self._config.max_message_bytes, record)
@@ -591,7 +591,7 @@ class RpcClient:
         return message
 
     def failure(self, outcome: f.Error | CallFailure, key: AgentKey, peer: Record) -> BaseException:
-        """The exception for a call that ``peer`` did not respond to with a result."""
+        """Return the exception for a call that ``peer`` did not respond to with a result."""
         label = _label(peer)
         if isinstance(outcome, f.Error):
             error = from_wire(self._exceptions, outcome, key, label)
@@ -610,19 +610,19 @@ class RpcClient:
 
 
 def _label(record: Record) -> str:
-    """As ``Node.label``, but also for a node that is gone."""
+    """Return a node's label as ``Node.label`` does, even if the node is gone."""
     return f"{record.instance_id} ({short(record.node_id)})" if record.instance_id else short(record.node_id)
 
 
 def _is_unknown(outcome: f.Error | CallFailure) -> bool:
-    """Whether the handler may have been in vain: its process was lost, or stopped it, or could not commit its state."""
+    """Return whether the handler may have run in vain: its process was lost, stopped it, or failed to commit."""
     if isinstance(outcome, f.Error):
         return outcome.code == f.ErrorCode.CANCELLED or outcome.exception == STATE_ERROR
     return outcome is CallFailure.PEER_LOST
 
 
 def _is_outcome(outcome: f.Error | CallFailure, error: BaseException) -> bool:
-    """A refusal and a commit that is in doubt have the code of a handler's exception too."""
+    """Return whether the error is the handler's own outcome. A refusal or a commit in doubt has the same code."""
     if not isinstance(outcome, f.Error) or outcome.code not in (f.ErrorCode.RAISED, f.ErrorCode.UNSERIALIZABLE):
         return False
     return not denies_execution(error) and not (

@@ -38,7 +38,7 @@ class _IncomingCall(Delivery, eq=False):
 
     task: asyncio.Task[Any] | None = None
     parts: RemotePartSender | None = None
-    """Set if its caller streams the response."""
+    """The sender of its parts, if the caller streams the response."""
 
 
 class RpcServer:
@@ -189,12 +189,12 @@ class RpcServer:
     # -- what callers do meanwhile -----------------------------------------------------------------------------
 
     def credit_granted(self, call: _IncomingCall | None) -> None:
-        """The reader of a stream accepts more parts."""
+        """Wake a streaming handler whose reader accepts more parts."""
         if call is not None and call.parts is not None:
             call.parts.changed.set()
 
     def callers_lost(self, calls: list[_IncomingCall | None]) -> None:
-        """Only streams are stopped. Other handlers continue, since they may have effects besides their response."""
+        """Stop the streams whose callers are lost. Other handlers continue, since they may have side effects."""
         streams = [call for call in calls if call is not None and call.parts is not None]
         for call in streams:
             self._stop(call)
@@ -202,7 +202,7 @@ class RpcServer:
             logger.info("%d calls lost their caller; their handlers keep running", len(calls) - len(streams))
 
     def cancel(self, peer: NodeId, frame: f.Cancel) -> None:
-        """The caller has given up. A handler that has not started never will."""
+        """Cancel a call whose caller has given up. A handler that has not started never will."""
         call: _IncomingCall | None = self._node.served.get(peer, frame.call_id)
         if call is None or call.cancelled:
             return

@@ -56,13 +56,13 @@ class PartQueue:
         self.has_started = False
         """Whether any part has arrived: then the call can't be retried."""
         self.changed = asyncio.Event()
-        """Set when a part or the response has arrived."""
+        """An event that is set when a part or the response has arrived."""
         self.taken: Callable[[Any], None] = lambda _: None
-        """Called as a part leaves ``waiting``: another one fits."""
+        """The callback for a part that leaves ``waiting``, and so makes room for another."""
         self.read: Callable[[Any], Any] = lambda part: part
-        """Decodes a part."""
+        """The function that decodes a part."""
         self.left: Callable[[], None] = lambda: None
-        """Called when the reader has left."""
+        """The callback for when the reader leaves."""
 
     def add(self, part: Any) -> None:
         """Queue a part that has arrived."""
@@ -71,11 +71,11 @@ class PartQueue:
         self.changed.set()
 
     def take(self) -> Any:
-        """The next part."""
+        """Remove the next part, and return it decoded."""
         return self.read(self.drop())
 
     def drop(self) -> Any:
-        """As ``take``, but the part is not read."""
+        """Remove the next part, and return it undecoded."""
         part = self.waiting.popleft()
         self.taken(part)
         return part
@@ -146,7 +146,7 @@ class Stream:
         return self._queue.take()
 
     async def answer(self) -> Any:
-        """What the handler returned. Drops the parts that have not been read."""
+        """Wait for the handler's return value, and discard any unread parts."""
         while await self._has_next():
             self._queue.drop()
         return self._outcome()
@@ -177,7 +177,7 @@ class Stream:
 
 
 class LocalPartSender:
-    """To a reader in the same process, who gets the objects themselves."""
+    """Sends parts to a reader in the same process, which gets the objects themselves."""
 
     def __init__(self, queue: PartQueue) -> None:
         self._queue = queue
@@ -189,12 +189,12 @@ class LocalPartSender:
         queue.left = self.leave
 
     def leave(self) -> None:
-        """The reader has left: further parts are dropped."""
+        """Drop all further parts, because the reader has left."""
         self._left = True
         self._has_capacity.set()
 
     async def send(self, part: Any) -> None:
-        """See ``send_part``."""
+        """Queue a part, waiting while the reader's buffer is full."""
         if self._left:
             await asyncio.sleep(0)  # so that a handler that does nothing else can be cancelled
             return
@@ -237,7 +237,7 @@ class PartTransmitter:
 
 
 class RemotePartSender:
-    """To a caller in another process."""
+    """Sends parts to a caller in another process."""
 
     def __init__(self, out: PartTransmitter, peer: NodeId, call_id: CallId) -> None:
         self._out = out
@@ -245,11 +245,11 @@ class RemotePartSender:
         self._call_id = call_id
         self._sending = asyncio.Lock()
         self.changed = asyncio.Event()
-        """Set when there is new credit, or the reader has left."""
+        """An event that is set when there is new credit, or the reader has left."""
         self._has_left = False
 
     def leave(self) -> None:
-        """The reader has left: further parts are dropped."""
+        """Drop all further parts, because the reader has left."""
         self._has_left = True
         self.changed.set()
 
@@ -257,7 +257,7 @@ class RemotePartSender:
         return not self._has_left and self._out.node.parts.are_wanted(self._peer, self._call_id)
 
     async def send(self, part: Any) -> None:
-        """See ``send_part``."""
+        """Send a part, waiting for the reader's credit and the link's capacity."""
         if not self._is_read():
             await asyncio.sleep(0)  # so that a handler that does nothing else can be cancelled
             return

@@ -136,7 +136,7 @@ def _hosted_agents(agent_type: str, hosted: HostedType) -> HostedAgents:
 
 
 def info_of(record: Record, reach: Reachability, source: str | None) -> PeerInfo:
-    """Describes the process of ``record``. ``source`` is the discovery that has shown it, if one did."""
+    """Describe the process of ``record``. ``source`` is the discovery that found it, if any."""
     return PeerInfo(
         instance_id=record.instance_id,
         node_id=record.node_id.hex(),
@@ -180,7 +180,7 @@ class Cluster:
     """The membership of one runtime, from start to stop."""
 
     def __init__(self, config: RuntimeConfig, gather: BufferFactory, transport: Transport) -> None:
-        """``gather`` chooses how large payloads are assembled."""
+        """Bind the sockets and create the node. ``gather`` chooses how large payloads are assembled."""
         self._config = config
         self._gather = gather
         self._transport = transport
@@ -188,9 +188,9 @@ class Cluster:
         self._seeds: Discovery = CombinedDiscovery(())
         self._forwarders: Discovery = CombinedDiscovery(())
         self._forwarders_named = not config.forwarders()
-        """False while the names of forwarders are still being resolved."""
+        """Whether a forwarder's name has been resolved, or none is configured."""
         self._sources: dict[bytes, str] = {}
-        """By node id: the discovery that has shown the process."""
+        """The discovery that found each process, by node id."""
         self._absent: dict[str, float] = {}
         """When the last warning about each type without a host was logged."""
         self._node_id = make_node_id(environment.current.entropy.randbytes(16))
@@ -343,19 +343,19 @@ class Cluster:
         self.driver.perform()
 
     def explain(self, agent_type: str) -> str:
-        """Why no host of the type may have been found, and the types that there are instead."""
+        """Explain why no host of the type may have been found, and list the types that are hosted."""
         records = self.driver.node.membership.live()
-        hosted = frozenset(name for one in records for name in (*one.types, *map(agent_type_of, one.pinned)))
+        hosted = frozenset(name for record in records for name in (*record.types, *map(agent_type_of, record.pinned)))
         if not hosted or agent_type in hosted:
             return self._connection_clues()
         return f"{self._connection_clues()} The cluster hosts {closest_first(agent_type, hosted)}."
 
     def neighbours(self) -> list[str]:
-        """What mDNS shows of clusters with other names."""
+        """Return what mDNS shows of clusters with other names."""
         return [printable(clue) for clue in self._presence.mdns.clues()]
 
     def _connection_clues(self) -> str:
-        """What may explain why an agent or a process is not found, or else what to check."""
+        """Return what may explain why an agent or a process is not found, or else what to check."""
         node = self.driver.node
         clues = self.driver.drop_log.refusals(self.driver.now_s)
         mentioned = " ".join(clues)
@@ -416,7 +416,7 @@ class Cluster:
             await self.driver.close()
 
     def close_now(self) -> None:
-        """As ``leave``, but without awaiting: the event loop has ended or is about to."""
+        """Close everything without awaiting, because the event loop has ended or is about to."""
         try:
             self._seeds.close_now()
             self._presence.mdns.close_now()
@@ -424,7 +424,7 @@ class Cluster:
             self.driver.close_now()
 
     def peers(self) -> list[PeerInfo]:
-        """The other members as this process sees them, sorted by instance id."""
+        """Return the other members as this process sees them, sorted by instance id."""
         node = self.driver.node
         found = [
             info_of(record, node.reach_of(record.node_id, self.driver.now_s), self._sources.get(record.node_id))
@@ -436,7 +436,7 @@ class Cluster:
 
 @cache
 def _warn_of_local_users() -> None:
-    """Log once per process. It is a warning only if other people use this machine."""
+    """Log once per process that there is no cluster key: as a warning only if other people use this machine."""
     logger.log(
         logging.WARNING if _has_other_users() else logging.INFO,
         "no cluster key: every user of this machine can call the agents of this process, and impersonate them."
@@ -445,7 +445,7 @@ def _warn_of_local_users() -> None:
 
 
 def _has_other_users() -> bool:
-    """Whether another person's programs run on this machine. Only Linux reveals that."""
+    """Return whether another person's programs run on this machine. Only Linux reveals that."""
     if sys.platform == "linux":
         import pwd  # noqa: PLC0415 - Unix only
 

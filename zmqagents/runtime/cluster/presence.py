@@ -38,10 +38,10 @@ logger = logging.getLogger("zmqagents")
 
 
 class Presence:
-    """Where this process can be reached. It follows the host's addresses, and announces them by record and mDNS."""
+    """Follows this machine's addresses, and announces them in the member record and by mDNS."""
 
     def __init__(self, config: RuntimeConfig, transport: Transport) -> None:
-        """Raises ConfigError if the host lacks an interface of ``listen``."""
+        """Choose the addresses to bind. Raises ConfigError if the machine lacks an interface of ``listen``."""
         self._config = config
         self._transport = transport
         self._interfaces = config.interfaces if config.discovery == "mdns" else ()
@@ -53,7 +53,7 @@ class Presence:
         self._following: asyncio.Task[None] | None = None
 
     def advertised(self, bound: Bound) -> Bound:
-        """The endpoints that others dial to reach those sockets."""
+        """Return the endpoints that others dial to reach those sockets."""
         advertise = self._config.advertise
         host = self._network.host
         if advertise and bound.endpoints and bound.gossip_endpoints:
@@ -64,12 +64,12 @@ class Presence:
         return Bound(to_advertise(bound.endpoints, host), to_advertise(bound.gossip_endpoints, host))
 
     def is_on_subnet(self, endpoint: str) -> bool:
-        """Whether this machine now reaches a peer's endpoint without a router or a tunnel."""
+        """Return whether this machine now reaches a peer's endpoint without a router or a tunnel."""
         try:
             address = ip_address(parse_endpoint(endpoint).host)
         except ValueError:  # a peer may announce anything
             return False
-        adapters = (one for one in self._network.host.adapters if not one.name.startswith(TUNNEL_PREFIXES))
+        adapters = (adapter for adapter in self._network.host.adapters if not adapter.name.startswith(TUNNEL_PREFIXES))
         networks = (ip_network(network, strict=False) for adapter in adapters for network in adapter.networks)
         return not address.is_loopback and any(address in network for network in networks)
 
@@ -130,7 +130,7 @@ class Presence:
 
 
 def advertisement_of(driver: Driver) -> Advertisement:
-    """What discovery says about the driver's node."""
+    """Return what discovery says about the driver's node."""
     record = driver.node.record
     return Advertisement(record.cluster, record.node_id, record.instance_id, record.endpoints)
 
@@ -148,14 +148,14 @@ class StoreAccess(NamedTuple):
     """Types for which a weight of 0 is raised to 1, so that this host outranks the withdrawn ones."""
 
     def adjust(self, agent_type: str, hosted: HostedType) -> HostedType:
-        """The hosted type with the weight that this process is to announce."""
+        """Return the hosted type with the weight that this process is to announce."""
         if agent_type in self.withdrawn_types:
             return replace(hosted, weight=0)
         return replace(hosted, weight=hosted.weight or 1) if agent_type in self.standby_types else hosted
 
 
 def has_withdrawn(record: Record, agent: AgentKey) -> bool:
-    """Whether the node has lost the store, and left the agent's durable work to other hosts."""
+    """Return whether the node has lost the store, and left the agent's durable work to other hosts."""
     return WITHDRAWN + agent_type_of(agent) in record.features and agent not in record.pinned
 
 
@@ -188,7 +188,7 @@ class MemberRecord:
             self.invalidate()
 
     def _features(self) -> frozenset[str]:
-        """The features of this release, and those that depend on the present access to the store."""
+        """Return the features of this release, and those that depend on the present access to the store."""
         states = self._catalog.states
         access = self.store_access
         own = self._driver.node.record.features
@@ -204,7 +204,7 @@ class MemberRecord:
         return frozenset(features)
 
     def invalidate(self) -> None:
-        """A registration has changed: publish that with the next flush."""
+        """Mark the record as stale after a registration has changed, so that the next flush publishes it."""
         self._is_stale = True
         self._driver.record_stale = True
         self._driver.schedule_flush()

@@ -40,7 +40,7 @@ this_process = _Process()
 
 
 def require_native_threads() -> None:
-    """Raises ConfigError if threads are greenlets. Ours block in C, which would freeze the whole process."""
+    """Raise ConfigError if threads are greenlets. Ours block in C, which would freeze the whole process."""
     gevent = sys.modules.get("gevent.monkey")
     eventlet = sys.modules.get("eventlet.patcher")
     if gevent is not None and gevent.is_module_patched("threading"):
@@ -70,7 +70,7 @@ class _Held:
         self.closed: Callable[[], None] | None = closed
 
     def let_go(self) -> None:
-        """The timer's callback. It is never called."""
+        """Do nothing. This is the callback of the timer, which never fires."""
 
     def __del__(self) -> None:
         if self.closed is None or sys.is_finalizing():  # the operating system closes the sockets of a process that ends
@@ -90,7 +90,7 @@ class LoopEnd:
         self._timer = weakref.ref(loop.call_later(FAR_S, held.let_go))
 
     def dismiss(self) -> None:
-        """Don't call ``closed`` any more."""
+        """Cancel the call of ``closed``."""
         held = self._held()
         timer = self._timer()
         if held is not None:
@@ -133,7 +133,7 @@ _all: WeakValueDictionary[int, Neighbour] = WeakValueDictionary()
 
 
 def is_interactive() -> bool:
-    """Whether this is a prompt or a notebook: Python, IPython and Jupyter then set ``sys.ps1``."""
+    """Return whether this is a prompt or a notebook: Python, IPython and Jupyter then set ``sys.ps1``."""
     return hasattr(sys, "ps1")
 
 
@@ -160,7 +160,7 @@ async def stop_conflicting(own: Neighbour) -> None:
 
 
 def _older(own: Neighbour) -> Iterator[Neighbour]:
-    """The running runtimes that were started before. Without the newer ones, two starts can't wait for each other."""
+    """Yield the running runtimes that started earlier. Omitting newer ones keeps two starts from deadlocking."""
     for reference in _all.valuerefs():
         other = reference()
         if other is own:
@@ -170,7 +170,7 @@ def _older(own: Neighbour) -> Iterator[Neighbour]:
 
 
 def _conflict_between(own: Neighbour, other: Neighbour) -> str:
-    """Why the two runtimes can't both run; empty if they can."""
+    """Return why the two runtimes can't both run; empty if they can."""
     mine = own.config
     its = other.config
     ports = {mine.port, mine.gossip_port} & {its.port, its.gossip_port} - {0}

@@ -94,91 +94,91 @@ class ClusterView:
         return self._membership.live_count
 
     def members(self) -> list[Record]:
-        """The records of all live members."""
+        """Return the records of all live members."""
         return list(self._membership.live())
 
     def is_member(self, node_id: NodeId) -> bool:
-        """Whether it is this process, or one that has neither left nor been declared dead."""
+        """Return whether the node is this process, or one that has neither left nor been declared dead."""
         return node_id == self.own or self.member(node_id) is not None
 
     def is_quiet(self, node_id: NodeId) -> bool:
-        """Whether it is a lightweight peer, such as a .NET process."""
+        """Return whether the node is a lightweight peer, such as a .NET process."""
         return node_id in self._directory.quiet
 
     # -- hosts and homes ---------------------------------------------------------------------------------------
 
     def claimants(self, agent_type: str) -> Mapping[NodeId, HostedType]:
-        """As ``hosts``, with the processes that take no new agents but may still have some."""
+        """Return a type's ``hosts``, and the processes that take no new agents but may still have some."""
         return self._directory.claimants(agent_type)
 
     def is_hosted(self, agent_type: str) -> bool:
-        """Whether any process has the type, or a registered instance of it."""
+        """Return whether any process has the type, or a registered instance of it."""
         return self._directory.process_count(agent_type) > 0
 
     def hosted_types(self) -> set[str]:
-        """All types that ``is_hosted`` holds for."""
+        """Return all types that ``is_hosted`` holds for."""
         records = (self.node.record, *self._membership.live())
-        return {name for one in records for name in (*one.types, *map(agent_type_of, one.pinned))}
+        return {name for record in records for name in (*record.types, *map(agent_type_of, record.pinned))}
 
     def has_mixed_releases(self, agent_type: str) -> bool:
-        """Whether the type's hosts differ in their message classes or state versions."""
+        """Return whether the type's hosts differ in their message classes or state versions."""
         return agent_type in self._directory.mixed
 
     def pinned_at(self, agent: AgentKey) -> NodeId | None:
-        """The process that has registered the agent as an instance."""
+        """Return the process that has registered the agent as an instance."""
         return self._directory.pinned_at(agent)
 
     def leader(self, agent_type: str) -> NodeId | None:
-        """The host that does for a type what one can do for all: the home of its empty key."""
+        """Return the host that does a type's shared work: the home of its empty key."""
         return self.home(f"{agent_type}/")
 
     def is_foreign(self, agent_type: str) -> bool:
-        """Whether the type's stored work is another cluster's to expire."""
+        """Return whether the type's stored work is another cluster's to expire."""
         return self.is_store_foreign or agent_type in self.foreign_types
 
     def known_home(self, agent: AgentKey) -> NodeId | None:
-        """As ``home``, with what this process has just registered. Raises RuntimeNotStartedError after a stop."""
+        """Return the agent's home, given the latest local registrations. Raises RuntimeNotStartedError after a stop."""
         if self._operations.is_closed:
             raise RuntimeNotStartedError("the runtime was stopped; its jobs and reminders remain in the store")
         self._refresh_record()
         return self.home(agent)
 
     async def home_of(self, agent: AgentKey) -> NodeId:
-        """As ``home``, but waits for a host of the agent's type."""
+        """Wait for a host of the agent's type, and return the agent's home."""
         where = await self._where(agent)
         return self.home(agent) or where
 
     # -- earlier releases --------------------------------------------------------------------------------------
 
     def supports(self, node_id: NodeId, feature: str) -> bool:
-        """Whether it is a member that announces the feature."""
+        """Return whether the node is a member that announces the feature."""
         record = self.member(node_id)
         return record is not None and feature in record.features
 
     def lacks(self, node_id: NodeId, feature: str) -> bool:
-        """Whether it is a member that doesn't announce the feature. Asking one that is gone fails by itself."""
+        """Return whether the node is a member without the feature. A request to one that is gone fails by itself."""
         record = self.member(node_id)
         return record is not None and feature not in record.features
 
     def lacks_jobs(self, node_id: NodeId) -> bool:
-        """Whether it is of release 0.1.0, or not Python: it makes no attempts, and reads reminders only as rows."""
+        """Return whether the node runs 0.1.0 or isn't Python, so makes no attempts and reads reminders only as rows."""
         return self.lacks(node_id, RUNS_JOBS)
 
     def lacks_steps(self, node_id: NodeId) -> bool:
-        """Whether it is of release 0.2.0 or earlier, which can't read a job that has steps."""
+        """Return whether the node runs 0.2.0 or earlier, which can't read a job that has steps."""
         return self.lacks(node_id, RUNS_STEPS)
 
     def lacks_replay(self, node_id: NodeId) -> bool:
-        """Whether it is of release 0.3.0 or earlier, which replays only results, and runs no clean-up."""
+        """Return whether the node runs 0.3.0 or earlier, which replays only results, and runs no clean-up."""
         return self.lacks(node_id, REPLAYS)
 
     def has_unindexed_writers(self) -> bool:
-        """Whether a member of release 0.4.0 or earlier has a store, to which it writes no tallies and summaries."""
+        """Return whether a member of 0.4.0 or earlier has a store, to which it writes no tallies and summaries."""
         older = (record for record in self._membership.live() if USER_INDEXES not in record.features)
         return any(feature.startswith(STORES_EVENTS) for record in older for feature in record.features)
 
     async def current_host(self, agent: AgentKey, feature: str) -> NodeId:
-        """The agent's home, or another host if that is of release 0.3.0 or earlier. Raises UnsupportedError."""
+        """Return the agent's home, or another host if the home runs 0.3.0 or earlier. Raises UnsupportedError."""
         agent_type = agent_type_of(agent)
         for host in (await self.home_of(agent), *self.hosts(agent_type)):
             if not self.lacks_replay(host):
@@ -186,35 +186,35 @@ class ClusterView:
         raise UnsupportedError(f"{feature} needs zmqagents 0.4.0 or later in a process that hosts {agent_type!r}")
 
     def can_take_over(self, agent: AgentKey, type_name: str) -> bool:
-        """Whether another process could continue a job with steps, whichever host becomes the agent's home."""
+        """Return whether another process could continue a job with steps, whichever host becomes the home."""
         agent_type = agent_type_of(agent)
         others = [host for host in self.hosts(agent_type) if host != self.own]
         is_capable = any(self.handles(agent_type, type_name, host) for host in others)
         return is_capable and not any(map(self.lacks_steps, others)) and self.pinned_at(agent) != self.own
 
     def lacks_long_polls(self, node_id: NodeId) -> bool:
-        """Whether it is of release 0.2.0 or earlier, which has to be polled for a job's progress."""
+        """Return whether the node runs 0.2.0 or earlier, which has to be polled for a job's progress."""
         return self.lacks(node_id, LONG_POLLS)
 
     def reads_backlogs(self, node_id: NodeId) -> bool:
-        """Whether it is a member that reads backlogs and a leader's batches, which release 0.2.0 doesn't."""
+        """Return whether the node is a member that reads backlogs and a leader's batches, which 0.2.0 doesn't."""
         return self.supports(node_id, BACKLOGS)
 
     def may_use_backlogs(self, agent_type: str) -> bool:
-        """Whether every host that runs the type's jobs reads backlogs."""
+        """Return whether every host that runs the type's jobs reads backlogs."""
         return all(self.reads_backlogs(host) or self.lacks_jobs(host) for host in self.claimants(agent_type))
 
     def needs_reminder_rows(self, agent_type: str) -> bool:
-        """Whether a host of the type reads reminders only as rows."""
+        """Return whether a host of the type reads reminders only as rows."""
         return any(self.lacks_jobs(host) and not self.is_quiet(host) for host in self.claimants(agent_type))
 
     def hosts_read_chunks(self, agent: AgentKey) -> bool:
-        """Whether every process that might load the agent's state can read it in chunks, which 0.1.0 can't."""
+        """Return whether every process that might load the agent's state can read it in chunks, which 0.1.0 can't."""
         older = (record for record in self._membership.live() if CHUNKED_STATES not in record.features)
         return not any(agent_type_of(agent) in record.types or agent in record.pinned for record in older)
 
     def unsupported(self, node_id: NodeId, agent: AgentKey) -> StateError:
-        """The error for a host that ``lacks_jobs``."""
+        """Return the error for a host that ``lacks_jobs``."""
         label = self.node.label(node_id)
         text = f"{label} hosts {agent!r} but can't run jobs: that takes zmqagents 0.2.0 or later, in Python"
         return StateError(f"{text}. Host the agent in such a process, or use send_message", peer=label, lacks_jobs=True)

@@ -76,7 +76,7 @@ class Deduplicator:
         *,
         is_first: bool,
     ) -> Outcome | None:
-        """The outcome of ``invoke``, or of an earlier duplicate, once the agent's state is committed.
+        """Return the outcome of ``invoke``, or of an earlier duplicate, once the agent's state is committed.
 
         ``is_first`` says that no duplicate can have run elsewhere. Returns None if a rollback has dropped the instance
         before the handler could start. Raises StateError.
@@ -107,7 +107,7 @@ class Deduplicator:
             ended.set()
 
     def _identity(self, message: Any, message_id: str) -> str | None:
-        """What all duplicates of the call have in common."""
+        """Return the identity that all duplicates of the call share, or None if it can't be serialized."""
         try:
             type_name, payload = self._payloads.fingerprint(message)
         except SerializationError:  # it has not left this process, and can't be distinguished from others
@@ -116,7 +116,7 @@ class Deduplicator:
         return f"{message_id} {digest}"
 
     def _first_identity(self, call: Delivery) -> str | None:
-        """For the retry of a reminder, the identity of its first attempt."""
+        """Return the identity of a retried reminder's first attempt, and None for any other call."""
         is_retried_reminder = call.deduplication_id not in (None, call.context.message_id)
         return self._identity(call.message, call.context.message_id) if is_retried_reminder else None
 
@@ -147,7 +147,7 @@ class Deduplicator:
     async def _invoke_or_roll_back(
         self, activation: Activation, call: Delivery, invoke: Invoke, contender_id: int
     ) -> Outcome:
-        """For a handler that has the agent's lock, and whose retry must find none of its changes."""
+        """Run a handler that holds the lock, and undo its changes if it is cut off or fails on a reminder."""
         try:
             others = await self._states.watch_others(activation, call.position, contender_id)
             try:
@@ -183,10 +183,13 @@ class Deduplicator:
 
 
 def _needs_no_commit(call: Delivery, outcome: Outcome) -> bool:
-    """Whether a rollback leaves the outcome true: it was this reminder's own, or the handler only read meanwhile."""
+    """Return whether the outcome holds despite a rollback: that was this reminder's own, or the handler only read."""
     return _is_failed_reminder(call, outcome) if call.other is None else call.other.has_left_no_changes
 
 
 def _is_failed_reminder(call: Delivery, outcome: Outcome) -> bool:
-    """Its retry has another identity, and so runs the handler again. That of a call gets the stored exception."""
+    """Return whether a reminder's handler has raised.
+
+    Its retry has another identity, and so runs the handler again. A call's retry gets the stored exception.
+    """
     return call.deduplication_id is not None and outcome.status is Status.RAISED

@@ -61,7 +61,7 @@ class Delivery(Struct, eq=False):
     redelivered: bool = False
     """Whether another process may have handled it."""
     deduplication_id: str | None = None
-    """Identifies the duplicates of a call, in place of its message id."""
+    """The id by which a call's duplicates are recognized, in place of its message id."""
     refusable: bool = True
     """Whether ``max_queued`` applies."""
     movable: bool = True
@@ -71,27 +71,27 @@ class Delivery(Struct, eq=False):
     defers_commit: bool = False
     """Whether the caller commits ``activation``, together with its own record of the outcome."""
     cancelled: bool = False
-    """Set by the caller to prevent the handler from starting."""
+    """Whether the caller has given up, which prevents the handler from starting."""
     started: bool = False
-    """Set by the dispatcher just before the handler is called."""
+    """Whether the dispatcher has called the handler, or is just about to."""
     activation: Activation | None = None
-    """Set by the dispatcher if the commit is deferred and the agent is persisted."""
+    """The activation of a persisted agent, set by the dispatcher if the commit is deferred."""
     user: User | None = None
     has_responded: bool = False
-    """Set by the dispatcher if the response has passed the intervention handlers before the commit."""
+    """Whether the dispatcher has passed the response through the intervention handlers before the commit."""
     other: OtherHandler | None = None
-    """Set by the dispatcher if the handler runs without the lock of a persisted agent."""
+    """The handler's tracking record, set by the dispatcher if it runs without the lock of a persisted agent."""
 
     def gate(self) -> Awaitable[None] | None:
-        """What to await last, once the message has its lock and slot. An exception refuses the message."""
+        """Return what to await last, once the message has its lock and slot. An exception refuses the message."""
         return None
 
     def observed(self, activation: Activation, invocation: Invocation) -> Awaitable[Outcome]:
-        """What to await in place of the handler of a persisted agent's job, which is about to run."""
+        """Return what to await in place of the handler of a persisted agent's job, which is about to run."""
         return invocation
 
     def position(self) -> int | None:
-        """For a job; see ``OtherChanges``."""
+        """Return a number that changes whenever a job's code runs, or None; see ``OtherChanges``."""
         return None
 
 
@@ -105,13 +105,13 @@ class Status(Enum):
     UNREADABLE = auto()
     """This process can't decode the message."""
     REFUSED = auto()
-    """It was not admitted: an intervention handler, a full queue, a deadlock, or its deadline."""
+    """The message was not admitted, because of an intervention handler, a full queue, a deadlock or its deadline."""
     NOT_ACTIVATED = auto()
     """The agent's factory or ``load_state`` raised, or its stored state is unreadable."""
     STORE_FAILED = auto()
     """The state could not be loaded or committed. The StateError says whether the handler ran."""
     INTERRUPTED = auto()
-    """Its task was cancelled, before or during the handler, or it was redirected to the agent's next host."""
+    """The task was cancelled, before or during the handler, or the message was redirected to the agent's next host."""
 
 
 class Outcome(Struct, frozen=True):
@@ -121,7 +121,7 @@ class Outcome(Struct, frozen=True):
     response: Any = None
     error: BaseException | None = None
     committed: bool = False
-    """For an event whose handler raised: whether its changes are persisted all the same, with its receipt."""
+    """Whether the changes of an event handler that raised are persisted all the same, with its receipt."""
 
 
 class UnhandledError(Exception):
@@ -160,19 +160,19 @@ _MAY_DENY = (UndeliverableException, CallTimeoutError, MessageTooLargeError, Run
 
 
 def mark_executed(error: BaseException) -> None:
-    """A handler has raised ``error``. If it reports on a nested call, it would mislead the handler's own caller."""
+    """Mark a handler's error as executed, since one from a nested call would mislead the handler's own caller."""
     if isinstance(error, (DeliveryError, *_MAY_DENY)):
         vars(error)["executed"] = True
 
 
 def denies_execution(error: BaseException) -> bool:
-    """Whether the error may say, by its class, attribute or text, that the call was not sent or did not run."""
+    """Return whether the error may say, by its class, attribute or text, that the call was not sent or did not run."""
     executed = getattr(error, "executed", None)
     return executed is False or (executed is None and isinstance(error, _MAY_DENY))
 
 
 def after_lost_attempt(lost: BaseException, error: BaseException, key: str) -> BaseException:
-    """The error of a call whose retry ended with ``error``; an earlier attempt ended with ``lost``."""
+    """Return the error of a call whose retry ended with ``error``; an earlier attempt ended with ``lost``."""
     if isinstance(error, CallTimeoutError):
         text = f"the deadline of a call to {key} passed during a retry. An earlier attempt may have run"
         return CallTimeoutError(f"{text}: {lost}", peer=error.peer)

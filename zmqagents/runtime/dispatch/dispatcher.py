@@ -209,7 +209,7 @@ class Dispatcher:
     def _invocation(
         self, identity: AgentId, handler: RunningHandler, delivery: Delivery, activation: Activation, agent: Agent
     ) -> Invoke:
-        """How to run a call or a reminder of a persisted agent."""
+        """Return the function that runs a call or a reminder of a persisted agent."""
         is_reminder = delivery.deduplication_id is not None
         if is_reminder and not rolls_back(type(agent)):  # an interruption still discards it
             return partial(self._invoke_repeatable, identity, handler, delivery, agent)
@@ -238,7 +238,7 @@ class Dispatcher:
     async def _invoke_and_respond(
         self, identity: AgentId, handler: RunningHandler, delivery: Delivery, activation: Activation
     ) -> Outcome:
-        """An intervention handler that rejects a reminder's response fails the attempt, so it precedes the commit."""
+        """Run a reminder's handler, and intercept its response before the commit: a rejection fails the attempt."""
         outcome = await self._invoke(activation.agent, identity, delivery.message, handler, delivery)
         if outcome.error is not None:
             return outcome
@@ -340,7 +340,7 @@ class Dispatcher:
 
 
 def _abandoned(identity: AgentId, delivery: Delivery) -> Outcome:
-    """The caller gave up before the handler started, such as during the activation. Raises if it has cancelled."""
+    """Refuse a call whose deadline passed before its handler started. Raises CancelledError if it was cancelled."""
     if delivery.cancelled:
         raise asyncio.CancelledError
     text = f"the deadline of a call to {identity} passed before its handler started"
@@ -355,5 +355,5 @@ def _unknown_type(key: AgentKey, type_name: str, content_type: str) -> Serializa
 
 
 def _failed(status: Status, error: BaseException) -> Outcome:
-    """An interruption can happen in any stage."""
+    """Return a failed outcome with this status, or INTERRUPTED, which can happen in any stage."""
     return Outcome(Status.INTERRUPTED if isinstance(error, (*STOPPED, RedirectedError)) else status, None, error)

@@ -29,7 +29,7 @@ MAX_EVENT_PAUSE_MS = 15_000
 
 
 class Work(Enum):
-    """What has failed: a column of the table."""
+    """The kind of message that has failed: a column of the table."""
 
     INBOX_EVENT = 0
     """An event in its agent's inbox, which retries it in place. If it fails there, the next two columns apply."""
@@ -40,7 +40,7 @@ class Work(Enum):
 
 
 class Cause(Enum):
-    """Why it has failed: a row of the table."""
+    """The reason for a failure: a row of the table."""
 
     RAISED = auto()
     """The handler raised, or exceeded ``attempt_timeout_s``."""
@@ -68,20 +68,20 @@ class Cause(Enum):
 
 
 class Action(Enum):
-    """What follows."""
+    """The reaction to a failure."""
 
     RETRY = "retry"
-    """Run it again. The failure counts towards a limit."""
+    """The message runs again, and the failure counts towards a limit."""
     WAIT = "wait"
-    """Run it again. The failure uses up no retry."""
+    """The message runs again, and the failure uses up no retry."""
     BLOCK = "block"
-    """Set it aside until a host can handle it."""
+    """The message is set aside until a host can handle it."""
     FAIL = "fail"
-    """It ends with its error, which goes to whoever awaits it, or else to the log."""
+    """The message ends with its error, which goes to whoever awaits it, or else to the log."""
     DEAD_LETTER = "dead letter"
-    """It ends, and is retained for an operator."""
+    """The message ends, and is retained for an operator."""
     DROP = "drop"
-    """It ends silently."""
+    """The message ends silently."""
 
 
 class RetryLimits(NamedTuple):
@@ -119,7 +119,7 @@ class Ruling(NamedTuple):
 
 
 def decide(work: Work, cause: Cause, history: History = History()) -> Ruling:  # noqa: B008 - it is immutable
-    """What follows this failure. Raises LookupError for a cause that this kind of work can't have."""
+    """Decide what follows a failure. Raises LookupError for a cause that this kind of work can't have."""
     rule = _TABLE[cause][work.value]
     if rule is None:
         raise LookupError(f"{cause.name} does not apply to {work.name}")
@@ -137,7 +137,7 @@ def _policy(history: History) -> Ruling:
 
 
 def _reminder(history: History) -> Ruling:
-    """Nobody awaits a reminder, so its last failure would go unnoticed."""
+    """Apply the retry policy, but end in a dead letter: nobody awaits a reminder, so its failure would go unnoticed."""
     decision = _policy(history)
     return Ruling(Action.DEAD_LETTER) if decision.action is Action.FAIL else decision
 
@@ -153,7 +153,7 @@ def _activation(history: History) -> Ruling:
 
 
 def _outage(history: History) -> Ruling:
-    """The first retry retains its place, so that a brief outage doesn't reorder an agent's jobs."""
+    """Wait out an outage. The first retry keeps its place, so that a brief outage doesn't reorder an agent's jobs."""
     if history.losses >= MAX_LOSSES:
         return _too_many_losses()
     if not history.earlier:
@@ -196,7 +196,7 @@ def _inbox_outage(history: History) -> Ruling:
 
 
 def _inbox_commit(history: History) -> Ruling:
-    """The first retry is immediate, since another handler's failure may have discarded the agent."""
+    """Retry a lost commit, at first without a pause, since another handler's failure may have discarded the agent."""
     if _commit(history).action is Action.DEAD_LETTER:
         return Ruling(Action.FAIL)
     if not history.earlier:
@@ -209,7 +209,7 @@ def _too_many_losses() -> Ruling:
 
 
 def _event_pause_ms(index: int, age_ms: int) -> int:
-    """A token doesn't count outages, so the event's age sets the backoff during one."""
+    """Return a stored event's backoff. A token doesn't count outages, so the event's age sets it during one."""
     pause_ms = EVENT_PAUSES_MS[min(index, len(EVENT_PAUSES_MS) - 1)]
     return max(pause_ms, min(age_ms // 4, MAX_EVENT_PAUSE_MS))
 

@@ -57,7 +57,7 @@ BROKEN_S = 60.0  # after the last retry, the agent's events get one attempt each
 MAX_BROKEN = 10_000
 
 DURABLE = "!"
-"""Ends the base of the token of an event that was published with ``durable=True``."""
+"""The suffix of a token's base for an event that was published with ``durable=True``."""
 
 _HANDLED = b"\x01"
 
@@ -70,12 +70,12 @@ class EventIdentity(NamedTuple):
     is_first: bool
     """Whether no duplicate can have reached the agent yet."""
     is_unique: bool = True
-    """False if the name derives from a message id, which other events may share."""
+    """Whether no other event has this name; False if it derives from a message id."""
     is_stored: bool = False
 
 
 def identity_of(token: str | None, stamp: Stamp | None, context: MessageContext, *, is_first: bool) -> EventIdentity:
-    """The best identity that an event has. ``is_first`` says that it was neither forwarded nor redelivered."""
+    """Return an event's best identity. ``is_first`` says that it was neither forwarded nor redelivered."""
     if token is not None:
         return EventIdentity(base_of(token), is_token=True, is_first=False, is_stored=is_stored(token))
     if stamp is not None:
@@ -85,17 +85,17 @@ def identity_of(token: str | None, stamp: Stamp | None, context: MessageContext,
 
 
 def base_of(token: str) -> str:
-    """A token without the suffix in which the copies of an event differ."""
+    """Return a token without the suffix in which the copies of an event differ."""
     return token.partition("#")[0]
 
 
 def is_stored(token: str | None) -> bool:
-    """Whether it is the token of a durable or outbox event, or of another that has come from the store."""
+    """Return whether it is the token of a durable or outbox event, or of another that has come from the store."""
     return token is not None and ("#" in token or token.endswith(DURABLE))
 
 
 def digest_of(*fields: str | int | None, payload: bytes = b"") -> str:
-    """The hash from which tokens and identities are derived."""
+    """Return the hash from which tokens and identities are derived."""
     digest = hashlib.blake2b(ascii(fields).encode(), digest_size=16)
     digest.update(payload)
     return digest.hexdigest()
@@ -121,7 +121,7 @@ class Receipts:
             await self._states.commit(activation, event.name, _HANDLED)
 
     async def find(self, activation: Activation, events: Sequence[EventIdentity]) -> set[str]:
-        """The names of the events that the agent has handled. Raises StoreError."""
+        """Return the names of the events that the agent has handled. Raises StoreError."""
         key = activation.key
         prefix = RECEIPT.of(activation.key)
         store = self._states.store
@@ -148,7 +148,7 @@ class _Entry(Struct, eq=False):
     outages: int = 0
     activation: Activation | None = None
     duplicates: asyncio.Event | None = None
-    """Set at its end, for duplicates that arrived meanwhile."""
+    """An asyncio event that is set when this entry ends, for duplicates that arrived meanwhile."""
 
 
 class _EventQueue(Struct, eq=False):
@@ -163,9 +163,9 @@ class _EventQueue(Struct, eq=False):
     stalled: bool = False
     failed_activations: int = 0
     outages: int = 0
-    """Set until the store accepts writes again: how many commits of one event it has failed."""
+    """The number of one event's commits that the store has failed; 0 once it accepts writes again."""
     pause_ms: int = 0
-    """Before the next batch, which repeats an event whose commit was lost."""
+    """The pause before the next batch, which repeats an event whose commit was lost."""
     initial_digest: int | None = None
     """The digest of a state that is not in the store yet."""
 
@@ -179,8 +179,8 @@ class _EventQueue(Struct, eq=False):
         return lost_commits >= ALONE_AFTER or (oldest.activation is not None and bool(oldest.activation.ended))
 
     def next_batch(self) -> list[tuple[_Entry, asyncio.Future[Agent | None]]]:
-        """The first waiting events, up to one that has to run alone; or that one."""
-        together = list(takewhile(lambda one: one[0].lost_commits < ALONE_AFTER, self.waiting[:BATCH]))
+        """Return the waiting events before the first that has to run alone, or that one if it is next."""
+        together = list(takewhile(lambda waiter: waiter[0].lost_commits < ALONE_AFTER, self.waiting[:BATCH]))
         return together or self.waiting[:1]
 
 
@@ -212,7 +212,7 @@ class Inbox:
         self.queues: dict[AgentKey, _EventQueue] = {}
 
     async def handle(self, key: AgentKey, event: EventIdentity, run: _Run, *, movable: bool = True) -> Outcome | None:
-        """The result of ``run`` once the state is committed; None if the agent has handled the event before.
+        """Return the result of ``run`` once the state is committed; None if the agent has handled the event before.
 
         Raises what creating the agent raises, or StateError if its state can't be saved although the store works.
         """
@@ -273,7 +273,7 @@ class Inbox:
     async def _count_lost_commit(
         self, queue: _EventQueue, entry: _Entry, activation: Activation, started_s: float
     ) -> bool:
-        """Returns whether the event runs again."""
+        """Count a failed commit, and return whether the event runs again."""
         entry.event = entry.event._replace(is_first=False)  # the commit may have been applied all the same
         if activation.replaced:
             entry.takeovers += 1
@@ -290,7 +290,7 @@ class Inbox:
         return decision.action is Action.RETRY
 
     async def _undo(self, entry: _Entry, digest: int | None) -> bool:
-        """Whether the failed handler leaves no trace in the persisted state, which had ``digest`` before it."""
+        """Roll a failed handler back if possible, and return whether the state is as before, when it had ``digest``."""
         activation = entry.activation
         if activation is None or activation.ended:
             return True
@@ -303,13 +303,13 @@ class Inbox:
 
     def _wait(self, key: AgentKey, queue: _EventQueue, entry: _Entry) -> asyncio.Future[Agent | None]:
         started: asyncio.Future[Agent | None] = asyncio.get_running_loop().create_future()
-        insort(queue.waiting, (entry, started), key=lambda one: one[0].rank)
+        insort(queue.waiting, (entry, started), key=lambda waiter: waiter[0].rank)
         if queue.task is None:
             queue.task = create_task(self._serve(key, queue))
         return started
 
     def is_needed(self, key: AgentKey) -> bool:
-        """Whether the agent's events go through ``handle``: it may be persisted, or earlier ones still wait."""
+        """Return whether the agent's events need ``handle``: it may be persisted, or earlier ones still wait."""
         return self._catalog.may_persist(key) or (key in self.queues and self.queues[key].task is not None)
 
     async def follow(self, key: AgentKey) -> None:
@@ -320,7 +320,7 @@ class Inbox:
             await queue.calls[-1][1]
 
     async def _serve(self, key: AgentKey, queue: _EventQueue) -> None:
-        """The queue's task: start batches until no event waits."""
+        """Start batches until no event waits. This is the queue's task."""
         pause_s = FIRST_PAUSE_S
         while queue.waiting:
             await _wait_for_handlers(queue)
@@ -333,7 +333,7 @@ class Inbox:
                 await self._start_batch(key, queue)
             except BaseException as error:  # noqa: BLE001 - whatever the factory or load_state() raises
                 raise_if_interrupted(error)
-                if any(isinstance(one, StoreError) and not one.is_permanent for one in (error, error.__cause__)):
+                if any(isinstance(cause, StoreError) and not cause.is_permanent for cause in (error, error.__cause__)):
                     await _stall(queue, pause_s)
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
                     if self._must_migrate(key):
@@ -347,7 +347,10 @@ class Inbox:
         _release_calls(queue)
 
     async def _require_writable(self, queue: _EventQueue) -> None:
-        """A full store still loads agents, so handlers would run in vain. It may also refuse only large writes."""
+        """Raise StoreError unless the store accepts writes, and back off after repeated outages.
+
+        A full store still loads agents, so handlers would run in vain. It may also refuse only large writes.
+        """
         await _stall(queue, 0)
         checks = self._write_checks
         async with self._checking:  # concurrent queues share one check
@@ -367,7 +370,7 @@ class Inbox:
         queue.outages = 0
 
     async def _pause_for_retry(self, key: AgentKey, queue: _EventQueue, error: BaseException) -> bool:
-        """Returns False, at once, if the failed activation is not to be retried."""
+        """Pause before retrying a failed activation. Returns False at once if it is not to be retried."""
         now_s = asyncio.get_running_loop().time()
         cause = cause_of(Status.NOT_ACTIVATED, error)
         decision = decide(Work.INBOX_EVENT, cause, History(queue.failed_activations))
@@ -382,8 +385,8 @@ class Inbox:
         return True
 
     async def _try_pause(self, queue: _EventQueue, pause_ms: int) -> bool:
-        """Returns False, at once, if ``may_retry`` forbids the pause, or if it would hold up too many events."""
-        if not self.may_retry() or sum(len(one.waiting) for one in (queue, *self._retrying)) > MAX_RETRYING:
+        """Pause the queue. Returns False at once if ``may_retry`` forbids that, or too many events would wait."""
+        if not self.may_retry() or sum(len(paused.waiting) for paused in (queue, *self._retrying)) > MAX_RETRYING:
             return False
         self._retrying.add(queue)
         try:
@@ -420,7 +423,7 @@ class Inbox:
         _release_calls(queue, queue.waiting[0][0].rank if queue.waiting else None)
 
     async def _activate(self, key: AgentKey, queue: _EventQueue) -> tuple[Agent, Activation | None]:
-        """The agent, and its activation if it is persisted. Raises what creating it raises."""
+        """Return the agent, and its activation if it is persisted. Raises what creating it raises."""
         before = self._catalog.states.get(key)
         agent = await self._catalog.get(key)
         activation = self._catalog.states.get(key)
@@ -437,14 +440,14 @@ class Inbox:
 
 
 async def _digest_of(agent: Agent) -> int | None:
-    """The digest of the agent's present state; None if ``save_state`` fails, which its next commit reports."""
+    """Return the digest of the agent's present state; None if ``save_state`` fails, which its next commit reports."""
     with suppress(Exception):
         return hash(await state_of(agent))
     return None
 
 
 async def _back_off(activation: Activation, takeovers: int, started_s: float) -> None:
-    """Another process has claimed the agent. If both retried at once, each would keep failing the other's commit."""
+    """Pause after another process has claimed the agent, or each would keep failing the other's commit."""
     took_s = max(asyncio.get_running_loop().time() - started_s, FIRST_PAUSE_S)
     jitter = crc32(str(activation.version).encode()) / (1 << 32)
     await asyncio.sleep(took_s * min(1 << takeovers, MAX_BACKOFF) * (1 + jitter) / 2)

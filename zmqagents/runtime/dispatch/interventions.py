@@ -51,20 +51,22 @@ class Interventions:
         return bool(self._handlers)
 
     def implementing(self, method: str) -> InterventionHandler | None:
-        """The first handler that overrides the method of AutoGen's default handler, which passes everything."""
+        """Return the first handler that overrides this pass-through method of AutoGen's default handler."""
         default = getattr(DefaultInterventionHandler, method)
-        return next((one for one in self._handlers if getattr(type(one), method, default) is not default), None)
+        return next(
+            (handler for handler in self._handlers if getattr(type(handler), method, default) is not default), None
+        )
 
     async def on_send(self, message: Any, context: MessageContext, recipient: AgentId) -> Any:
-        """The message to send, or DROPPED; raises what a handler raises."""
+        """Return the message to send, or DROPPED; raises what a handler raises."""
         return await self._run("on_send", message, message_context=context, recipient=recipient)
 
     async def on_publish(self, message: Any, context: MessageContext) -> Any:
-        """The message to publish, or DROPPED; raises what a handler raises."""
+        """Return the message to publish, or DROPPED; raises what a handler raises."""
         return await self._run("on_publish", message, message_context=context)
 
     async def on_response(self, message: Any, sender: AgentId, recipient: AgentId | None) -> Any:
-        """The response to give, or DROPPED; raises what a handler raises."""
+        """Return the response to give, or DROPPED; raises what a handler raises."""
         return await self._run("on_response", message, sender=sender, recipient=recipient)
 
     async def _run(self, name: str, message: Any, **arguments: Any) -> Any:
@@ -94,7 +96,7 @@ _UNDECIDED = object()
 
 
 class _Decision(Struct, weakref=True):
-    """What the handlers made of one event, for all its recipients in this process."""
+    """The handlers' decision on one event, for all its recipients in this process."""
 
     payload: object
     recipients: set[AgentKey] = field(default_factory=set)
@@ -118,7 +120,7 @@ class IncomingInterventions:
         self._decisions: WeakValueDictionary[tuple[object, ...], _Decision] = WeakValueDictionary()
 
     async def intercept(self, key: AgentKey, delivery: Delivery) -> Any:
-        """The message for the agent's handler. Raises what ``on_send`` raises, or MessageDroppedException."""
+        """Return the message for the agent's handler. Raises what ``on_send`` raises, or MessageDroppedException."""
         message = delivery.message
         context = delivery.context
         if not self.enabled:
@@ -133,7 +135,7 @@ class IncomingInterventions:
         return changed
 
     async def response(self, message: Any, sender: AgentId, recipient: AgentId | None) -> Any:
-        """The response for the caller. Raises what ``on_response`` raises, or MessageDroppedException."""
+        """Return the response for the caller. Raises what ``on_response`` raises, or MessageDroppedException."""
         if not self.enabled:
             return self._unseen("on_response", message)
         changed = await self._interventions.on_response(message, sender, recipient)
@@ -143,7 +145,7 @@ class IncomingInterventions:
         return changed
 
     async def _event(self, key: AgentKey, message: Any, context: MessageContext, payload: object) -> Any:
-        """``payload`` distinguishes events that share a message id."""
+        """Intercept an event once for all its recipients. ``payload`` distinguishes events that share a message id."""
         identity = context.message_id, context.topic_id, context.sender, type(message)
         decision = self._decisions.get(identity)
         if decision is None or key in decision.recipients or decision.payload != payload:

@@ -86,7 +86,7 @@ class Causality:
     # -- sending -----------------------------------------------------------------------------------------------
 
     def _ancestry(self) -> Ancestry | None:
-        """The ancestry of the handler that runs this task, or started it; None outside this runtime's handlers."""
+        """Return the ancestry of the handler that runs or started this task; None outside this runtime's handlers."""
         handler = running_handler()
         if handler is None or handler.chains is not self._node.agents.chains:
             return None
@@ -95,12 +95,12 @@ class Causality:
         return handler.ancestry
 
     def cause(self) -> CausalPast:
-        """The cause of a message that is sent now."""
+        """Return the cause of a message that is sent now."""
         ancestry = self._ancestry()
         return self._root if ancestry is None else ancestry.cause()
 
     def stamp(self, sender: AgentId | None, audience: bytes) -> Stamped:
-        """The cause and the stamp of an event that is published now."""
+        """Return the cause and the stamp of an event that is published now."""
         stamp = self._order.stamp(None if sender is None else agent_key(sender), audience)
         ancestry = self._ancestry()
         return self._root if ancestry is None else ancestry.publish(stamp), stamp
@@ -203,10 +203,10 @@ MAX_ROUND_S = 120.0  # a suspect that waits for a person must not hold up the ot
 
 
 class Clearance(NamedTuple):
-    """A suspect may start."""
+    """The permission for a suspect to start."""
 
     leave: Callable[[], None]
-    """To be called when it has ended, or only waits. It may be called repeatedly."""
+    """The function to call when the suspect has ended, or only waits. It may be called repeatedly."""
     group_size: int
     """How many suspects run in its group, if it has crashed twice; else 0."""
 

@@ -40,7 +40,7 @@ class DeadLetter:
     recipient: str
     """``type/key`` of the agent; empty if no agent but the sender was subscribed to the topic."""
     topic: str
-    """``type/source``."""
+    """The topic, as ``type/source``."""
     message_id: str
     type_name: str
     reason: str
@@ -60,13 +60,13 @@ class DeadLetters:
         self.count = 0
 
     def add_message(self, key: AgentKey, message: Any, context: MessageContext, reason: str) -> None:
-        """An event that was not serialized did not reach the agent ``key``."""
+        """Report that an event that was not serialized did not reach the agent ``key``."""
         topic = str(context.topic_id)
         type_name = type(message).__name__
         self._add(DeadLetter(key, topic, context.message_id, type_name, reason, *self._encoded(message)))
 
     def add_event(self, event: f.Event, reason: str) -> None:
-        """The event did not reach any of its recipients."""
+        """Report that an event reached none of its recipients."""
         topic = f"{event.topic_type}/{event.topic_source}"
         payload = bytes(event.payload) if self._hook else None
         for key in event.recipients:
@@ -87,12 +87,12 @@ class DeadLetters:
         reason: str | None,
         payload: tuple[str, bytes | None] = ("", None),
     ) -> None:
-        """A durable message, such as a job, was given up. Its kind stands in for a topic."""
+        """Report that a durable message, such as a job, was given up. Its kind stands in for a topic."""
         logger.error("%s %r of %r is a dead letter: %r", kind, message_id, key, reason)
         self._count(DeadLetter(key, f"({kind})", message_id, type_name, reason or "", *payload))
 
     def add_unsubscribed(self, topic: TopicId, message_id: str, message: Any) -> None:
-        """Nobody but the sender is subscribed to the topic. That is common, and no error."""
+        """Report an event that has no subscriber but its sender. That is common, and no error."""
         reason = "nobody is subscribed to its topic"
         type_name = type(message).__name__
         if self._is_news(topic.type, reason):
@@ -107,7 +107,7 @@ class DeadLetters:
         return "", None
 
     def _is_news(self, topic_type: str, reason: str) -> bool:
-        """Whether this reason has not been logged yet for topics of this type."""
+        """Remember this reason for the topic type, and return whether it is new."""
         if (topic_type, reason) in self._logged:
             return False
         if len(self._logged) >= MAX_LOGGED:

@@ -67,10 +67,10 @@ class Suspects:
         self._quarantined = Lanes()
         self._reports = reports
         self.waiting = 0
-        """While it is above 0, every event has to pass ``admit``, so that none overtakes a suspect."""
+        """The number of events in ``admit``. While there are any, all pass it, so that none overtakes a suspect."""
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handler of EVENT_STARTING."""
         return [EVENT_STARTING.served_by(self._count)]
 
     async def admit(
@@ -134,7 +134,7 @@ class _EventDelivery(Delivery, eq=False, kw_only=True):
     suspects: Suspects
     is_suspect: bool = False
     must_block: Callable[[], Awaitable[bool]] | None = None
-    """Set for a stored event that has no handler here."""
+    """The check whether to wait for another release, for a stored event that has no handler here."""
     leave_quarantine: Callable[[], None] | None = None
 
     def gate(self) -> Awaitable[None] | None:
@@ -183,7 +183,7 @@ class EventDelivery:
         self._topics: dict[tuple[str, str], TopicId] = {}
         self._rank = 0
         self.own_running = 0
-        """Handlers of this process's own events."""
+        """The number of running handlers of this process's own events."""
 
     def deliver(self, peer: NodeId, receipt: Receipt | None, event: f.Event) -> None:
         """Start the handlers of an event that has come from the node."""
@@ -203,7 +203,7 @@ class EventDelivery:
         self._tasks.spawn(self._handle(arrival, opened), copy_context())
 
     async def _handle(self, arrival: _Arrival, opened: Opened | None) -> None:
-        """An event is decoded in its task, not on arrival, so that a burst leaves few objects for the collector."""
+        """Decode and dispatch an event. Decoding on arrival would leave a burst's objects to the garbage collector."""
         task = self._tasks.current()
         frame = arrival.frame
         token = opened[-1] if frame is None else frame.token  # type: ignore[index]  # one of them is set
@@ -236,7 +236,7 @@ class EventDelivery:
             self._tasks.end(task)
 
     def _delivery_of(self, arrival: _Arrival, opened: Opened | None) -> _EventDelivery:
-        """Raises ValueError for an invalid topic or sender."""
+        """Return the dispatcher's input for an event. Raises ValueError for an invalid topic or sender."""
         frame: Any = arrival.frame
         payload = None if frame is None else (frame.type_name, frame.content_type, frame.payload)
         if opened is None:
@@ -267,7 +267,7 @@ class EventDelivery:
         return delivery
 
     def _block_if_unhandled(self, delivery: _EventDelivery, token: str) -> None:
-        """A stored event waits for a release that has a handler for it."""
+        """Make a stored event without a handler here wait for a release that has one."""
         if not is_stored(token):
             return
         key, frame = delivery.arrival.key, delivery.arrival.frame
@@ -325,7 +325,7 @@ class EventDelivery:
     async def _store_again(
         self, frame: f.Event, action: Action, cause: Cause, reason: str, error: BaseException
     ) -> None:
-        """A stored event is acknowledged only once it has a new record.
+        """Give a failed stored event a new record, which it needs before it is acknowledged.
 
         ``action`` is that of a first failure. The storage knows the event's history, and applies the limits.
         """
@@ -339,12 +339,12 @@ class EventDelivery:
             await self._dead_letter(frame, reason)
 
     async def _dead_letter(self, frame: f.Event, reason: str) -> None:
-        """The event is not acknowledged before its dead letter is stored."""
+        """Store the event as a dead letter, and wait for that write, which must precede the acknowledgement."""
         if writes := self._storage.give_up(frame, reason):
             await asyncio.wait(writes)
 
     def _cannot_leave(self, arrival: _Arrival, frame: f.Event | None, opened: Opened | None) -> None:
-        """This process is stopping, and no other can take the event."""
+        """Run an event that no other process can take during a stop, or give it up once handlers are cut off."""
         is_own = arrival.peer == self._node.node_id
         if not self._tasks.cut_off:
             self.own_running += is_own
@@ -360,7 +360,7 @@ class EventDelivery:
             self._dead_letters.add_message(arrival.key, opened[0], opened[1], reason)
 
     def _frame_of(self, arrival: _Arrival, opened: Opened | None) -> f.Event | None:
-        """The event for this recipient alone; None if it can't be serialized."""
+        """Return the event for this recipient alone; None if it can't be serialized."""
         if arrival.frame is not None:
             return replace(arrival.frame, recipients=[arrival.key])
         home = self._node.membership.get(self._node.directory.home(arrival.key) or b"")
@@ -378,14 +378,14 @@ class EventDelivery:
             return None
 
     def _context_of(self, event: f.Event) -> MessageContext:
-        """Raises ValueError for an invalid topic or sender."""
+        """Return an event's message context. Raises ValueError for an invalid topic or sender."""
         name = event.topic_type, event.topic_source
         topic = self._topics.get(name) or self._new_topic(*name)
         sender = agent_id(event.sender) if event.sender is not None else None
         return MessageContext(sender, topic, False, LazyToken(), event.message_id)
 
     def _new_topic(self, topic_type: str, source: str) -> TopicId:
-        """Topics are cached because AutoGen validates each new one slowly."""
+        """Create and cache a topic, because AutoGen validates each new one slowly."""
         if len(self._topics) >= MAX_CACHED_TOPICS:
             self._topics.clear()
         topic = self._topics[topic_type, source] = TopicId(topic_type, source)

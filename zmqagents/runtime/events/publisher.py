@@ -58,7 +58,7 @@ logger = logging.getLogger("zmqagents")
 class _Waiting(Struct):
     event: Event
     unsent: list[Event]
-    """Shared by the events of one message; it shrinks by one as each is sent."""
+    """A list that the events of one message share, and that shrinks by one as each is sent."""
     blocked: list[AgentKey]
     """The event's recipients, while it is set aside."""
 
@@ -75,11 +75,11 @@ class EventQueues:
         self._blocked: Counter[AgentKey] = Counter()
 
     def must_wait(self, node_id: NodeId, event: Event) -> bool:
-        """Whether the event has to go through ``send_in_order``."""
+        """Return whether the event has to go through ``send_in_order``."""
         return self._queues.must_wait(node_id, self._all) or self._goes_aside(node_id, event)
 
     async def send_in_order(self, events: list[tuple[NodeId, Event]]) -> None:
-        """Returns when the last event has been sent. If one fails, those that still wait are not sent either."""
+        """Send the events as their windows allow, and wait for the last. If one fails, the waiting ones aren't sent."""
         last: Sender = asyncio.get_running_loop().create_future()
         unsent = [event for _, event in events]
         for node_id, event in events:
@@ -221,7 +221,7 @@ class Publisher:
             await asyncio.sleep(0)
 
     def _send(self, events: list[tuple[NodeId, f.Event]]) -> list[tuple[NodeId, f.Event]]:
-        """Returns those whose receivers' windows are full, so that a stuck one does not delay the others."""
+        """Send the events, and return those whose windows are full, so that a stuck receiver delays no other."""
         late: list[tuple[NodeId, f.Event]] = []
         if self._queues.is_empty:
             events = self._node.publish(events)
@@ -238,21 +238,21 @@ class Publisher:
         return late
 
     def _publisher(self) -> RunningHandler | None:
-        """The running handler that publishes, if there is one."""
+        """Return the running handler that publishes, if there is one."""
         handler = running_handler()
         return (
             None if handler is None or handler.has_ended or handler.chains is not self._node.agents.chains else handler
         )
 
     def _needs_token(self, recipients: Recipients) -> bool:
-        """Whether a store can make use of a token, which costs a serialization and a hash."""
+        """Return whether a store can make use of a token, which costs a serialization and a hash."""
         handler = self._publisher()
         return handler is not None and (recipients.persisted or self._catalog.may_persist(handler.key))
 
     async def _protect(
         self, message: Any, context: MessageContext, recipients: Recipients, *, named: bool, durable: bool
     ) -> tuple[str, str | None, Accepted | None]:
-        """Returns the event's id and token; and stores it, if it is durable or its publisher is persisted."""
+        """Give the event its id and token, and store it if it is durable or its publisher is persisted."""
         handler = self._publisher()
         try:
             event = self._storable(message, context, recipients.reachable)
@@ -302,7 +302,7 @@ class Publisher:
     async def _publish_here(
         self, keys: list[AgentKey], message: Any, context: MessageContext, stamped: Stamped, token: str | None
     ) -> None:
-        """Returns when the handlers of these agents of this process are about to run."""
+        """Start the handlers of these local agents, waiting while too many are running."""
         carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
         if self._queues.must_wait(self._node.node_id, self._own_in_order):
             start = partial(copy_context().run, self._start_here, keys, (message, context, carrier, stamped, token))
@@ -327,7 +327,7 @@ class Publisher:
                 self._driver.perform()
 
     async def recipients(self, topic: TopicId) -> list[AgentKey]:
-        """The agents that an event on this topic would reach now."""
+        """Return the agents that an event on this topic would reach now."""
         check_topic(topic)
         self._refresh_record()
         found = await self._recipients.find(topic, None)
@@ -343,7 +343,7 @@ class Publisher:
         stamped: Stamped,
         token: str | None,
     ) -> list[tuple[NodeId, f.Event]]:
-        """One event for each place. It is serialized once for all that read it alike."""
+        """Return one frame for each place, serializing the message once for all that read it alike."""
         if not readers:
             return []
         sender_key = check_text("the sender's agent id", agent_key(sender)) if sender is not None else None

@@ -54,15 +54,15 @@ class Recipients(NamedTuple):
     keys: frozenset[AgentKey]
     here: list[AgentKey]
     elsewhere: list[tuple[NodeId, list[AgentKey]]]
-    """By node, in groups that fit into one event. Agents whose type has no host yet stand under NOWHERE."""
+    """The remote agents by node, in groups that fit into one event. Those without a host yet are under NOWHERE."""
     dead: list[tuple[AgentKey, str]]
     """Agents that can't be reached, and why."""
     readers: dict[type[Any], list[Readers]]
     """The remote recipients, cached by the class of the message."""
     audience: bytes
-    """All of them, for the event's stamp."""
+    """The recipients' fingerprints, for the event's stamp."""
     persisted: bool
-    """Whether any of them may be persisted, and so recognise a duplicate."""
+    """Whether any recipient may be persisted, and so recognise a duplicate."""
 
     @property
     def reachable(self) -> list[AgentKey]:
@@ -94,11 +94,11 @@ class RecipientFinder:
         self._matches: dict[tuple[str, str], tuple[int, list[AgentKey]]] = {}
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handler of MATCH."""
         return [MATCH.served_by(self._match)]
 
     def known(self, topic: TopicId, sender: AgentId | None) -> Recipients | None:
-        """The cached result of ``find``, if it is still valid."""
+        """Return the cached result of ``find``, if it is still valid."""
         found = self._found.get((topic.type, topic.source, None))
         versions = self._directory.version, self._locations.version, self._membership.changes  # as ``_versions``
         if found is None or found.versions != versions:
@@ -109,7 +109,7 @@ class RecipientFinder:
         return found if found is None or found.versions == self._versions() else None
 
     async def find(self, topic: TopicId, sender: AgentId | None) -> Recipients:
-        """All agents subscribed to the topic, except the sender. Raises SerializationError if it is invalid."""
+        """Return all agents subscribed to the topic, except the sender. Raises SerializationError if it is invalid."""
         check_text("the topic type", topic.type)
         check_text("the topic source", topic.source)
         keys = await self._subscribed(topic)
@@ -172,14 +172,14 @@ class RecipientFinder:
         return self._config.state is not None if hosted is None else hosted.store not in ("", IN_MEMORY)
 
     def without(self, recipients: Recipients, keys: Collection[AgentKey]) -> Recipients:
-        """The other recipients, where they are now."""
+        """Return the recipients except ``keys``, at their present locations."""
         if not keys and recipients.versions == self._versions():
             return recipients
         ordered = [*recipients.reachable, *(key for key, _ in recipients.dead)]
         return self._by_place([key for key in ordered if key not in keys])
 
     def readers(self, recipients: Recipients, message: Any) -> list[Readers]:
-        """The remote recipients, by how their processes read the message."""
+        """Return the remote recipients, by how their processes read the message."""
         found = recipients.readers.get(type(message))
         if found is None:
             found = self.grouped(recipients.elsewhere, message) if recipients.elsewhere else []
@@ -188,7 +188,7 @@ class RecipientFinder:
         return found
 
     def grouped(self, places: list[tuple[NodeId, list[AgentKey]]], message: Any) -> list[Readers]:
-        """The agents at ``places``, by how their processes read the message."""
+        """Return the agents at ``places``, by how their processes read the message."""
         name = self._payloads.name_of_message(message)
         found: dict[tuple[str, ...], Readers] = {}
         for place in places:
@@ -208,7 +208,7 @@ class RecipientFinder:
         return keys
 
     async def _matched(self, topic: TopicId) -> list[AgentKey]:
-        """The matches of custom subscriptions, which only the processes that have added them can evaluate."""
+        """Return the matches of custom subscriptions, which only the processes that added them can evaluate."""
         version = self._directory.version
         known = self._matches.get((topic.type, topic.source))
         if known is not None and known[0] == version:
@@ -228,7 +228,7 @@ class RecipientFinder:
         return keys
 
     async def _ask(self, owner: NodeId, topic: TopicId) -> list[AgentKey] | None:
-        """The matches of one process's subscriptions. None, and a line in the log, if it can't be asked now."""
+        """Return the matches of one process's subscriptions. Logs and returns None if it can't be asked now."""
         timeout_s = self._config.call_timeout_s or self._config.send_timeout_s
         keys = await self._operations.try_ask(owner, MATCH, (topic.type, topic.source), timeout_s=timeout_s)
         if not isinstance(keys, NoResponse):

@@ -31,7 +31,7 @@ class Accepted(NamedTuple):
     parked: Collection[AgentKey]
     """The recipients that get it from the store, later. The publisher sends it to the others."""
     withdraw: Callable[[], None]
-    """To be called if sending fails."""
+    """The function to call if sending fails."""
 
 
 class EventStorage(Protocol):
@@ -46,22 +46,22 @@ class EventStorage(Protocol):
         """Store an event that has a token: with the next commit of ``publisher``, or now if that is None."""
 
     async def count_attempt(self, event: Event) -> None:
-        """A suspect is about to be handled: write that to its records, if this process holds any."""
+        """Count a suspect's imminent attempt in its records, if this process holds any."""
 
     def finished(self, token: str, recipient: AgentKey) -> None:
-        """The recipient has handled the event."""
+        """Note that the recipient has handled the event."""
 
     def is_stored(self, event: Event) -> bool:
-        """Whether ``give_up`` would leave this event for one recipient in the store."""
+        """Return whether ``give_up`` would leave this event for one recipient in the store."""
 
     def give_up(self, event: Event, reason: str, *, may_wait: bool = False) -> list[asyncio.Task[Any]]:
         """Make it a dead letter; or, if it ``may_wait``, leave it in the store. Returns the tasks that write it."""
 
     def is_unhandled(self, recipient: AgentKey, type_name: str) -> bool:
-        """Whether this process has no handler for the class."""
+        """Return whether this process has no handler for the class."""
 
     async def must_block(self, recipient: AgentKey, type_name: str, token: str) -> bool:
-        """Whether a stored event that ``is_unhandled`` waits for another release. Waits out an outage."""
+        """Return whether a stored event that ``is_unhandled`` waits for another release. Waits out an outage."""
 
     async def block(self, event: Event, error: StateVersionError | None) -> None:
         """Store an event for one recipient until a host can handle it, or as a dead letter if it is overdue."""
@@ -88,14 +88,14 @@ __all__ = [
 ]
 
 OUTBOX = "#o"
-"""Ends the token of an event that is stored with its publisher's state."""
+"""The suffix of the token of an event that is stored with its publisher's state."""
 
 _HISTORY = re.compile(r"[^#]*#([0-9a-f]{1,13})\.(b|[0-9])\.")
 
 current_step: ContextVar[str] = ContextVar("zmqagents_step_path", default="")
-"""Equal events are counted within their step, since a replay skips those of the steps that it doesn't run."""
+"""The running step's path. Equal events are counted per step, since a replay skips those of finished steps."""
 step_prefix: ContextVar[Callable[[], str]] = ContextVar("zmqagents_step_prefix", default=str)
-"""Returns what precedes the names of outermost steps, for a framework whose own replay skips finished parts."""
+"""A function that returns the prefix of outermost steps, for a framework whose own replay skips finished parts."""
 
 _idempotent_messages = cache(idempotent_messages)
 
@@ -110,30 +110,30 @@ class EventHistory(NamedTuple):
 
     @classmethod
     def of(cls, token: str | None) -> EventHistory:
-        """The history in a token."""
+        """Return the history in a token."""
         found = _HISTORY.match(token or "")
         if found is None:
             return cls()
         return cls(int(found[1], 16), was_blocked=True) if found[2] == "b" else cls(int(found[1], 16), int(found[2]))
 
     def token(self, earlier: str) -> str:
-        """The token of the next delivery. It has the same receipt, but is no duplicate of the earlier one."""
+        """Return the next delivery's token. It has the same receipt, but is no duplicate of the earlier one."""
         count = "b" if self.was_blocked else self.failures
         return f"{base_of(earlier)}#{self.first_us:x}.{count}.{environment.current.token_hex(4)}"
 
 
 def new_token() -> str:
-    """A token that no other event has."""
+    """Return a token that no other event has."""
     return environment.current.token_hex(16)
 
 
 def named_token(event: Event) -> str:
-    """The token of an event that its message id identifies."""
+    """Return the token of an event that its message id identifies."""
     return digest_of(event.message_id, _content(event))
 
 
 def derived_token(handler: RunningHandler, event: Event, cls: type[Any] | None, payloads: PayloadRegistry) -> str:
-    """The token of a handler's n-th event with this content, which is the same in each of its attempts."""
+    """Return the token of a handler's n-th event with this content, which is the same in each of its attempts."""
     if handler.published is None:
         handler.published = _seed(handler, cls or object, payloads), Counter()
     seed, counts = handler.published
@@ -145,17 +145,20 @@ def derived_token(handler: RunningHandler, event: Event, cls: type[Any] | None, 
 
 
 def revived(token: str) -> str:
-    """The token of a retried dead letter. It has the same receipt, but is no duplicate of the failed delivery."""
+    """Return a retried dead letter's token. It has the same receipt, but is no duplicate of the failed delivery."""
     return f"{base_of(token)}#{environment.current.token_hex(4)}"
 
 
 def message_id_of(token: str) -> str:
-    """A UUID as ``MessageIds`` makes them."""
+    """Format a token as a UUID like those of ``MessageIds``."""
     return f"{token[:8]}-{token[8:12]}-8{token[13:16]}-8{token[17:20]}-{token[20:32]}"
 
 
 def _seed(handler: RunningHandler, cls: Any, payloads: PayloadRegistry) -> str:
-    """Identifies the message being handled. Random for a call that nobody repeats, whose id may have been passed on."""
+    """Return the identity of the message being handled.
+
+    It is random for a call that nobody repeats, whose id may have been passed on.
+    """
     context = handler.context
     message = handler.message
     if context is None:

@@ -37,7 +37,7 @@ class Subscriptions:
     def __init__(self) -> None:
         self._entries: dict[str, SubscriptionEntry] = {}
         self._told: Mapping[str, SubscriptionEntry] = {}
-        """The same, as published in the record."""
+        """The entries as published in the record."""
         self._known: dict[SubscriptionEntry, set[str]] = {}
         self._opaque: dict[str, Subscription] = {}
         self.owned: dict[str, AgentKey] = {}
@@ -46,7 +46,7 @@ class Subscriptions:
         """The owned subscriptions that have come from another process."""
 
     def add(self, subscription: Subscription, owner: AgentKey | None = None) -> None:
-        """Raises ValueError, as AutoGen does, if an equal one was added here. ``owner`` is the agent that adds it.
+        """Add a subscription for the agent ``owner``. Raises ValueError, as AutoGen does, if an equal one is here.
 
         An agent that subscribes again after a move replaces the subscription that has followed it.
         """
@@ -82,7 +82,7 @@ class Subscriptions:
             self.owned[identity] = owner
 
     def remove(self, identity: str) -> None:
-        """Raises ValueError, as AutoGen does, if there is none with that id."""
+        """Remove a subscription. Raises ValueError, as AutoGen does, if there is none with that id."""
         check("id", identity, str, "the id of the subscription")
         entry = self._entries.pop(identity, None)
         if entry is None:
@@ -96,11 +96,11 @@ class Subscriptions:
                 del self._known[entry]
 
     def entries(self) -> Mapping[str, SubscriptionEntry]:
-        """Their form in the record, by id. The mapping returned before is not changed."""
+        """Return the subscriptions' entries in the record, by id. A returned mapping never changes."""
         return self._told
 
     def match(self, topic: TopicId) -> list[AgentKey]:
-        """The agents that custom subscriptions send a topic to, each once.
+        """Return the agents that custom subscriptions send a topic to, each once.
 
         A subscription that raises is logged and skipped: the publisher, perhaps in another process, can't do
         anything about it.
@@ -168,7 +168,7 @@ class SubscriptionHandoff:
         self._handing_over: asyncio.Task[None] | None = None
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handlers of SUBSCRIBE and UNSUBSCRIBE."""
         return [SUBSCRIBE.served_by(self._adopt), UNSUBSCRIBE.served_by(self._unsubscribe)]
 
     # -- handing over ------------------------------------------------------------------------------------------
@@ -219,7 +219,7 @@ class SubscriptionHandoff:
         return True
 
     def log_lost(self) -> None:
-        """This process leaves now: warn of subscriptions that end although the agents that added them live on."""
+        """Warn of subscriptions that end with this process, although the agents that added them live on."""
         entries = self._subscriptions.entries()
         directory = self._node.directory
         lost = [
@@ -243,7 +243,9 @@ class SubscriptionHandoff:
         asked = {self._node.node_id}
         while not await self._remove_owned(identity):  # it may arrive here while another process is asked
             members = self._node.membership.live()
-            holder = next((one for one in members if one.node_id not in asked and identity in one.subscriptions), None)
+            holder = next(
+                (peer for peer in members if peer.node_id not in asked and identity in peer.subscriptions), None
+            )
             # An agent that has left may unsubscribe in close(): that must not end what its next instance has added.
             was_ours = identity in self._handed_over
             if holder is None:
