@@ -24,12 +24,21 @@ from uuid import UUID
 
 from langchain_core.callbacks import AsyncCallbackHandler
 from langgraph.errors import GraphBubbleUp, ParentCommand
+from typing_extensions import assert_never
 
 from zmqagents._secrets import redacted
 from zmqagents._tasks import create_task, setting
 from zmqagents._text import abridged, printable
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
-from zmqagents.conversations.messages import ConversationPart, EmittedPart, ReasoningDelta, TextEdit, TurnPart
+from zmqagents.conversations.messages import (
+    ConversationPart,
+    CustomEvent,
+    EmittedPart,
+    ReasoningDelta,
+    TextDelta,
+    TextEdit,
+    TurnPart,
+)
 from zmqagents.conversations.replay.notes import warn_of_unread_refusal
 from zmqagents.errors import MessageTooLargeError
 from zmqagents.langgraph.context import ContextLog, paths_in
@@ -531,8 +540,10 @@ def _stored_parts(parts: list[EmittedPart]) -> dict[str, Any]:
     for index, part in enumerate(parts):
         if isinstance(part, ReasoningDelta | TextEdit):
             stored.setdefault("inserted_parts", []).append([index, type(part).__name__, vars(part)])
-        else:
+        elif isinstance(part, TextDelta | ToolCall | ToolResult | CustomEvent):
             stored["parts"].append(_stored_part(part))
+        else:
+            assert_never(part)
     return stored
 
 

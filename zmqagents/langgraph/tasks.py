@@ -17,9 +17,18 @@ from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.pregel import Pregel
+from typing_extensions import assert_never
 
 from zmqagents._tasks import setting
-from zmqagents.conversations.messages import EmittedPart, ReasoningDelta, TextDelta
+from zmqagents.conversations.messages import (
+    CustomEvent,
+    EmittedPart,
+    ReasoningDelta,
+    TextDelta,
+    TextEdit,
+    ToolCall,
+    ToolResult,
+)
 from zmqagents.conversations.turn import digest_of
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.branches import RunTree, is_spawned_by_application
@@ -51,14 +60,17 @@ class TaskParts:
 
     def add(self, part: EmittedPart, model_call: UUID | None) -> None:
         """Add a part. The tokens of one ``model_call`` are joined, even if another call's arrive between them."""
-        if model_call is None or not isinstance(part, TextDelta | ReasoningDelta):
+        if model_call is not None and isinstance(part, TextDelta | ReasoningDelta):
+            if (text := self._open.get(model_call)) is not None and type(text.first) is type(part):
+                text.tokens.append(part.text)
+            else:
+                text = self._open[model_call] = _Text([part.text], part)
+                self._parts.append(text)
+        elif isinstance(part, TextDelta | ReasoningDelta | TextEdit | ToolCall | ToolResult | CustomEvent):
             self._open.clear()  # later tokens must not join text before this part
             self._parts.append(part)
-        elif (text := self._open.get(model_call)) is not None and type(text.first) is type(part):
-            text.tokens.append(part.text)
         else:
-            text = self._open[model_call] = _Text([part.text], part)
-            self._parts.append(text)
+            assert_never(part)
 
     def joined(self) -> list[EmittedPart]:
         """Return the parts so far, with the tokens of each model call joined into one text."""
