@@ -183,7 +183,7 @@ class RemoteAgent(StreamedAgent):
     ) -> AsyncIterator[AgentResponseUpdate]:
         message: FrameworkTurn | FrameworkTask = turn
         session = asked.session
-        agent = self._slot_of(asked.session)
+        agent = self._slot(uuid.uuid4().hex if session is None else session.session_id)
         if self.conversation:
             message = FrameworkTask(self._turn_id, is_job=False, turn=turn)
             session = None
@@ -200,9 +200,6 @@ class RemoteAgent(StreamedAgent):
         responses.append(
             self._response(answer, session, sent, asked.arguments.get("options", {}).get("response_format"))
         )
-
-    def _slot_of(self, session: AgentSession | None) -> AgentId:
-        return self._slot(uuid.uuid4().hex if session is None else session.session_id)
 
     def _slot(self, text: str) -> AgentId:
         return AgentId(agent_type(self._remote_name), str(zlib.crc32(text.encode()) % SLOTS))

@@ -98,7 +98,7 @@ def invalid_answers(
         callers.append(finished.pop(0))
 
     def is_last_answer(entry: Entry) -> bool:
-        return entry["calls"] == ["model"] and entry["record"]["id"] == finished[0]["record"]["id"]
+        return bool(entry["calls"] == ["model"] and entry["record"]["id"] == finished[0]["record"]["id"])
 
     answers = list(takewhile(is_last_answer, finished))
     texts = [part["part"].get("text", "").strip() for entry in answers for part in entry["parts"]]

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import uuid
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any
 
@@ -23,11 +22,9 @@ MAX_RESULT_CHARS = 20_000  # the call's step has all of it
 _enclosing_id: ContextVar[str] = ContextVar("zmqagents_pydantic_ai_enclosing_call", default="")
 
 
-@contextmanager
-def within(call: ToolCallPart) -> Iterator[None]:
+def within(call: ToolCallPart) -> AbstractContextManager[None]:
     """Attribute the delegates' calls in the block to this tool call of the hosted agent."""
-    with setting(_enclosing_id, call.tool_call_id):
-        yield
+    return setting(_enclosing_id, call.tool_call_id)
 
 
 async def log_call(turn: TurnContext, call: ToolCallPart, result: ToolResult) -> None:

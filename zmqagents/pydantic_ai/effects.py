@@ -20,6 +20,7 @@ from pydantic_ai import RunContext, RunUsage
 from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.messages import AgentStreamEvent
 
+from zmqagents._tasks import setting
 from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.values import pack, unpack
 from zmqagents.pydantic_ai.compat import REPLAYED_MEMBERS, UNREPLAYABLE_MEMBERS, PendingMessage, publish
@@ -62,15 +63,13 @@ def is_in_call() -> bool:
 def observing(ctx: RunContext[Any], watcher: DepsWatcher) -> Iterator[RunEffects]:
     """Collect the effects of the block. They are complete unless it raises."""
     effects, messages = RunEffects(ctx, _running.get()), list(ctx.messages)
-    previous = _running.set(effects)
     watcher.begin()
     try:
-        with _observing_usage(ctx.usage):
+        with setting(_running, effects), _observing_usage(ctx.usage):
             yield effects
         effects.changes = watcher.take_changes()
     finally:
         watcher.end()
-        _running.reset(previous)
     if list(map(id, messages)) != list(map(id, ctx.messages[:])):
         effects.obstacle = "it changes ctx.messages"
 

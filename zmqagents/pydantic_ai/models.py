@@ -149,13 +149,17 @@ class _ShownStream:
         return event
 
 
-class _StreamingModel(WrapperModel):
-    """Answers an ordinary request by reading a stream."""
+class _ModelWithText(WrapperModel):
+    """A wrapper that serves one request, and has that request's text."""
 
     def __init__(self, wrapped: Model, text: _Text, *, wants_stream: bool) -> None:
         super().__init__(wrapped)
         self._text = text
         self._wants_stream = wants_stream
+
+
+class _StreamingModel(_ModelWithText):
+    """Answers an ordinary request by reading a stream."""
 
     async def request(self, messages: Any, model_settings: Any, model_request_parameters: Any) -> ModelResponse:
         request, calls = (messages, model_settings, model_request_parameters), self._text.calls
@@ -186,13 +190,8 @@ class _StreamingModel(WrapperModel):
         return not self._text.calls.turn.is_streaming and _can_stream(self.wrapped) and may_require_stream(error)
 
 
-class _Member(WrapperModel):
+class _Member(_ModelWithText):
     """A member of a ``FallbackModel``. Its request is a step of its own, which a retry needn't pay for again."""
-
-    def __init__(self, wrapped: Model, text: _Text, *, wants_stream: bool) -> None:
-        super().__init__(wrapped)
-        self._text = text
-        self._wants_stream = wants_stream
 
     async def request(self, messages: Any, model_settings: Any, model_request_parameters: Any) -> ModelResponse:
         own = _Text(self._text.calls)
