@@ -78,18 +78,14 @@ class Chore(NamedTuple):
     """The time from the end of one run to the start of the next."""
     run: Callable[[], Awaitable[None]]
     is_responsible: Callable[[], bool] = lambda: True
-    """A function that returns whether this process should run the chore now. If not, the run is skipped."""
+    """A check of whether this process should run the chore now."""
     first_delay_s: float = 0.0
     min_pause_s: float = 0.0
     """The minimum time between two runs, however often the chore is woken."""
 
 
 class Housekeeper:
-    """Runs periodic maintenance functions, called *chores*.
-
-    Each chore has its own asyncio task, so no chore delays another. If a chore raises StoreError, the error is passed
-    to the ``warn`` callback.
-    """
+    """Runs each chore in its own task, so that none delays another. Passes any StoreError to ``warn``."""
 
     def __init__(self, tasks: Tasks, warn: Callable[[Exception], None]) -> None:
         self._tasks = tasks
@@ -107,10 +103,7 @@ class Housekeeper:
             self._tasks.spawn(self._repeat(chore, self._woken[chore.name]), self._tasks.context)
 
     def wake(self, name: str) -> None:
-        """Run the named chore now, without waiting for its interval to end.
-
-        If the chore is already running, it runs once more afterwards.
-        """
+        """Run the named chore now, or once more if it is already running."""
         if name in self._woken:
             self._woken[name].set()
 
@@ -155,10 +148,7 @@ COUNTED_PER_MS = 5  # records; paces the counting of long queues, which takes th
 
 
 class _Depth(NamedTuple):
-    """A cached count of one agent type's due messages in the whole cluster.
-
-    It also holds the due time of the oldest such message.
-    """
+    """A cached count of an agent type's due messages in the whole cluster."""
 
     length: int = 0
     oldest_due_ms: int | None = None
@@ -168,8 +158,7 @@ class _Depth(NamedTuple):
 class Sweeper:
     """Polls the store to find due messages, apply operators' changes, purge expired records and measure queues.
 
-    Each poll is a *sweep*. On an idle host a sweep costs one query, and every sixth sweep costs two. The cost of these
-    queries doesn't grow with the amount of stored data.
+    On an idle host, a poll (*sweep*) costs one query and every sixth costs two, however much is stored.
     """
 
     def __init__(self, housekeeper: Housekeeper, scheduler: Scheduler, executor: Executor) -> None:
@@ -185,17 +174,13 @@ class Sweeper:
         self._count_blocked_at_ms = 0.0
 
     def start(self, agent_types: list[str]) -> None:
-        """Set the agent types whose queues are polled, and start polling if it has not started yet."""
+        """Start polling, or change which agent types are polled."""
         self._types = agent_types
         self._depths = {name: depth for name, depth in self._depths.items() if name in agent_types}
         self._housekeeper.add(Chore("sweep", self._limits.sweep_s, self._sweep))
 
     async def _sweep(self) -> None:
-        """Poll the store once for due messages, operators' changes and expired records.
-
-        One query reads the earliest due time of every stored queue. Those times decide whether this method starts
-        loading messages, counting messages or deleting expired records.
-        """
+        """Read every queue's earliest due time in one query, and start loading, counting or purging as needed."""
         queues = self._scheduler.queues()
         now_ms = self._records.clock.now_ms()
         horizon_ms = now_ms + self._limits.lookahead_ms
@@ -229,12 +214,7 @@ class Sweeper:
             self._depths[agent_type] = _Depth()
 
     def _must_purge(self, oldest_ms: dict[str, int | None], now_ms: int) -> bool:
-        """Return True if this process should delete expired records now.
-
-        ``oldest_ms`` maps each queue's name to its earliest due time. Each agent type has one designated host, its
-        *leader*. Leaders delete records promptly. Other hosts wait ``OVERDUE_MS`` longer, so they step in only if the
-        leaders are stuck.
-        """
+        """Return whether to purge now. Non-leaders wait ``OVERDUE_MS``, and so step in only for stuck leaders."""
         is_leader = any(map(self._scheduler.is_leader, self._types))
         # The delay keeps hosts from competing for the same records.
         until_ms = now_ms if is_leader else now_ms - OVERDUE_MS
@@ -249,11 +229,7 @@ class Sweeper:
             await gather_all(purge(self._records.store, queue, now_ms) for queue in queues)
 
     async def _read_notices(self, queues: list[DueQueue]) -> None:
-        """Read the store's change notices, and bring this process's schedule up to date.
-
-        An external tool, such as the command line, writes a *notice* when it changes a stored message. This method
-        cancels any outdated attempt at that message, and makes the affected ``queues`` reread the store.
-        """
+        """Update the schedule from the notices that tools such as the CLI write when they change a message."""
         changed_ms: dict[str, int] = {}
         async for page in self._records.in_queue(NOTICES.name):
             for outdated in page:
@@ -269,11 +245,8 @@ class Sweeper:
     async def _inspect(self, queue: DueQueue, backlogs: Backlogs | None) -> None:
         """Update the cached count of an agent type's due messages, and discover its backlogs.
 
-        ``queue`` is the type's in-memory schedule. A backlog is a separate stored queue of one agent's unstarted jobs.
-        ``backlogs`` reads those stored queues, and is None if the type has none.
-
-        Normally each backlog is registered with ``queue``. If some host is too old to read backlogs, the jobs are
-        instead moved back to the type's main queue in the store.
+        ``backlogs`` is None if the type has none. If a host is too old to read them, their jobs return to the main
+        queue.
         """
         agent_type = queue.agent_type
         names = [queue_of(agent_type)]
@@ -300,11 +273,7 @@ class Sweeper:
         self._count_blocked_at_ms = self._records.clock.now_ms() + pause_ms
 
     def backlogs(self) -> list[Backlog]:
-        """Return queue statistics for each agent type that this process hosts.
-
-        Each ``Backlog`` has the latest counts of a whole type's due messages and blocked messages. A message is
-        *blocked* if no current host can handle it.
-        """
+        """Return the latest counts of due and blocked messages for each hosted agent type."""
         found: dict[str, Backlog] = {}
         for agent_type in self._types:
             backlog = found.setdefault(without_uuids(agent_type), Backlog(without_uuids(agent_type)))
@@ -325,14 +294,10 @@ EVENT_EXPIRY_S = 60.0  # also the delay after a start, so that recovered events 
 
 
 class EventUpkeep:
-    """Runs the periodic maintenance of stored events and of messages that wait for a host (SPEC.md section 8.5).
+    """Maintains stored events, and messages that wait for a host (SPEC.md section 8.5).
 
-    The maintenance has four duties. It stores each member's subscriptions and handled message classes. It recovers
-    events that lost members were delivering. It requeues waiting messages once a host can handle them. It expires old
-    events.
-
-    One member also does this work on behalf of all members without store access. That member has the lowest id among
-    the members with store access.
+    It stores subscriptions and handled classes, recovers lost members' events, requeues blocked messages and expires
+    old events. Of the members with the store, the lowest id also does this for those without.
     """
 
     def __init__(
@@ -359,10 +324,7 @@ class EventUpkeep:
         self._has_lost_member = False
 
     async def start(self) -> None:
-        """Load the stored subscriptions, and start the periodic maintenance of stored events.
-
-        Call this before this process publishes any event. Raises StoreError.
-        """
+        """Load the stored subscriptions and start the chores, before any event is published. Raises StoreError."""
         await self._subscribers.load(self._records.store)
         expiry_s = max(min(EVENT_EXPIRY_S, self._retention_ms / 1_000), UPKEEP_S)
         for chore in (
@@ -373,20 +335,13 @@ class EventUpkeep:
             self._housekeeper.add(chore)
 
     async def save(self) -> None:
-        """Write this process's subscriptions and handled message classes to the store.
-
-        Call this when the process stops. Store errors are ignored.
-        """
+        """Store this process's subscriptions and handled classes at shutdown, ignoring store errors."""
         with suppress(StoreError):
             await self._subscribers.save(self._records.store)
             await self._announcements.save(self._records.store, [self._view.node.record])
 
     def wake(self, *, has_lost_member: bool = False) -> None:
-        """Run the maintenance of stored events soon, without waiting for its interval to end.
-
-        Call this when hosts or subscriptions have changed. If ``has_lost_member`` is True, the run also looks for
-        events that a departed member was delivering.
-        """
+        """Run the upkeep soon, because hosts or subscriptions have changed."""
         self._has_lost_member |= has_lost_member
         self._housekeeper.wake("upkeep")
 
@@ -395,32 +350,19 @@ class EventUpkeep:
         return min(self._events.members(), default=None) == self._view.own
 
     def _represented(self) -> list[Record]:
-        """Return the members that rely on this process to maintain their stored events.
-
-        Those members have no store access. Among the members with store access, the one with the lowest id acts for all
-        of them. In every other process, the list is empty.
-        """
+        """Return the members without store access whose stored events this process maintains."""
         with_store = self._events.members()
-        return [one for one in self._view.members() if one.node_id not in with_store] if self._is_first() else []
+        return [peer for peer in self._view.members() if peer.node_id not in with_store] if self._is_first() else []
 
     def _own_types(self) -> set[str]:
-        """Return the agent types whose blocked messages this process is responsible for.
-
-        A *blocked* message waits for a host that can handle it, and must then be requeued. One designated host per
-        type, the *leader*, does that. The result has the types that this process leads. It also has the types for which
-        this process stands in for a leader without store access.
-        """
+        """Return the agent types whose blocked messages this process requeues, as leader or as its substitute."""
         others = self._events.members() - {self._view.own}
         hosts = [self._view.node.record, *self._represented()]
         led = {name for host in hosts for name in hosted_types(host) if self._view.leader(name) not in others}
         return {name for name in led if not self._view.is_foreign(name)}
 
     async def _keep_up(self) -> None:
-        """Run one round of the maintenance of stored events and subscriptions.
-
-        A round renews the stored subscriptions, requeues the messages for which a suitable host has appeared, and looks
-        for due events that no process is delivering.
-        """
+        """Renew stored subscriptions, requeue messages that now have a host, and find undelivered events."""
         has_lost_member = self._has_lost_member
         self._has_lost_member = False
         own = self._view.node.record
@@ -459,11 +401,7 @@ class EventUpkeep:
                 await store.transact([Transaction([Write(record.key, record.version, None)])])
 
     async def _expire_events(self, agent_type: str) -> bool:
-        """Turn the agent type's expired events into dead letters.
-
-        An event expires after waiting ``event_retention_s`` for a host. Return True if the type has no stored events
-        left.
-        """
+        """Dead-letter the type's events that have waited too long for a host, and return whether none is left."""
         reason = f"no process has hosted its type within event_retention_s={self._retention_ms / 1_000:g}"
         async for page in self._records.in_queue(queue_of(agent_type)):
             for header in page:
@@ -493,11 +431,8 @@ MIN_USAGE_SCAN_MS = 3_600_000
 class AgentExpiry:
     """Deletes the agents that have been unused for their class's ``expire_s``.
 
-    Each host closes its own unused agent instances through the ``drop`` callback. The agent's home deletes the stored
-    state.
-
-    The store has a record of each agent's last use (see ``activations/persistence.py``). The deletion fails if that
-    record changes concurrently, so a use anywhere in the cluster keeps the agent.
+    Each host closes its own instances, and the home deletes the stored state. A concurrent use anywhere changes the
+    last-use record (``activations/persistence.py``), which fails the deletion.
     """
 
     def __init__(
@@ -513,10 +448,7 @@ class AgentExpiry:
         self._types: set[str] = set()
 
     def poll(self) -> None:
-        """Start the periodic expiry task for each agent type that doesn't have one yet.
-
-        Only types with ``expire_s`` get such a task. Call this repeatedly to pick up newly registered types.
-        """
+        """Start the expiry chores of newly registered agent types that have ``expire_s``."""
         if len(self._types) == len(self._usage.expire_ms) or not self._view.is_active:
             return
         for agent_type in self._usage.expire_ms.keys() - self._types:
@@ -583,12 +515,7 @@ class AgentExpiry:
                 deleted.set()
 
     async def _unrecorded_use_ms(self, store: GroupCommit, agent: AgentKey) -> int:
-        """Estimate the time of the agent's last use from its stored messages and state.
-
-        This detects uses by processes that don't update the agent's last-use record. If the agent has a pending
-        message, return the current time. Otherwise return the time at which its state was last loaded, or 0 if it has
-        no state.
-        """
+        """Estimate the agent's last use by processes that don't record uses; 0 if there is no trace of one."""
         # A row's version is the time of its last load, also by a process that records no usage.
         rows = await store.raw_rows(agent, "", 1)
         loaded_ms = next((row.version // 1_000 for row in rows if row.key == agent), 0)
@@ -598,10 +525,9 @@ class AgentExpiry:
         return loaded_ms
 
     async def _scan_usage(self, store: GroupCommit, agent_type: str) -> None:
-        """Create a last-use record for each stored agent of this type that lacks one.
+        """Create the type's missing last-use records, without which agents would never expire.
 
-        Without that record, an agent would never expire. The record is missing if the agent's state was imported, or
-        was written without ``expire_s``. This method does nothing if the type was scanned recently.
+        Imported states lack one, and so do states written without ``expire_s``.
         """
         key = USAGE_SCAN.prefix + agent_type
         [last] = await store.get_records([key])
@@ -615,10 +541,6 @@ class AgentExpiry:
 
 
 def _first_usage(row: Row, now_ms: int) -> Transaction:
-    """Build a transaction that stores ``now_ms`` as the time of an agent's last use.
-
-    ``row`` is the agent's stored state. The transaction fails if the agent already has a last-use record. It also fails
-    if another host has deleted or loaded the state since ``row`` was read.
-    """
+    """Build a transaction that creates a last-use record, unless one exists or ``row`` has changed meanwhile."""
     record = usage_record(row.key, now_ms)
     return Transaction([Write(record.key, ABSENT, record)], [Change(row.key, row.version, None)])

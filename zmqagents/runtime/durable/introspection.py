@@ -22,10 +22,7 @@ from typing import Any, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
 Stack: TypeAlias = tuple[tuple[CodeType, int], ...]
-"""A call stack as (code object, line number) pairs, innermost first.
-
-It contains only frames of application code.
-"""
+"""The application's frames in a call stack, as (code object, line number) pairs, innermost first."""
 
 SCAN_S = 0.05  # for which one scan of a loop's timers serves all jobs; a job is suspended after 0.1 s of idleness
 
@@ -68,11 +65,7 @@ def is_application(frame: FrameType) -> bool:
 
 
 def stack_of(task: asyncio.Task[Any] | None) -> Stack:
-    """Return the current call stack, extended by the call stack of ``task``.
-
-    The result contains only frames of application code, innermost first. Nothing is appended if ``task`` is None or is
-    the current asyncio task.
-    """
+    """Return the current call stack, followed by that of ``task`` if it is another task."""
     frames = [*own_frames(), *(() if task is asyncio.current_task() else suspended_frames(task))]
     return tuple((frame.f_code, frame.f_lineno) for frame in frames)
 
@@ -97,13 +90,10 @@ class Site(NamedTuple):
 # -- source --------------------------------------------------------------------------------------------------------
 
 
-def share_a_loop(one: Stack, other: Stack) -> bool | None:
-    """Return True if both call stacks are inside the same ``for``, ``while`` or comprehension.
-
-    Return None if the answer is unknown because source code is unavailable.
-    """
+def share_a_loop(stack: Stack, other: Stack) -> bool | None:
+    """Return whether both stacks are inside the same loop or comprehension, or None if the source is unavailable."""
     verdict: bool | None = False
-    for (code, line), (other_code, other_line) in zip(reversed(one), reversed(other), strict=False):
+    for (code, line), (other_code, other_line) in zip(reversed(stack), reversed(other), strict=False):
         if code is not other_code:
             break
         loops = _loops_in(code.co_filename, code.co_name, code.co_firstlineno)
@@ -118,10 +108,9 @@ def share_a_loop(one: Stack, other: Stack) -> bool | None:
 
 @lru_cache(maxsize=256)
 def _loops_in(file: str, function: str, first_line: int) -> list[range] | None:
-    """Return the line ranges of the loops in ``file`` that start at or after ``first_line``.
+    """Return the line ranges of the loops from ``first_line`` on, without their ``else`` clauses.
 
-    A range excludes the loop's ``else`` clause. ``function`` is the name of the function that should start at
-    ``first_line``. Return None if that function is no longer there, or if the file can't be parsed.
+    Returns None if ``function`` no longer starts at that line, or the file can't be parsed.
     """
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
@@ -153,8 +142,7 @@ def closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
 def job_variables(function: FunctionType, owner: asyncio.Task[Any] | None) -> set[str] | None:
     """Return the names of the job's local variables that ``function`` could have captured.
 
-    The job's code is found on two call stacks: that of the current asyncio task, and that of the task ``owner``. Return
-    None if ``function`` was not defined inside any function on those stacks.
+    Returns None unless it was defined inside a function on the stack of the current task or of ``owner``.
     """
     running = [frame.f_code for frame in (*own_frames(), *suspended_frames(owner))]
     nesting = next(filter(None, (_nesting(code, function.__code__) for code in running)), None)
@@ -162,10 +150,7 @@ def job_variables(function: FunctionType, owner: asyncio.Task[Any] | None) -> se
 
 
 def _nesting(outer: CodeType, inner: CodeType) -> list[CodeType]:
-    """Return the code objects of the functions that enclose ``inner``, starting with ``outer``.
-
-    Return an empty list if ``inner`` is not defined inside ``outer``.
-    """
+    """Return the functions that enclose ``inner``, starting with ``outer``; empty if ``outer`` doesn't."""
     for code in outer.co_consts:
         if code is inner:
             return [outer]
@@ -179,20 +164,13 @@ def _nesting(outer: CodeType, inner: CodeType) -> list[CodeType]:
 
 @lru_cache(maxsize=1)
 def existing_tasks(loop: asyncio.AbstractEventLoop) -> WeakSet[asyncio.Task[Any]]:
-    """Return the event loop's unfinished asyncio tasks.
-
-    The result is cached until the loop's next iteration, since thousands of jobs may call this at once in an outage.
-    """
+    """Return the unfinished tasks, cached for one loop iteration, since thousands of jobs may ask in an outage."""
     loop.call_soon(existing_tasks.cache_clear)
     return WeakSet(asyncio.all_tasks(loop))
 
 
 def outermost_frame(task: asyncio.Task[Any] | None) -> FrameType | None:
-    """Return the stack frame of the task's top-level coroutine.
-
-    Return None if ``task`` is None or has ended. If an exception propagates out of the task, the exception's traceback
-    contains this frame.
-    """
+    """Return a live task's top-level frame, which is in the traceback of any exception that ends the task."""
     return next((call.cr_frame for call in _calls_of(task)), None)
 
 
@@ -210,10 +188,7 @@ class TimedWait(NamedTuple):
 
     @classmethod
     def of(cls, task: asyncio.Task[Any] | None) -> TimedWait | None:
-        """Find the ``asyncio.wait`` or ``asyncio.wait_for`` call in which the task is blocked.
-
-        Only calls with a timeout count. Return None if there is no such call.
-        """
+        """Return the timed wait in which the task is blocked, if any."""
         for call in _calls_of(task):
             frame = call.cr_frame if call.cr_code in _TIMED_WAITS else None
             if frame is not None and (timeout_s := frame.f_locals.get("timeout")) is not None:
@@ -221,10 +196,7 @@ class TimedWait(NamedTuple):
         return None
 
     def wraps(self, task: asyncio.Task[Any] | None) -> bool:
-        """Return whether this call is an ``asyncio.wait_for`` that is waiting for ``task``.
-
-        Before Python 3.12, ``wait_for`` runs the coroutine that it is given in a new task.
-        """
+        """Return whether this is a ``wait_for`` that runs its coroutine in ``task``, as before Python 3.12."""
         return self.call.cr_frame is not None and self.call.cr_frame.f_locals.get("fut") is task
 
     @property
@@ -234,11 +206,7 @@ class TimedWait(NamedTuple):
 
 
 def acting_task(owner: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
-    """Return the asyncio task that the running code logically belongs to.
-
-    That is normally the current task. But before Python 3.12, ``asyncio.wait_for`` runs its coroutine in a helper task.
-    If the current task is such a helper for the task ``owner``, return ``owner``.
-    """
+    """Return the current task, or ``owner`` if its ``wait_for`` created that task, as before Python 3.12."""
     task = asyncio.current_task()
     is_wrapped = task is not owner and (wait := TimedWait.of(owner)) is not None and wait.wraps(task)
     return owner if is_wrapped else task
@@ -255,8 +223,7 @@ class Timer(NamedTuple):
 class Timers:
     """Finds the event loop's pending timers and groups them by owner, such as a handler.
 
-    ``owner_of`` maps a timer's ``contextvars.Context`` to the timer's owner. Only asyncio's own event loop exposes its
-    timers. On other loops, such as uvloop, this class finds nothing.
+    Only asyncio's own loop exposes its timers, so this finds nothing on uvloop.
     """
 
     def __init__(self, owner_of: Callable[[Context], object]) -> None:
@@ -265,10 +232,7 @@ class Timers:
         self._by_owner: WeakKeyDictionary[Any, list[tuple[float, bool]]] = WeakKeyDictionary()
 
     def of(self, owner: object) -> list[Timer]:
-        """Return the pending event loop timers that ``owner``, such as a handler, has set.
-
-        The list comes from a cache, and may be up to ``SCAN_S`` seconds out of date.
-        """
+        """Return the owner's pending timers, as of up to ``SCAN_S`` ago."""
         loop = asyncio.get_running_loop()
         if loop.time() - self._scanned_s >= SCAN_S:
             self._scan(getattr(loop, "_scheduled", ()))

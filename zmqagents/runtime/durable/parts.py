@@ -37,10 +37,7 @@ READER_GRACE_S = 5.0  # an expired job's parts outlast its end and each read by 
 
 
 class PartsRequest(Struct):
-    """A request (JOB_PARTS) for the next streamed parts of a job.
-
-    ``key`` identifies the job. Only parts whose numbers are greater than ``after`` are returned.
-    """
+    """A request for the job's parts whose numbers are greater than ``after``."""
 
     key: str
     after: int
@@ -57,11 +54,7 @@ class PartsBatch(Struct):
 
     @property
     def is_worth_a_request(self) -> bool:
-        """Whether this batch is so large that the reader should fetch the next batch with a separate request.
-
-        A large batch means that the reader is catching up or the job is streaming in bulk. After a small batch, the
-        reader gets further parts through a feed instead.
-        """
+        """Whether the batch is so large that the next deserves its own request, instead of going through a feed."""
         return sum(map(size_of, self.parts)) >= LINGER_BYTES
 
 
@@ -92,20 +85,14 @@ class PartBuffer:
         return deque()
 
     async def send(self, part: Any) -> None:
-        """Encode a part, add it to the buffer, and yield to the event loop.
-
-        This method implements the public ``send_part`` function for jobs.
-        """
+        """Buffer a part and yield to the event loop. Implements ``send_part`` for jobs."""
         self.add(self._encode(part))
         await asyncio.sleep(0)  # lets readers and cancellation in
 
     async def pace(self) -> None:
-        """Yield to the event loop when needed, to keep a streaming job from starving other tasks.
+        """Yield to the event loop after adding a part, if a reader is waiting or a burst has been long.
 
-        This method yields if a reader has parts to fetch, or if the job has sent a long burst of parts.
-
-        Call this after adding a part, and only inside a step. The yields depend on timing, so outside a step they could
-        reorder the job's asyncio tasks in a replay.
+        Call this only inside a step. It depends on timing, so elsewhere it could reorder tasks in a replay.
         """
         now_s = asyncio.get_running_loop().time()
         self._burst_parts += 1
@@ -139,20 +126,12 @@ class PartBuffer:
         self._wake_readers()
 
     def restart(self) -> None:
-        """Reopen the buffer when a suspended job resumes in a new attempt with its handler still in memory.
-
-        The buffered parts are renumbered as parts of the new attempt. Readers thus receive them again, just as if the
-        job had been replayed from its start.
-        """
+        """Reopen a dormant handler's buffer, and renumber the parts so that readers get them again, as in a replay."""
         self._first += NUMBERS_PER_ATTEMPT
         self._ended = False
 
     async def read(self, after: int, max_bytes: int) -> PartsBatch:
-        """Wait for parts whose numbers are greater than ``after``, and return them as a batch.
-
-        ``max_bytes`` limits the batch's size, as in ``take``. If the job's attempt ends, the wait ends too, and the
-        batch may be empty.
-        """
+        """Wait for parts after number ``after`` or for the attempt's end, and ``take`` a batch."""
         due = asyncio.Event()
         self.call_when_due(after, due.set)
         try:
@@ -162,11 +141,7 @@ class PartBuffer:
         return self.take(after, max_bytes)
 
     def call_when_due(self, after: int, wake: Callable[[], None]) -> None:
-        """Register ``wake`` as a one-time callback that runs when a reader's next batch is ready.
-
-        ``after`` is the number of the last part that the reader has received. The end of the stream also triggers the
-        call. ``wake`` may be called before this method returns.
-        """
+        """Call ``wake`` once, possibly right now, when parts after number ``after`` are ready or the stream ends."""
         has_parts = self._index_after(after) < len(self._parts)
         must_catch_up = has_parts and after < self._first
         if self._ended or must_catch_up:
@@ -181,11 +156,7 @@ class PartBuffer:
         self._readers.pop(wake, None)
 
     def take(self, after: int, max_bytes: int) -> PartsBatch:
-        """Return a batch of the buffered parts whose numbers are greater than ``after``.
-
-        The parts stay in the buffer. This method doesn't wait, so the batch may be empty. The batch is limited to
-        ``max_bytes``, except that its first part may be of any size.
-        """
+        """Return the parts after number ``after``, without removing them. Only the first may exceed ``max_bytes``."""
         start = self._index_after(after)
         unread = list(islice(reversed(self._parts), len(self._parts) - start))  # most readers are near the end
         parts = take_fitting(reversed(unread), size_of, max_bytes)
@@ -199,10 +170,7 @@ class PartBuffer:
         return min(max(after + 1 - self._first, 0), len(self._parts))
 
     def _wake_after_linger(self) -> None:
-        """Wake the waiting readers once ``LINGER_S`` seconds have passed since the previous batch.
-
-        The delay lets several parts collect into one batch. There is no delay if at least ``LINGER_BYTES`` are unread.
-        """
+        """Wake the readers once parts have collected for ``LINGER_S``, or ``LINGER_BYTES`` are unread."""
         loop = asyncio.get_running_loop()
         if self._unread_bytes >= LINGER_BYTES or loop.time() >= self._linger_until_s:
             self._wake_readers()
@@ -239,10 +207,7 @@ class PartBuffers:
         """An empty context for expiry timers. Inheriting an attempt's context would keep its handler in memory."""
 
     def expect(self, key: str) -> None:
-        """Mark the job ``key`` as about to start in this process.
-
-        ``read`` then waits for the job's buffer to be opened, so readers don't have to poll.
-        """
+        """Mark a job as about to start here, so that readers wait for its buffer instead of polling."""
         self._queued[key] = None
 
     def _wake(self, key: str) -> None:
@@ -250,11 +215,7 @@ class PartBuffers:
             readers.set()
 
     def open(self, key: str, start: int, earlier: PartBuffer | None = None) -> PartBuffer:
-        """Register and return a buffer for a new attempt of the job ``key``.
-
-        ``start`` is the attempt's number, counted from 1. If the attempt continues a dormant handler, pass that
-        handler's buffer as ``earlier``. That buffer is then reused.
-        """
+        """Return a buffer for attempt number ``start`` (from 1), reusing a dormant handler's ``earlier`` one."""
         self.drop(key)
         self._wake(key)
         if earlier is not None:
@@ -263,11 +224,7 @@ class PartBuffers:
         return buffer
 
     def close(self, key: str, retention_s: float) -> None:
-        """End the job's stream of parts, if it has one, and keep the parts for late readers.
-
-        The parts expire after ``retention_s``, or ``READER_GRACE_S`` if that is longer. They are dropped sooner if
-        finished jobs' parts exceed their memory limit.
-        """
+        """End the job's stream, and keep its parts for late readers while ``MAX_FINISHED_BYTES`` allows."""
         self._wake(key)
         buffer = self._running.pop(key, None)
         if buffer is None:
@@ -291,10 +248,7 @@ class PartBuffers:
             finished.expiry.cancel()
 
     async def read(self, request: PartsRequest) -> PartsBatch:
-        """Wait for a job's next batch of parts, and return the batch.
-
-        If this process has no buffer for the job, the batch is empty and has ``ended=True``.
-        """
+        """Wait for a job's next batch, which is empty and ended if this process has no buffer for the job."""
         key = request.key
         if key in self._queued:
             opened = self._queued[key] = self._queued[key] or asyncio.Event()
@@ -303,10 +257,7 @@ class PartBuffers:
         return PartsBatch(0, [], ended=True) if buffer is None else await buffer.read(request.after, self._batch_bytes)
 
     def for_reader(self, key: str) -> PartBuffer | None:
-        """Return the buffer of the job's latest attempt in this process, or None if there is no buffer.
-
-        If the attempt has finished, this call postpones the buffer's expiry to at least ``READER_GRACE_S`` from now.
-        """
+        """Return the job's latest buffer, if any, and postpone its expiry to at least ``READER_GRACE_S`` from now."""
         if key in self._running:
             return self._running[key]
         finished = self._finished.get(key)
@@ -319,20 +270,13 @@ class PartBuffers:
 
 
 def _drop(owner: weakref.ref[PartBuffers], key: str) -> None:
-    """Free the buffered parts of the job ``key`` when their expiry timer fires.
-
-    ``owner`` is a weak reference, so that the timer doesn't keep a stopped runtime's buffers in memory.
-    """
+    """Free a job's expired parts. ``owner`` is weak, so that the timer doesn't retain a stopped runtime's buffers."""
     if (buffers := owner()) is not None:
         buffers.drop(key)
 
 
 def lifetime_s(job: DurableMessage | None, now_ms: int) -> float:
-    """Return how many seconds to keep the streamed parts of an attempt that has ended.
-
-    ``job`` is the job's latest record. If ``job`` is None, the result is 0. A new attempt of the job may replace the
-    parts sooner.
-    """
+    """Return how long to keep an ended attempt's parts, unless a new attempt replaces them."""
     if job is None:
         return 0.0
     if not job.is_pending:

@@ -99,15 +99,9 @@ class RemindRequest(Struct, omit_defaults=True):
     planned_ms: int = 0
     """The reminder's due time by the sender's clock. It stays the same when the request is resent."""
     request_id: bytes = b""
-    """A random id that lets the home recognize a resent request.
-
-    The stored reminder keeps this id in ``Body.submitter``, a field that reminders don't otherwise use.
-    """
+    """A random id by which the home recognizes a resent request. It is stored in ``Body.submitter``."""
     is_repeated: bool = False
-    """Whether this request is being resent because the first home became unreachable.
-
-    The first home may still apply the original request.
-    """
+    """Whether this is a resend after the loss of the first home, which may still apply the original."""
     is_from_agent: bool = False
     """Whether the agent is setting the reminder for itself, from one of its running handlers."""
 
@@ -225,10 +219,7 @@ class ReminderClient:
         return name
 
     def _default_name(self, message: Any, timing: Timing) -> str:
-        """Generate a name for an unnamed reminder.
-
-        A cron reminder's name is a hash of its schedule and message. Any other reminder gets a random name.
-        """
+        """Return a hash of a cron reminder's schedule and message, or a random name for any other reminder."""
         if timing.cron is None:
             return environment.current.token_hex(8)
         # With a random name, a worker that sets a cron reminder at startup would add a duplicate on every start.
@@ -251,14 +242,10 @@ class ReminderClient:
     async def of(self, agent: AgentKey) -> list[Reminder]:
         """Return the agent's pending reminders, sorted by name."""
         ask = partial(self._operations.ask, spec=REMINDERS, argument=agent, timeout_s=self._timeout_s)
-        return [_reminder_of(one) for one in await self._at_home(agent, ask)]
+        return [_reminder_of(listed) for listed in await self._at_home(agent, ask)]
 
     async def _at_home(self, agent: AgentKey, ask: Callable[[NodeId], Awaitable[ResultT]]) -> ResultT:
-        """Send a request to the agent's home, and return the response.
-
-        ``ask`` sends the request to a given node. If the home is unreachable, ``ask`` is called again with the new
-        home.
-        """
+        """Call ``ask`` with the agent's home, and again with the new home if that one is unreachable."""
         rerouting = Rerouting(self._view.node, agent, asyncio.get_running_loop().time(), REROUTE_S)
         try:
             while True:
@@ -277,8 +264,7 @@ class ReminderClient:
     async def _server_of(self, agent: AgentKey) -> NodeId:
         """Return the host that serves the agent's reminder requests, which is normally its home.
 
-        If the home runs release 0.3.0, a host of a newer release is returned where possible. Release 0.3.0 can't see
-        cron reminders, and drops deliveries that are already due.
+        Hosts of release 0.3.0 are avoided: they can't see cron reminders, and drop deliveries that are already due.
         """
         view = self._view
         home = await view.home_of(agent)
@@ -305,37 +291,23 @@ def _cron_unsupported(view: ClusterView, host: NodeId, agent: AgentKey) -> Unsup
 
 
 class LegacyReminders(Protocol):
-    """The interface to reminders in the legacy storage format.
-
-    That format stores a reminder as a plain row instead of as a record in a queue. It is used if the store or an old
-    host doesn't support records. See ``legacy/reminders.py``.
-    """
+    """Reminders stored as rows, for stores and hosts that don't support records; see ``legacy/reminders.py``."""
 
     @property
     def scheduler(self) -> Scheduler:
         """The scheduler that delivers the reminders stored as rows."""
 
     async def scheduler_for(self, agent: AgentKey, name: str) -> Scheduler:
-        """Choose whether to store this reminder as a legacy row or as a record, and return that format's scheduler.
-
-        An existing copy of the reminder in the other format is migrated or deleted.
-        """
+        """Return the scheduler for the reminder's format, row or record. Migrates or deletes a copy in the other."""
 
     async def of(self, agent: AgentKey) -> list[DurableMessage]:
         """Return the agent's reminders that are stored as rows."""
 
     def deleted(self, agent: AgentKey, names: list[str]) -> None:
-        """Remove the agent's named reminders from the in-memory schedule.
-
-        Call this after deleting their rows from the store.
-        """
+        """Unschedule reminders whose rows have been deleted."""
 
     async def take_over(self, agent_type: str) -> None:
-        """Take over the legacy reminders of the agents whose home is this process.
-
-        Call this after the hosts of ``agent_type`` change. Each reminder is migrated from a row to a record if
-        possible. The reminders that remain rows are scheduled for delivery.
-        """
+        """Migrate or schedule the reminder rows of the agents whose home is now this process."""
 
 
 class ReminderServer:
@@ -354,10 +326,10 @@ class ReminderServer:
         self._clock = legacy.scheduler.storage.clock
         self._order = Lanes()
         # Rows come before records, so that a reminder that is migrating to a record isn't missed.
-        self._storages = [one.storage for one in (legacy.scheduler, scheduler) if one is not None]
+        self._storages = [owner.storage for owner in (legacy.scheduler, scheduler) if owner is not None]
 
     def handlers(self) -> list[Handler]:
-        """Return the request handlers for setting, listing and cancelling reminders."""
+        """Return the handlers of the reminder operations."""
         return [REMIND.served_by(self._store), REMINDERS.served_by(self._list), CANCEL_REMINDER.served_by(self._delete)]
 
     async def _store(self, given: RemindRequest) -> None:
@@ -392,11 +364,7 @@ class ReminderServer:
             await scheduler.announce(reminder)
 
     def _receipt_of(self, given: RemindRequest) -> Write:
-        """Build a store write that guards against applying the request ``given`` twice.
-
-        The write fails its transaction if the store has a *receipt* for the request: a marker showing that the request
-        was applied. The write creates that receipt only if ``given`` is a resent request.
-        """
+        """Build a write that fails if the request has a receipt, and creates the receipt if the request is a resend."""
         key = f"{RECEIPT.of(given.agent)}remind {given.request_id.hex()}"
         receipt = StoredRecord(key, 1, RECEIPTS.name, self._clock.now_ms() + RECEIPT_MS, b"\x01", b"")
         # If the original request arrives late, it fails on the receipt and can't overwrite newer changes.
@@ -405,8 +373,8 @@ class ReminderServer:
     async def _is_declared(self, given: RemindRequest) -> bool:
         """Return whether an identical cron reminder is already stored.
 
-        Raises StateError if the store doesn't support cron reminders. Raises UnsupportedError if the reminder is new or
-        changed, and one of the agent's hosts is too old for cron reminders.
+        Raises StateError if the store doesn't support cron, and UnsupportedError if a host is too old for a new or
+        changed reminder.
         """
         if self._scheduler is None:
             raise StateError("cron= needs a store with the methods of RecordStore, as the built-in stores have")
@@ -419,12 +387,7 @@ class ReminderServer:
         return False
 
     def _must_detach(self, old: DurableMessage, given: RemindRequest, now_ms: int) -> bool:
-        """Return whether a delivery of the reminder ``old`` must survive the reminder's replacement.
-
-        ``given`` is the request that replaces ``old``. Only a delivery that is due, running or awaiting a retry can
-        qualify. If the result is True, the caller *detaches* the delivery by storing it as a separate one-time
-        reminder.
-        """
+        """Return whether an unfinished delivery of ``old`` must survive its replacement, as a one-time reminder."""
         if given.is_from_agent and is_movable(old):  # it may have fallen due behind the very handler that postpones it
             return False
         # An earlier release finishes its attempt, and would then run the detached occurrence as well.
@@ -432,10 +395,7 @@ class ReminderServer:
         return has_open_occurrence(old, now_ms) and not is_running_in_older
 
     async def _delete(self, argument: tuple[AgentKey, str]) -> bool:
-        """Delete a reminder and any of its deliveries that are still outstanding.
-
-        ``argument`` is (agent, reminder name). Returns True if the reminder or one of those deliveries was pending.
-        """
+        """Delete a reminder and its outstanding deliveries, and return whether any was pending."""
         agent, name = argument
         await self._liveness.require_own()
         key = key_of(agent, Kind.REMINDER, name)
@@ -445,27 +405,29 @@ class ReminderServer:
                 await storage.delete([key])
                 was_pending |= reminder.is_pending
         # Occurrences go last: while the reminder exists, a concurrent request that replaces it could detach another.
-        if occurrences := [one.key for one in await self._pending(agent, name + DETACHED) if one.reminder_name == name]:
+        pending = await self._pending(agent, name + DETACHED)
+        if occurrences := [message.key for message in pending if message.reminder_name == name]:
             for storage in self._storages:
                 await storage.delete(occurrences)
         return was_pending or bool(occurrences)
 
     async def _pending(self, agent: AgentKey, prefix: str = "") -> list[DurableMessage]:
         """Return the agent's pending reminders whose ids have this prefix, sorted by id."""
-        found = {one.id: one for one in await self._legacy.of(agent) if one.id.startswith(prefix)}
+        found = {reminder.id: reminder for reminder in await self._legacy.of(agent) if reminder.id.startswith(prefix)}
         if self._scheduler is not None:
             async for page in self._scheduler.storage.with_prefix(key_of(agent, Kind.REMINDER, prefix)):
-                found.update((one.id, one) for one in page if one.is_pending)
+                found.update((reminder.id, reminder) for reminder in page if reminder.is_pending)
         return [found[name] for name in sorted(found)]
 
     async def _list(self, agent: AgentKey) -> list[_Listed]:
         by_name: dict[str, DurableMessage] = {}
-        for one in await self._pending(agent):
-            by_name.setdefault(one.reminder_name, one)  # a detached occurrence is listed only if nothing else is left
+        for reminder in await self._pending(agent):
+            # A detached occurrence is listed only if nothing else is left.
+            by_name.setdefault(reminder.reminder_name, reminder)
         now_ms = self._clock.now_ms()
         return [
-            _Listed(name, _next_delivery_ms(one, now_ms), one.every_ms, one.type_name, one.cron)
-            for name, one in sorted(by_name.items())
+            _Listed(name, _next_delivery_ms(reminder, now_ms), reminder.every_ms, reminder.type_name, reminder.cron)
+            for name, reminder in sorted(by_name.items())
         ]
 
 
@@ -492,10 +454,7 @@ def _reminder_for(given: RemindRequest, now_us: int) -> DurableMessage:
 
 
 def _is_unchanged(old: DurableMessage, given: RemindRequest) -> bool:
-    """Return whether the request ``given`` would leave the stored reminder ``old`` as it is.
-
-    That is so for a duplicate of the request that stored ``old``, and for an identical cron reminder.
-    """
+    """Return whether the request duplicates the one that stored ``old``, or sets an identical cron reminder."""
     if not old.is_pending or (old.cron, old.every_ms) != (given.cron, given.every_ms):
         return False
     try:
@@ -508,11 +467,7 @@ def _is_unchanged(old: DurableMessage, given: RemindRequest) -> bool:
 
 
 def _next_delivery_ms(reminder: DurableMessage, now_ms: int) -> int:
-    """Return the time of the reminder's next delivery, in Unix milliseconds.
-
-    This is normally the stored due time. For a repeating reminder that is being delivered now, it is the time of the
-    following delivery.
-    """
+    """Return the reminder's due time, or the following one if it repeats and is running now."""
     if reminder.is_running and reminder.repeats:
         with suppress(ValueError):  # this host lacks the time zone
             return reminder.next_occurrence_ms(now_ms)

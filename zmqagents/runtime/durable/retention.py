@@ -65,10 +65,7 @@ LARGE_PURGE_PAGE = 4_096  # a page takes a few round trips, and in each the work
 
 
 async def gather_all(requests: Iterable[Awaitable[T]]) -> list[T]:
-    """Await all ``requests`` concurrently, and return their results in order.
-
-    If any of them fail, wait for the rest to end, and then raise the first error in that order.
-    """
+    """Gather the results, but wait for all requests to end before raising the first error."""
     results = await asyncio.gather(*requests, return_exceptions=True)
     for result in results:
         if isinstance(result, BaseException):
@@ -133,10 +130,7 @@ async def _delete_owned(
     agent: AgentKey,
     on_deleted: Callable[[list[DurableMessage]], Awaitable[None]],
 ) -> list[str]:
-    """Delete an agent's stored records and legacy reminders, but not its state.
-
-    ``on_deleted`` is called with each batch of deleted durable messages. Return the names of the legacy reminders.
-    """
+    """Delete an agent's records and legacy reminders, but not its state. Return the legacy reminders' names."""
     # Rows come first: a reminder that migrates meanwhile becomes a record.
     rows = [row.key async for row in _reminder_rows(store, agent)]
     await store.forget(rows)
@@ -155,10 +149,9 @@ async def _delete_all(records: MessageStore, prefix: str) -> None:
 
 
 async def _delete_pins(store: RecordStore, is_own: Callable[[str], bool]) -> int:
-    """Delete the pins of selected jobs, and return the number of pins deleted.
+    """Delete and count the pins of the jobs whose keys ``is_own`` accepts.
 
-    ``is_own`` selects a job by its key. A *pin* is a record that a job stores when it publishes an event. The pin keeps
-    the event's receipts from expiring. Pins are not indexed by job, so this function scans all pins.
+    A *pin* keeps the receipts of a job's event from expiring. Pins have no index by job, so this scans them all.
     """
     count = 0
     async for page in by_prefix(store.list_records, PIN.prefix, LARGE_PURGE_PAGE):
@@ -169,11 +162,7 @@ async def _delete_pins(store: RecordStore, is_own: Callable[[str], bool]) -> int
 
 
 async def _delete_marker(records: MessageStore, marker: StoredRecord, *, is_home: bool = False) -> None:
-    """Delete an agent's backlog marker if the backlog is empty.
-
-    A marker is a record that tells schedulers that the backlog exists. Pass ``is_home=True`` if this process is the
-    agent's home. Any other process first sleeps for up to ``MARKER_RENEWAL_MS``, since the home may still add jobs.
-    """
+    """Delete the marker that announces an agent's backlog, if the backlog is empty."""
     # For MARKER_RENEWAL_MS after writing the marker, the home may add jobs without rewriting it.
     if not is_home:
         await asyncio.sleep((marker.due_ms + MARKER_RENEWAL_MS - records.clock.now_ms()) / 1_000)
@@ -182,10 +171,7 @@ async def _delete_marker(records: MessageStore, marker: StoredRecord, *, is_home
 
 
 async def owns_anything(store: GroupCommit, agent: AgentKey) -> bool:
-    """Return whether the store holds any data that ``delete_agent`` would delete for this agent.
-
-    An active agent counts, because it has a row even before its state is first written.
-    """
+    """Return whether ``delete_agent`` would find anything. An active agent has a row even before its first write."""
     if any(row.key == agent for row in await store.rows(agent, "", 1)):
         return True
     pages = [_records_of(store, kind, agent) for kind in owned_by_agents()]
@@ -199,11 +185,9 @@ async def owns_anything(store: GroupCommit, agent: AgentKey) -> bool:
 
 
 async def delete_unused_agent(store: GroupCommit, usage: StoredRecord) -> None:
-    """Delete the state of an agent that has been unused for longer than its ``expire_s``.
+    """Delete an expired agent's state, summaries and approval requests, unless its ``usage`` record has changed.
 
-    ``usage`` is the record of the agent's last use. If that record has changed in the store, nothing is deleted.
-    Otherwise, ``usage`` is deleted too, along with any conversation summaries and approval requests of the agent. The
-    agent's other records, such as jobs, stay until their own retention ends.
+    Other records, such as jobs, stay until their own retention ends.
     """
     agent = USAGE.agent_in(usage.key)
     kinds = [kind for kind in owned_by_agents() if any(queue.expiry is Expiry.WITH_AGENT for queue in kind.queues)]
@@ -230,7 +214,7 @@ async def _records_of(store: RecordStore, kind: RecordKind, agent: AgentKey) -> 
 
 
 class _RowOwner(msgspec.Struct, array_like=True):
-    """A partial schema of a legacy reminder row, which decodes only the agent that owns the reminder."""
+    """The first field of a legacy reminder row."""
 
     agent: AgentKey
 
@@ -243,10 +227,9 @@ async def _reminder_rows(store: Store, agent: AgentKey) -> AsyncIterator[Row]:
 
 
 def _is_foreign(value: bytes, agent: AgentKey) -> bool:
-    """Return whether the encoded reminder row ``value`` belongs to an agent other than ``agent``.
+    """Return whether a reminder row belongs to another agent.
 
-    A scan by ``agent``'s key prefix can return such rows, because the separator in row keys (U+001F) is not escaped and
-    may also occur in another agent's key.
+    A scan by prefix can find such rows, since the separator U+001F is not escaped in agent keys.
     """
     try:
         return msgspec.msgpack.decode(value, type=_RowOwner).agent != agent
@@ -292,11 +275,7 @@ class UserDeletion:
         """The keys of the deleted messages that the user had sent to shared agents or other users' agents."""
 
     async def run(self) -> int:
-        """Delete the user's data, repeating the search until it finds nothing more.
-
-        Return the number of deleted items. Each of the user's agents is one item. So is each job or event that the user
-        sent to any other agent.
-        """
+        """Delete until nothing more is found. Return the number of agents, plus messages sent to other agents."""
         for _ in range(MAX_PASSES):
             found = await self._delete_agents()
             if self._records is not None:
@@ -335,10 +314,7 @@ class UserDeletion:
         return len(agents)
 
     async def _own_rows(self, start: str) -> AsyncIterator[str]:
-        """Yield the keys of the user's rows that begin with the prefix ``start``.
-
-        The prefix is removed from each key, which leaves the form ``TYPE/KEY``.
-        """
+        """Yield the keys of the user's rows under the prefix ``start``, as ``TYPE/KEY``."""
         after = ""
         while first := await self._store.raw_rows(start, after, 1):
             agent_type, slash, _ = first[0].key.removeprefix(start).partition("/")
@@ -365,10 +341,7 @@ class UserDeletion:
         return len(deleted)
 
     def _is_users(self, message: DurableMessage) -> bool:
-        """Return whether a message belongs to the user who is being deleted.
-
-        Messages from release 0.3.0 name no user, so their parent job, sender and topic are checked too.
-        """
+        """Return whether a message is the user's. Release 0.3.0 names no user, so parent, sender and topic count."""
         if message.parent is not None and self._is_own_message(message.parent.key):
             return True
         try:
@@ -379,15 +352,10 @@ class UserDeletion:
         return belongs_to(body.trace, self._user_id) or self._is_own(body.sender) or is_own_topic
 
     async def _delete_references(self, records: MessageStore) -> int:
-        """Delete the bookkeeping records that refer to the user's agents or jobs, and return their count.
-
-        - ``PIN`` records keep event receipts from expiring.
-        - ``NOTICE`` records tell a scheduler that an external tool has changed a job.
-        - ``MARKER`` records point to an agent's backlog.
-        """
+        """Delete and count the pins, notices and backlog markers of the user's agents and jobs."""
         count = await _delete_pins(self._store, self._is_own_message)
         async for page in by_prefix(self._store.list_records, NOTICE.prefix):
-            notices = [one.key for one in page if self._is_own_message(one.key.removeprefix(NOTICE.prefix))]
+            notices = [record.key for record in page if self._is_own_message(record.key.removeprefix(NOTICE.prefix))]
             await records.delete(notices)
             count += len(notices)
         async for page in by_prefix(self._store.list_records, MARKER.prefix):
@@ -413,7 +381,7 @@ async def purge(store: RecordStore, queue: RecordQueue, now_ms: int) -> None:
     until_ms = now_ms - queue.grace_ms
     after = START
     size = PURGE_PAGE
-    while due := [one for one in await store.queued_records(queue.name, after, size) if one.due_ms <= until_ms]:
+    while due := [item for item in await store.queued_records(queue.name, after, size) if item.due_ms <= until_ms]:
         writes = await decide(store, due, now_ms)
         applied = await store.transact([Transaction([write]) for write in writes])
         is_overtaken = queue.expiry is Expiry.WHEN_DUE and not any(applied)  # another process is ahead of this one
@@ -430,11 +398,7 @@ async def _when_due(_store: RecordStore, due: list[StoredRecord], _now_ms: int) 
 
 
 async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_ms: int) -> list[Write]:
-    """Return one write for each expired event receipt, which deletes the receipt or extends its life.
-
-    A receipt is kept while it is *pinned*: the job that published the event may still run again and publish a
-    duplicate.
-    """
+    """Return writes that delete expired receipts, but extend those whose job may still publish a duplicate."""
     tokens = [receipt.key.rpartition("/")[2].removesuffix(DURABLE) for receipt in receipts]
     pins = await store.get_records([PIN.prefix + token for token in tokens])
     return [
@@ -444,15 +408,10 @@ async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_m
 
 
 async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) -> list[Write]:
-    """Return the writes that purge records whose lifetime depends on a job.
+    """Return writes that delete or extend records that belong to a job. Expired journals are deleted directly.
 
-    Each write deletes one of the ``due`` records, or postpones the record's expiry. These records are kept:
-
-    - A job's journal and index records, while the job is in the store.
-    - A pin, while its job is pending. A pin keeps the receipts of an event that the job published from expiring.
-    - A finished child job, while its parent can run again. Otherwise, the parent would submit the child twice.
-
-    Expired journals are a special case: this function deletes them directly.
+    Journals and index records stay while the job is stored, and pins while it is pending. A finished child stays while
+    its parent can run again, or the parent would submit it twice.
     """
     owned = [(record, owner) for record in due if (owner := _owner_of(record)) is not None]
     jobs = await store.get_records([owner.key for _, owner in owned])
@@ -509,10 +468,7 @@ def _next_check_ms(job: DurableMessage, now_ms: int) -> int:
 
 
 async def _delete_journals(store: RecordStore, mailboxes: dict[str, StoredRecord]) -> None:
-    """Delete the journals, mailboxes and approval requests of expired jobs.
-
-    ``mailboxes`` maps each job's key to its mailbox record.
-    """
+    """Delete the journals, mailboxes and approval requests of expired jobs, given their mailboxes by job key."""
     if await store.list_records(WAIT_APPROVAL.prefix, "", 1):  # most applications have none
         await _delete_by_prefix(store, {job: approvals_of(job) for job in mailboxes})
     # A purge finds a journal through its mailbox. The mailbox sorts after the entries and so is deleted last, which
@@ -521,11 +477,7 @@ async def _delete_journals(store: RecordStore, mailboxes: dict[str, StoredRecord
 
 
 async def _delete_by_prefix(store: RecordStore, prefixes: dict[str, str]) -> None:
-    """Delete the records that expired jobs have left behind, in key order.
-
-    ``prefixes`` maps each job's key to the key prefix of its records. A job's records are kept if a new job has been
-    submitted under the same key.
-    """
+    """Delete the records under each expired job's prefix, in key order, unless a new job has reused its key."""
     while prefixes:
         pages = await gather_all(store.list_records(prefix, "", JOURNAL_PAGE) for prefix in prefixes.values())
         found = {job: page for job, page in zip(prefixes, pages, strict=True) if page}
@@ -535,13 +487,10 @@ async def _delete_by_prefix(store: RecordStore, prefixes: dict[str, str]) -> Non
 
 
 async def _transact_in_parts(store: RecordStore, transactions: list[Transaction]) -> list[bool]:
-    """Run the transactions in batches of bounded size, and return whether each transaction was applied.
-
-    A single large batch would delay the commits of running jobs.
-    """
+    """Run the transactions in bounded batches, so as not to delay the commits of running jobs."""
     applied: list[bool] = []
     while len(applied) < len(transactions):
         rest = transactions[len(applied) :]
-        count = bisect_left(list(accumulate(len(one.writes) for one in rest)), MAX_DELETIONS) + 1
+        count = bisect_left(list(accumulate(len(transaction.writes) for transaction in rest)), MAX_DELETIONS) + 1
         applied += await store.transact(rest[:count])
     return applied

@@ -42,8 +42,7 @@ FORGET_MESSAGES = OperationSpec[tuple[AgentKey, str], None](
 )
 """The operation that deletes an agent's jobs, reminders and stored events, and interrupts their handlers.
 
-The argument is ``(agent, message_key)``. If a job or reminder requests the deletion, ``message_key`` is its key, and
-its handler is not interrupted. Other callers pass an empty string.
+The argument is the agent and the key of the requesting message, if any, whose handler is spared.
 """
 FORGET_USER = OperationSpec[str, int](Operation.FORGET_USER, str, int, background=True)
 
@@ -88,10 +87,7 @@ class StoreWork:
         self._is_closed = False
 
     def hosts_changed(self) -> None:
-        """Reload the stored queues that a change of hosts or of network connectivity has affected.
-
-        After such a change, this process may have to take over messages from another process.
-        """
+        """Reload the stored queues that a change of hosts or of network connectivity has affected."""
         seen = self._view.version, self._view.is_store_foreign, self._view.is_split, self._view.refutations
         if seen == self._seen or not self._view.is_active:
             return
@@ -111,10 +107,9 @@ class StoreWork:
             self._taking_over = self._services.tasks.spawn(self._take_over(), self._services.tasks.context)
 
     def _current_placements(self) -> dict[str, object]:
-        """Return a snapshot of the hosts and network connectivity for each locally scheduled agent type.
+        """Return a comparable snapshot of the hosts and connectivity of each locally scheduled agent type.
 
-        Snapshots are opaque, and are only compared for equality. If a type's snapshot changes, its queue must be read
-        again: other processes may have stored messages without notifying this process.
+        After a change, the queue must be reread: others may have stored messages without notifying this process.
         """
         view = self._view
         contact = view.is_split, view.refutations
@@ -137,12 +132,7 @@ class StoreWork:
             records.sweeper.start(list(self._placements))
 
     async def _take_over(self) -> None:
-        """Reassign durable work after a change of hosts has given agents new homes.
-
-        - Wake the callers that are waiting in this process for a job whose home has changed.
-        - Hand an unstarted message back to its scheduler if its agent now belongs on another host.
-        - Load the legacy reminders that this process now schedules.
-        """
+        """Wake waiting callers, hand back misplaced messages and load legacy reminders, after homes have changed."""
         while self._stale and not self._is_closed:
             if self.records is not None:
                 self.records.scheduler.watchers.homes_changed()
@@ -158,18 +148,14 @@ class StoreWork:
                     await asyncio.sleep(RETRY_S)
 
     async def forget(self, agent: AgentKey, spared: str, *, with_state: bool = False) -> None:
-        """Delete an agent's stored messages and related records.
-
-        The running handlers of those messages are interrupted. ``spared`` is the key of one message whose handler may
-        continue, or an empty string. If ``with_state`` is True, the agent's state is deleted too.
-        """
+        """Delete an agent's stored messages and records, and interrupt all their handlers except ``spared``'s."""
         await self._services.liveness.require_own()
         records = self.records
         running: list[DurableMessage] = []
 
         async def on_deleted(messages: list[DurableMessage]) -> None:
             self._invalidate(messages)
-            running.extend(one for one in messages if one.is_running and one.key != spared)
+            running.extend(message for message in messages if message.is_running and message.key != spared)
 
         storage = None if records is None else records.scheduler.storage
         # The backlog's marker is deleted too. A job added later must write a new one, or no other home would find it.
@@ -186,11 +172,7 @@ class StoreWork:
             await records.job_server.interrupt_all(running)
 
     async def forget_unhosted(self, agent: AgentKey) -> bool:
-        """Delete the stored data of an agent whose type has no host.
-
-        Return True if data was found and deleted. Return False if this process's store has no data for the agent, or
-        doesn't implement ``RecordStore``. Other stores in the cluster are not searched.
-        """
+        """Delete the data of an agent without a host, and return whether this process's record store had any."""
         try:
             if self.records is None or not await owns_anything(self._store, agent):
                 return False
@@ -200,20 +182,14 @@ class StoreWork:
         return True
 
     async def forget_user(self, user_id: str, drop: Callable[[AgentKey], Awaitable[None]]) -> int:
-        """Delete a user's agents, jobs and events from the store.
-
-        ``drop`` removes an agent's instance from its host. Return the number of deleted items. Each of the user's
-        agents is one item. So is each job or event that the user sent to any other agent.
-
-        Raises StateError if the deletion is incomplete.
-        """
+        """Run a ``UserDeletion`` and return its count. Raises StateError if it is incomplete."""
         await self._services.liveness.require_own()
         records = self.records
 
         async def on_deleted(messages: list[DurableMessage]) -> None:
             if records is not None:
                 self._invalidate(messages)
-                await records.job_server.interrupt_all([one for one in messages if one.is_running])
+                await records.job_server.interrupt_all([message for message in messages if message.is_running])
 
         try:
             return await UserDeletion(self._store, user_id, on_deleted, drop).run()
@@ -236,10 +212,7 @@ class StoreWork:
 
 @dataclass(kw_only=True)
 class DurableService:
-    """The runtime's interface to jobs, reminders and stored events.
-
-    The service runs its background work in ``tasks``. The runtime can count as idle while that work is running.
-    """
+    """The runtime's interface to jobs, reminders and stored events. Its ``tasks`` don't keep the runtime busy."""
 
     view: ClusterView
     operations: Operations
@@ -254,17 +227,11 @@ class DurableService:
     stored: StoreWork | None
     """The schedulers and deletion logic that need a store; None if this process has no store."""
     withdrawal: Withdrawal | None
-    """The monitor that hands work to other hosts if this process can't reach the store.
-
-    It is None if the process has no store, or only observes the cluster, as the command line does.
-    """
+    """The monitor of store access; None without a store, and in observers such as the CLI."""
     session_checks: SessionChecks | None
-    """The component that asks peers whether a database failover has lost any of their writes.
-
-    It is None unless the store is a database server.
-    """
+    """The checks for writes lost in a failover; None unless the store is a database server."""
     served: list[Handler]
-    """The components' handlers for operations, which other processes can request from this runtime."""
+    """The components' operation handlers."""
     delete_instance: Callable[[AgentKey], Awaitable[None]]
     """A function that asks an agent's host to delete the agent's instance and state."""
 
@@ -274,15 +241,12 @@ class DurableService:
         return None if self.stored is None else self.stored.records
 
     def handlers(self) -> list[Handler]:
-        """Return the handlers of all operations that other processes can request from this service."""
+        """Return the handlers of all durable operations."""
         forgetting = [FORGET_MESSAGES.served_by(self._forget_here), FORGET_USER.served_by(self._forget_user_here)]
         return [*forgetting, *self.served]
 
     def backlogs(self) -> list[Backlog]:
-        """Return the latest counts of due and blocked messages for each agent type that this process hosts.
-
-        A ``Backlog`` is a statistic for a whole agent type, not one agent's queue of jobs.
-        """
+        """Return the latest counts of due and blocked messages for each agent type that this process hosts."""
         return [] if self.records is None else self.records.sweeper.backlogs()
 
     # -- start and stop ----------------------------------------------------------------------------------------
@@ -345,8 +309,7 @@ class DurableService:
     async def forget(self, agent: AgentKey) -> bool:
         """Ask an agent's home to delete the agent's jobs, reminders and stored events.
 
-        Return True if the agent's state remains. The caller must then ask the agent's host to delete the state. If the
-        agent has no host, this process deletes both the messages and the state, and returns False.
+        Returns whether the caller must still have the host delete the state. Without a host, this deletes it too.
         """
         try:
             home = await self.view.home_of(agent)
@@ -368,10 +331,7 @@ class DurableService:
             await self.stored.forget(*argument)
 
     async def forget_user(self, user_id: str) -> None:
-        """Delete a user's data from every store in the cluster.
-
-        For each store, one member that uses the store does the deletion. Raises StateError if no member has a store.
-        """
+        """Have one member per store delete a user's data. Raises StateError if no member has a store."""
         view = self.view
         deleters: dict[str, list[NodeId]] = {}
         for member in (view.node.record, *view.members()):

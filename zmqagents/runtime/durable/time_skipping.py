@@ -35,11 +35,7 @@ class _Snapshot(NamedTuple):
 
 
 class TimeSkipper:
-    """Fast-forwards the store's clock in a test, running durable work as it falls due.
-
-    ``skipped`` holds the offset that is added to the clock. ``records`` gives access to the store. ``services`` returns
-    the ``DurableService`` of each runtime that uses that store.
-    """
+    """Fast-forwards the store's clock in a test, running durable work as it falls due."""
 
     def __init__(
         self, skipped: SkippedTime, records: MessageStore, services: Callable[[], Sequence[DurableService]]
@@ -52,8 +48,7 @@ class TimeSkipper:
     async def advance(self, duration_ms: int, timeout_s: float) -> None:
         """Move the store's clock forward by ``duration_ms``, running all work that falls due on the way.
 
-        The clock stops at each due time until that work is done. Raises TimeoutError if one such stop lasts longer than
-        ``timeout_s`` of real time.
+        Raises TimeoutError if the work at one due time takes more than ``timeout_s`` of real time.
         """
         snapshot = await self._settled(timeout_s)  # a wait that is about to begin must not begin after the jump
         # The time that the work takes comes on top, or two sleeps of a day would not end within two days.
@@ -85,24 +80,22 @@ class TimeSkipper:
             await asyncio.sleep(POLL_S)
 
     async def _snapshot(self) -> _Snapshot:
-        messages = {one.key: one async for page in self._records.with_prefix(MESSAGE.prefix) for one in page}
+        messages = {
+            message.key: message async for page in self._records.with_prefix(MESSAGE.prefix) for message in page
+        }
         # A message whose agent type has no host stays due for ever, and must not hold up the clock.
         hosted = {name for service in self._services() for name in service.view.hosted_types()}
         times = [
-            (self._next_ms(one, messages), one)
-            for one in messages.values()
-            if one.is_pending and agent_type_of(one.agent) in hosted
+            (self._next_ms(message, messages), message)
+            for message in messages.values()
+            if message.is_pending and agent_type_of(message.agent) in hosted
         ]
         now_ms = self._now_ms()
-        busy = [one for at_ms, one in times if at_ms <= now_ms]
+        busy = [message for at_ms, message in times if at_ms <= now_ms]
         return _Snapshot(messages, min((at_ms for at_ms, _ in times), default=math.inf), busy)
 
     def _next_ms(self, message: DurableMessage, messages: Mapping[str, DurableMessage]) -> int:
-        """Return the time at which a pending message next needs to run.
-
-        The time is not in the future if the message is already due or its handler is busy. ``messages`` holds all
-        stored messages by key, for looking up the jobs that ``message`` awaits.
-        """
+        """Return when a pending message next needs to run; not in the future if it is due or busy."""
         pause_ends_ms = self._skipped.pause_ends_ms(message.key)
         if not message.waits:
             return min(pause_ends_ms, default=0) if message.is_running else message.due_ms
@@ -118,24 +111,18 @@ class TimeSkipper:
         return min([*pause_ends_ms, *(wait.deadline_ms for wait in message.waits)])
 
     async def _retain_outcomes(self, snapshot: _Snapshot, target_ms: int) -> None:
-        """Keep finished messages from expiring while the clock is advanced to ``target_ms``.
-
-        The test can then still read their outcomes.
-        """
-        for one in snapshot.messages.values():
-            if not one.is_pending and one.due_ms < target_ms + MIN_RETENTION_MS:
-                await self._records.apply(one, Retained(target_ms + 2 * MIN_RETENTION_MS))
+        """Keep finished messages from expiring by ``target_ms``, so that the test can read their outcomes."""
+        for message in snapshot.messages.values():
+            if not message.is_pending and message.due_ms < target_ms + MIN_RETENTION_MS:
+                await self._records.apply(message, Retained(target_ms + 2 * MIN_RETENTION_MS))
 
     async def _wake(self, snapshot: _Snapshot) -> None:
-        """Make schedulers and running jobs recheck their deadlines after the store's clock has jumped.
-
-        Their timers run on the event loop's clock, which doesn't jump.
-        """
+        """Make schedulers and running jobs recheck their deadlines, since their event loop timers don't jump."""
         for service in self._services():
             if service.records is None:
                 continue
             for queue in service.records.scheduler.queues():
                 queue.rescan()
-            for one in snapshot.messages.values():
-                if one.is_running and one.runner == service.view.own:
-                    await service.operations.ask(one.runner, CHECK_SIGNALS, one.key)
+            for message in snapshot.messages.values():
+                if message.is_running and message.runner == service.view.own:
+                    await service.operations.ask(message.runner, CHECK_SIGNALS, message.key)

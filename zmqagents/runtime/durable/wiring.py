@@ -99,10 +99,7 @@ class Core(Struct, frozen=True, kw_only=True):
     background: Tasks
     store: GroupCommit | None
     record_store: GroupCommit | None
-    """The same object as ``store``, or None if the store doesn't support records.
-
-    Jobs and stored events need a store with records.
-    """
+    """The same object as ``store``, or None if it doesn't support records, which jobs and stored events need."""
     # The next two functions are passed in, because ``legacy/reminders.py`` imports this package.
     create_legacy: Callable[[GroupCommit, SchedulerServices, Housekeeper, Scheduler | None], LegacyReminders]
     """A factory for the component that handles reminders in the format of release 0.1.0."""
@@ -121,11 +118,7 @@ def _is_hosted(core: Core, agent_type: str) -> bool:
 
 
 class _Wiring:
-    """Builds a ``DurableService``.
-
-    The constructor creates the components that other components share. ``service()`` creates the remaining components
-    and returns the service.
-    """
+    """Builds a ``DurableService``: the shared components in the constructor, and the rest in ``service``."""
 
     def __init__(self, core: Core) -> None:
         config = core.config
@@ -297,11 +290,7 @@ class _Wiring:
     # -- with records ------------------------------------------------------------------------------------------
 
     def _requiring_own_store(self, handler: Handler) -> Handler:
-        """Wrap a handler to refuse requests while the store is ceded, meaning owned by another cluster.
-
-        A refused request raises StateError. Only the handlers that cancel, retry, resume or signal a job are wrapped.
-        Any other handler is returned unchanged.
-        """
+        """Make a handler that changes jobs raise StateError while another cluster owns the store."""
         # Submissions of new jobs are checked separately.
         if handler.spec not in (CANCEL_JOB, RETRY_JOB, RESUME_JOB, SIGNAL_JOB):
             return handler

@@ -51,11 +51,7 @@ CHECK_STORE = OperationSpec[None, None](Operation.CHECK_STORE, NoneType, NoneTyp
 
 
 class StoreHealth:
-    """Tracks whether the store is unreachable, based on health samples that the caller supplies.
-
-    ``is_lost`` holds the answer. It changes only after several samples, so a brief failure has no effect. This class
-    does no I/O.
-    """
+    """Decides from health samples whether the store is unreachable, ignoring brief failures."""
 
     def __init__(self) -> None:
         self.is_lost = False
@@ -64,11 +60,7 @@ class StoreHealth:
     def record(self, *, failed: bool, is_needed: bool) -> None:
         """Add one health sample, and update ``is_lost``.
 
-        ``failed`` means that a store request failed or hung. ``is_needed`` means that no other host can do this
-        process's work.
-
-        Several good samples in a row clear ``is_lost``. The required number grows after repeated outages, but stays at
-        its minimum while ``is_needed`` is True.
+        ``is_needed`` means that no other host can do the work, and keeps the recovery period at its minimum.
         """
         self._score = min(self._score + 1, FAILED_TICKS) if failed else max(self._score - 1, 0)
         self._good_ticks = 0 if failed else self._good_ticks + 1
@@ -81,19 +73,12 @@ class StoreHealth:
             self._withdrawals = 0
 
     def withdrew(self) -> None:
-        """Count one withdrawal: this process lost access to the store and gave its work to other hosts.
-
-        Each withdrawal after the first doubles the number of good samples needed to clear ``is_lost``, up to a limit.
-        This keeps work from moving back and forth.
-        """
+        """Count a withdrawal. Each further one doubles the recovery period, so work doesn't move back and forth."""
         self._withdrawals += 1
 
 
 class Withdrawal:
-    """Moves this process's work to peers when this process loses access to the store.
-
-    Work moves only if a peer can still write to the store. This process resumes hosting when its access returns.
-    """
+    """Leaves this process's work to peers while they can reach the store and this process can't."""
 
     def __init__(
         self,
@@ -123,17 +108,14 @@ class Withdrawal:
         self._types: set[str] = set()
 
     def handlers(self) -> list[Handler]:
-        """Return the handlers of the operations that this object serves to peers.
-
-        The only operation is ``CHECK_STORE``, which tests whether this process can write to the store.
-        """
+        """Return the handler of ``CHECK_STORE``."""
         return [CHECK_STORE.served_by(self._check)]
 
     async def _check(self, _: None) -> None:
         await self._store.check_writable()
 
     def start(self) -> None:
-        """Start monitoring the store in a background task, which runs until the runtime cancels it."""
+        """Start monitoring the store in the background."""
         self._tasks.spawn(self._run(), self._tasks.context)
 
     async def _run(self) -> None:
@@ -160,10 +142,7 @@ class Withdrawal:
                 self._tasks.spawn(self._probe(), self._tasks.context)
 
     def _observe(self) -> bool:
-        """Update the store's health from the store requests made since the previous check.
-
-        Return True if a request has failed. Also return True if requests are pending and the store has answered none.
-        """
+        """Sample the store's health, and return whether requests have failed or hung since the last sample."""
         store, (responses, failures) = self._store, self._counts
         self._counts = store.responses, store.failures
         has_responded = store.responses > responses
@@ -182,10 +161,7 @@ class Withdrawal:
             await self._store.outcomes([("@probe", "")])
 
     def _peers(self, agent_type: str | None) -> list[NodeId]:
-        """Return the active peers that advertise access to the same store as this process.
-
-        If ``agent_type`` is not None, return only the peers that host that type.
-        """
+        """Return the active peers that advertise access to our store and host ``agent_type``, if it is given."""
         view = self._view
         records = view.members() if agent_type is None else filter(None, map(view.member, view.hosts(agent_type)))
         return [
@@ -195,10 +171,7 @@ class Withdrawal:
         ]
 
     async def _confirm_peers(self) -> set[NodeId]:
-        """Ask peers to make a test write to the store, and return the peers that succeeded.
-
-        For each agent type that this process still hosts, at least one other host is asked, if one is available.
-        """
+        """Ask another host of each remaining type for a test write, and return the peers that succeeded."""
         asked: set[NodeId] = set()
         for agent_type in [*self._node.record.types.keys() - self._types, *([] if self._is_withdrawn else [None])]:
             if (peers := self._peers(agent_type)) and asked.isdisjoint(peers):
@@ -210,11 +183,7 @@ class Withdrawal:
         return None if isinstance(response, NoResponse) else node_id
 
     def _withdraw(self, confirmed: set[NodeId]) -> None:
-        """Mark agent types as withdrawn, so that other hosts will take over their agents.
-
-        ``confirmed`` holds the peers that have just passed a test write to the store. A type is marked only if one of
-        those peers hosts it. ``_announce`` then tells the cluster.
-        """
+        """Mark as withdrawn the agent types that a ``confirmed`` peer hosts."""
         self._types.update(name for name in self._node.record.types if not confirmed.isdisjoint(self._peers(name)))
         if not self._is_withdrawn:
             self._is_withdrawn = True
@@ -226,11 +195,7 @@ class Withdrawal:
             )
 
     def _announce(self) -> None:
-        """Tell the cluster whether this process can reach the store.
-
-        For each agent type that this process has given up, also abandon the running attempts and migrate the persisted
-        agents to other hosts.
-        """
+        """Publish this process's store access, and give up the attempts and persisted agents of withdrawn types."""
         hosted = self._node.record.types
         # A withdrawn host announces weight 0, so standby hosts announce weight 1 to take over all of its agents.
         standing_in = frozenset(name for name, how in hosted.items() if how.weight <= 1 and self._needs_standby(name))
@@ -247,11 +212,7 @@ class Withdrawal:
             self._driver.schedule_flush()
 
     def _needs_standby(self, agent_type: str) -> bool:
-        """Return whether the agent type needs its standby hosts to take over agents.
-
-        A standby host is one configured with placement weight 0. Standby hosts are needed when both of these hold: a
-        host has given up the type because it can't reach the store, and no host has a weight above 1.
-        """
+        """Return whether the type's standby hosts (weight 0) must step in for a host that has withdrawn."""
         hosts = self._view.hosts(agent_type)
         has_withdrawn = any(self._view.supports(host, WITHDRAWN + agent_type) for host in hosts)
         return has_withdrawn and all(how.weight <= 1 for how in hosts.values())

@@ -54,11 +54,7 @@ from zmqagents.runtime.serialization.exceptions import THE_STORE, ancestry_of
 logger = logging.getLogger("zmqagents")
 
 Dispatch: TypeAlias = Callable[[RunningHandler, Delivery], Awaitable[Outcome]]
-"""A function that runs a message's handler and returns the outcome.
-
-This is normally ``Dispatcher.dispatch``. A reminder for a host that runs zmqagents 0.1.0 uses a different function,
-which sends the reminder as an ordinary call.
-"""
+"""A function that runs a handler: ``Dispatcher.dispatch``, or a plain call for a reminder on a 0.1.0 host."""
 
 _ROLLED_BACK = "a job has ended early, and its changes were rolled back"
 _NOTHING = nullcontext()
@@ -80,10 +76,7 @@ class _StoredDelivery(Delivery, eq=False, kw_only=True):
 
 
 class _NotStartedError(Exception):
-    """Raised if an attempt's start could not be stored.
-
-    Either another writer changed the message's record, or the store failed.
-    """
+    """An attempt's start could not be stored: another writer changed the record, or the store failed."""
 
     def __init__(self, latest: DurableMessage | None, failure: StoreError | None = None) -> None:
         self.latest, self.failure = latest, failure
@@ -105,11 +98,7 @@ class Attempt:
         self.handler = AttemptHandler(services, self.record)
         self.key, self.agent = self.handler.key, message.agent
         self._blocked = message.blocked
-        """The message's ``blocked`` field before this attempt; None if the message was not blocked.
-
-        A blocked message waits for a suitable host until a deadline. Starting an attempt clears the stored field. If
-        the message is blocked again, this copy supplies the original deadline.
-        """
+        """The ``blocked`` field that the start clears, kept so that blocking again doesn't extend the deadline."""
         self.was_signalled = False
         self.is_returned = False
         """Whether the executor has handed the message back to its scheduler before the attempt started."""
@@ -122,10 +111,7 @@ class Attempt:
         return self.handler.phase not in UNSTARTED
 
     async def run(self, message: DurableMessage) -> DurableMessage | None:
-        """Run the attempt, and return the message's latest record (None if deleted).
-
-        ``message`` must include its payload, so a header is not enough. Raises StoreError.
-        """
+        """Run a message that includes its payload. Return its latest record (None if deleted). Raises StoreError."""
         handler = self.handler
         self.record.message = message
         handler.running.task = self._services.runtime_tasks.current()
@@ -159,10 +145,7 @@ class Attempt:
         return latest
 
     async def abandon_if_superseded(self) -> None:
-        """Reread the job's record, and interrupt the handler if the record no longer shows this attempt as running.
-
-        That happens when another process has taken the job over or cancelled it. Raises StoreError.
-        """
+        """Interrupt the handler if the store shows its job as taken over or cancelled. Raises StoreError."""
         if self.record.message.kind is Kind.JOB:
             latest = await self.record.storage.get(self.key)
             is_ours = latest is not None and latest.is_running and latest.starts == self.handler.stored.starts
@@ -170,10 +153,7 @@ class Attempt:
                 self.handler.abandon()
 
     async def _run(self, queued: DurableMessage) -> DurableMessage | None:
-        """Run the message's handler, store the outcome, and return the message's latest record.
-
-        The handler is skipped if the message can't run now, for example because its payload is unreadable.
-        """
+        """Run the handler if possible, store the outcome, and return the message's latest record."""
         record, handler = self.record, self.handler
         if not queued.is_pending:  # the crash that ``run`` has just counted was the last one allowed
             return await record.write(t.Transition(queued))
@@ -226,11 +206,7 @@ class Attempt:
     # -- before the handler runs -------------------------------------------------------------------------------
 
     async def _must_block(self, queued: DurableMessage) -> bool:
-        """Return True if the message should wait for a host that can handle its type.
-
-        Call this when the local agent type has no handler for the message. Always False for a reminder stored in the
-        format of release 0.1.0, which can't represent such a wait.
-        """
+        """Return whether a message without a local handler should wait for another host. Legacy reminders can't."""
         if self.record.storage.is_legacy:
             return False
         return self._blocked is not None or await self._services.announcements.is_expected(self.agent, queued.type_name)
@@ -258,11 +234,7 @@ class Attempt:
         )
 
     async def start(self, queued: DurableMessage) -> None:
-        """Store the attempt's start and load the job's journal, just before the handler runs.
-
-        If the message is a suspect (it was running in a process that crashed), this first waits for the ``Quarantine``.
-        The quarantine limits how many suspects run at once.
-        """
+        """Store the attempt's start and load the journal. A suspect first waits for the ``Quarantine``."""
         handler = self.handler
         group_size = 0
         if queued.crashes:
@@ -290,8 +262,7 @@ class Attempt:
     async def _not_started(self, queued: DurableMessage, body: Body, outcome: Outcome) -> DurableMessage | None:
         """Conclude an attempt whose handler never started, and return the message's stored record.
 
-        A failure is stored if the payload was unreadable or the dispatcher refused the message. If a shutdown or a
-        migration prevented the start, the record stays unchanged. Raises StoreError if writing the start failed.
+        Raises StoreError if writing the start failed.
         """
         error = outcome.error
         if isinstance(error, _NotStartedError):
@@ -354,11 +325,7 @@ class Attempt:
         return is_process_leaving or isinstance(error, RedirectedError)
 
     async def _success(self, body: Body) -> t.Transition:
-        """Return the transition to store after the handler has returned normally.
-
-        The message usually succeeds. However, a replay warning can make a job a dead letter. A job is also queued again
-        if a signal arrived between its last wait's timeout and its return.
-        """
+        """Return the transition for a handler that has returned. A warning or a late signal may prevent its success."""
         record = self.record
         if (halted := self._halted()) is not None:
             return halted
@@ -385,11 +352,7 @@ class Attempt:
         return self._apply(self.record.message, t.GivenUp(reason))
 
     def _warn_of_changes(self) -> None:
-        """Add a warning to the job if this attempt has changed the agent's state.
-
-        Call this when a job is queued again without a rollback. The next attempt's replay will make the same changes a
-        second time.
-        """
+        """Warn if a job that is requeued without a rollback has changed state, since its replay will do so again."""
         state, steps = self.handler.state, self.handler.steps
         # Warn now, because the replay can't detect changes that were made after the last stored step or wait.
         if state is not None and steps is not None and steps.has_begun_step and state.has_changed():
@@ -422,11 +385,7 @@ class Attempt:
         return self._apply(message, t.Failed(cause, str(error)))
 
     async def _has_run_on_stale_state(self) -> bool:
-        """Return True if the failed job may have run on outdated agent state.
-
-        The state is outdated if another process has taken over the agent. A commit would reveal the takeover, but a
-        failed job commits no state, so this method asks the store.
-        """
+        """Ask the store whether the agent was taken over, since a failed job makes no commit that would reveal it."""
         activation = self.handler.activation
         if activation is None or not self.handler.running.is_exclusive or self.record.message.kind is not Kind.JOB:
             return False
@@ -436,11 +395,7 @@ class Attempt:
         return activation.replaced
 
     async def _await_callee(self, postponed: t.Transition, error: BaseException) -> t.Transition:
-        """Return a transition that makes the message wait until a missing agent type has a host.
-
-        This applies if ``error`` shows that the handler called an agent type with no host. For any other error, the
-        result is ``postponed``, the transition for an ordinary delayed retry.
-        """
+        """Block the message if it called an agent type without a host, and otherwise return ``postponed``."""
         needed = unavailable_in(error) or ""
         if not needed.startswith("@"):  # else it is the store or a peer, and no agent type
             with suppress(StoreError):  # then it is retried as after any outage
@@ -485,11 +440,7 @@ class Attempt:
     def _apply(
         self, message: DurableMessage, event: t.JobEvent, error: BaseException | None = None, *, jitter: float = 0.0
     ) -> t.Transition:
-        """Compute the transition that ``event`` causes, and return it for the caller to store.
-
-        This also logs the transition's warning or error, and marks the failed steps that must run again. ``error`` is
-        the exception that caused the event. ``jitter``, from 0 to 1, lengthens the delay before a retry.
-        """
+        """Compute and log the transition for ``event``, and release failed steps. The caller stores the result."""
         transition = apply(
             message, event, now_ms=self._now_ms(), jitter=jitter, failed_retention_ms=self._services.failed_retention_ms
         )
@@ -510,14 +461,7 @@ class Attempt:
         return transition
 
     async def _pause(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
-        """End an attempt that was suspended, handed over or lacks a patch, and return the job's latest record.
-
-        A job that is blocked in a wait is stored as suspended. After a hand-over or ``postpone``, the job is queued
-        again.
-
-        If the job holds its agent's lock, its changes to the persisted state are rolled back first. Without the lock,
-        the changes are kept.
-        """
+        """End an attempt that was suspended, handed over or lacks a patch, and return the job's latest record."""
         # The job's record and the agent's state are written separately. An arriving signal can make the record's write
         # fail, and in a shared transaction that failure would end the activation.
         states, record = self._services.states, self.record
@@ -543,8 +487,7 @@ class Attempt:
     async def _commit_shared(self, steps: StepRunner, activation: Activation) -> None:
         """Save the agent's state when a job without the agent's lock is suspended or handed over.
 
-        Such a job shares the state with other handlers, so its changes can't be rolled back. If a step has changed the
-        state, the commit happens at once. Otherwise the commit is only scheduled.
+        Its changes can't be rolled back, since other handlers share the state.
         """
         if self.handler.state is not None and (keys := self.handler.state.changes_since_mark()):
             self.handler.warn(WarningKind.CHANGE_OF_SUSPENSION, keys)
@@ -557,10 +500,9 @@ class Attempt:
             steps.audit.warn_of_loss(step)
 
     def _roll_back(self, activation: Activation | None) -> Activation | None:
-        """Discard the handler's changes to the agent's state if the handler holds the agent's lock.
+        """Roll back the handler's state changes, or return the activation that must be committed instead.
 
-        Returns None if nothing is left to commit. Without the lock, a rollback could lose other handlers' changes. In
-        that case, the changes stay, and ``activation`` is returned for the caller to commit.
+        Without the agent's lock, a rollback could lose other handlers' changes.
         """
         if activation is None or not self.handler.running.is_exclusive:
             return activation
@@ -569,10 +511,9 @@ class Attempt:
         return None
 
     async def _commit(self, transition: t.Transition, activation: Activation | None) -> DurableMessage | None:
-        """Write the attempt's outcome, and return the message's stored record (None if deleted).
+        """Store the outcome with the activation's state, if any, and return the latest record (None if deleted).
 
-        If ``activation`` is given, the agent's state is normally committed in the same transaction. If that commit
-        fails, the attempt is recorded as failed instead.
+        If that commit fails, the attempt is recorded as failed.
         """
         record = self.record
         # An interleaved handler's changes are committed by the lock's holder, which may be waiting for it.

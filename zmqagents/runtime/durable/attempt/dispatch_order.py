@@ -35,18 +35,11 @@ class _Entry(Struct):
     """The process that the message was sent to; None until it is dispatched."""
     dispatched: asyncio.Event = field(default_factory=asyncio.Event)
     overdue_s: float = math.inf
-    """The event-loop time at which this message stops blocking the agent's later messages.
-
-    The deadline is set when the agent has moved while this message is still at the previous host. The deadline doesn't
-    apply to agents that handle one message at a time.
-    """
+    """The event-loop time at which this message, left at a previous host, stops blocking a non-serial agent."""
 
 
 class DispatchOrder:
-    """Makes a scheduler send each agent's messages in order.
-
-    Keyless agents are exempt, because any host of their type may take their messages.
-    """
+    """Makes a scheduler send each agent's messages in order, except for keyless agents, which any host may serve."""
 
     def __init__(self, own: NodeId, is_keyless: Callable[[AgentKey], bool]) -> None:
         self._own = own
@@ -55,10 +48,7 @@ class DispatchOrder:
         self._by_agent: dict[AgentKey, dict[str, _Entry]] = {}
 
     def hold(self, message: DurableMessage) -> None:
-        """Register ``message`` as waiting to be sent.
-
-        The same agent's later messages must wait until ``message`` is sent or removed.
-        """
+        """Make the agent's later messages wait until this one is sent or removed."""
         key = message.key
         agent = message.agent
         self.remove(key)
@@ -75,36 +65,32 @@ class DispatchOrder:
                 del self._by_agent[entry.agent]
 
     def has_held(self, agent: AgentKey) -> bool:
-        """Return True if any message of ``agent`` is still tracked for ordering.
-
-        A tracked message is either unsent or has been sent to another process.
-        """
+        """Return whether the agent has a message that is unsent or at another process."""
         return agent in self._by_agent
 
     async def wait(self, message: DurableMessage) -> None:
         """Wait until the agent's earlier messages are dispatched."""
         self.hold(message)
         entry = self._entries.get(message.key)
-        while entry is not None and (held := [one for one in self._earlier(entry) if one.host is None]):
+        while entry is not None and (held := [other for other in self._earlier(entry) if other.host is None]):
             await max(held, key=attrgetter("rank")).dispatched.wait()
 
     def admit(self, message: DurableMessage, host: NodeId, *, is_serial: bool = False) -> bool:
-        """Mark the message as sent to ``host`` and return True, unless the message must wait.
+        """Mark the message as sent to ``host``, or return False while an earlier one is unsent or at another host.
 
-        Returns False while an earlier message of the same agent is unsent, or is at a different host.
-
-        The wait for a different host ends after ``RETURN_S`` seconds. With ``is_serial`` (the agent handles one message
-        at a time), that wait has no time limit.
+        The wait for another host ends after ``RETURN_S``, unless the agent handles one message at a time.
         """
         entry = self._entries.get(message.key) if self._entries else None
         if entry is None:
             return True
         now_s = asyncio.get_running_loop().time()
-        elsewhere = [one for one in self._earlier(entry) if one.host != host and (is_serial or now_s < one.overdue_s)]
+        elsewhere = [
+            other for other in self._earlier(entry) if other.host != host and (is_serial or now_s < other.overdue_s)
+        ]
         # The agent has moved. After a partition, its previous host may never hand these back, so limit the wait.
-        for one in elsewhere:
-            if one.host is not None:
-                one.overdue_s = min(one.overdue_s, now_s + RETURN_S)
+        for other in elsewhere:
+            if other.host is not None:
+                other.overdue_s = min(other.overdue_s, now_s + RETURN_S)
         if elsewhere:
             return False
         entry.host = host
@@ -114,25 +100,18 @@ class DispatchOrder:
         return True
 
     def _earlier(self, entry: _Entry) -> list[_Entry]:
-        return [one for one in self._by_agent.get(entry.agent, {}).values() if one.rank < entry.rank]
+        return [other for other in self._by_agent.get(entry.agent, {}).values() if other.rank < entry.rank]
 
 
 class ReturnedMessages:
-    """Tracks the unfinished messages that this host has handed back to their schedulers.
-
-    The host uses this to stop an agent's later messages from running first.
-    """
+    """Tracks the messages that this host has handed back, so that later ones don't overtake them."""
 
     def __init__(self) -> None:
         self._ranks: dict[AgentKey, dict[str, Rank]] = {}
         self._timers: dict[AgentKey, asyncio.TimerHandle] = {}
 
     def add(self, message: DurableMessage) -> None:
-        """Note in memory that this host has handed ``message`` back to the scheduler.
-
-        ``admit`` then refuses the same agent's later messages. The refusal ends when ``message`` arrives again, or
-        after ``RESEND_S`` seconds.
-        """
+        """Refuse the agent's later messages until this returned one arrives again, or for ``RESEND_S``."""
         agent = message.agent
         self._ranks.setdefault(agent, {})[message.key] = message.rank
         if agent in self._timers:
@@ -140,11 +119,7 @@ class ReturnedMessages:
         self._timers[agent] = asyncio.get_running_loop().call_later(RESEND_S, self._forget, agent)
 
     def admit(self, message: DurableMessage) -> bool:
-        """Return True if ``message`` may run now without overtaking an earlier message of the same agent.
-
-        Returns False if this host has handed back an earlier message, and the scheduler has yet to resend it. In that
-        case, ``message`` is also tracked as handed back.
-        """
+        """Return whether the message may run without overtaking a returned one. If not, it counts as returned too."""
         ranks = self._ranks.get(message.agent)
         if ranks is None:
             return True

@@ -53,10 +53,7 @@ ENTRY_BYTES = 2 << 10
 
 
 class DormantJobs:
-    """The registry of one process's dormant handlers, which stay in memory while their jobs are suspended.
-
-    A handler that has been evicted (cancelled) stays registered until it has ended.
-    """
+    """The registry of one process's dormant handlers. An evicted one stays until it has ended."""
 
     def __init__(self, services: AttemptServices, catalog: Catalog, tasks: Tasks) -> None:
         self.services = services
@@ -76,21 +73,13 @@ class DormantJobs:
         return self._by_key[key].attempt if key in self._by_key else None
 
     async def recheck(self, job: DurableMessage) -> Swap | None:
-        """Check the jobs that the suspended ``job`` awaits, and postpone ``job`` if none has finished.
-
-        The returned ``Swap`` says whether the store applied the postponement, and holds the latest record. None means
-        that no write was tried, for example because ``job`` has no dormant handler.
-        """
+        """Call ``Dormancy.recheck``, or return None if the job has no dormant handler that can continue."""
         # Asking the dormant handler saves reading the journal and all child jobs from the store.
         dormancy = self._by_key.get(job.key)
         return await dormancy.recheck(job) if dormancy is not None and dormancy.can_continue(job) else None
 
     def continuation(self, attempt: Attempt, job: DurableMessage) -> Dormancy:
-        """Return the ``Dormancy`` that will continue the suspended ``job``.
-
-        If the job's dormant handler can resume, the result is that handler's ``Dormancy``. Otherwise a new one replays
-        the job, using ``attempt``. The caller must await ``Dormancy.run`` next.
-        """
+        """Return the job's ``Dormancy`` if it can resume, or else a new one for ``attempt``. Await its ``run`` next."""
         dormancy = self._by_key.get(job.key)
         if dormancy is not None and dormancy.can_continue(job) and not attempt.handler.is_interrupted():
             dormancy.claim(job)
@@ -119,10 +108,7 @@ class DormantJobs:
             )
 
     def discard(self, dormancy: Dormancy) -> None:
-        """Unregister a dormant handler, and give its bytes back to the memory budget.
-
-        Call this when the handler resumes or ends.
-        """
+        """Unregister a dormant handler, and give its bytes back to the memory budget."""
         self._free_bytes += self._sizes.pop(dormancy, 0)
         if self._by_key.get(dormancy.attempt.key) is dormancy:  # else a slow eviction has outlasted a later attempt
             del self._by_key[dormancy.attempt.key]
@@ -135,11 +121,7 @@ class DormantJobs:
 
 
 class Dormancy:
-    """Keeps one job's handler in memory while the job is suspended.
-
-    The attempt runs in a separate asyncio task for that purpose. When the job wakes, the handler continues where it
-    paused, without a replay.
-    """
+    """Runs an attempt in a task of its own, so that its handler can stay in memory while the job is suspended."""
 
     def __init__(self, jobs: DormantJobs, attempt: Attempt, job: DurableMessage) -> None:
         self._jobs = jobs
@@ -151,26 +133,18 @@ class Dormancy:
         self._has_stopped = asyncio.Event()
         """An event that is set when the handler ends or becomes dormant."""
         self._is_stored = asyncio.Event()
-        """An event that is set once the job's suspension or resumption has been written to the store.
+        """An event that is set when the write of a suspension or resumption has succeeded or failed.
 
-        The event is also set if the write fails. ``end`` waits for the event, to avoid releasing the journal and the
-        agent's lock during the write.
+        ``end`` waits for it, so that the journal and the agent's lock are not released during the write.
         """
         self._is_out_of_the_way = asyncio.Event()
         now_ms = attempt.record.storage.clock.now_ms()
         self._replay_due_ms = now_ms + max(now_ms - job.created_us // 1_000, MAX_STAY_S * 1_000)
         self._is_evicted = False
         self._timer: asyncio.TimerHandle | None = None
-        """The timer that limits how long a dormant handler occupies its agent.
-
-        At first, this is a timer that cancels the handler. After the cancellation, this is a timer that frees the agent
-        even if the handler has not ended. None while the handler is not listed in ``Catalog.dormant``.
-        """
+        """The timer that evicts a dormant handler, and later the one that frees its agent if it is slow to end."""
         self._steps: StepRunner
-        """The handler's step runner. ``is_possible`` sets this attribute as a side effect.
-
-        Store writes that outlast the handler need this reference, because ``handler.steps`` is None by then.
-        """
+        """The step runner, set by ``is_possible``, for the writes that outlast ``handler.steps``."""
         self._task = jobs.tasks.spawn(self._run_attempt(job), jobs.tasks.context)
 
     @property
@@ -190,10 +164,7 @@ class Dormancy:
             self._has_stopped.set()
 
     async def run(self) -> DurableMessage | None:
-        """Run the handler until it ends or the job is suspended.
-
-        A dormant handler resumes where it paused. Returns the job's latest record (None if deleted).
-        """
+        """Run or resume the handler until it ends or suspends, and return the job's latest record, if any."""
         try:
             if self._handler.is_dormant and not (start := await self._resume()).applied:
                 await self._has_stopped.wait()  # for its eviction, which nobody else waits for
@@ -206,10 +177,7 @@ class Dormancy:
     # -- becoming dormant --------------------------------------------------------------------------------------
 
     def is_possible(self) -> bool:
-        """Return whether the handler may stay in memory while its job is suspended.
-
-        Staying must be safe, must save a costly replay, and must not delay other work.
-        """
+        """Return whether keeping the handler in memory is safe, saves a costly replay, and delays no other work."""
         handler = self._handler
         self._steps = cast("StepRunner", handler.steps)
         job = self._steps.journal.job
@@ -226,10 +194,7 @@ class Dormancy:
         return self._jobs.has_room(self._size_bytes()) and self._is_alone() and self._has_no_changes()
 
     def _is_alone(self) -> bool:
-        """Return True if keeping this handler in memory would block no other message.
-
-        No other message may be using the job's agent, waiting for that agent, or waiting for a concurrency slot.
-        """
+        """Return whether no other message uses or awaits the job's agent, or waits for a slot."""
         agent, runs = self._handler.agent, self._handler.running.runs
         if (contender := self._contender) is not None and not contender.pool.allows_dormancy(contender):
             return False
@@ -238,7 +203,7 @@ class Dormancy:
         return runs is not None and len(runs.running(agent)) == 1
 
     def _has_no_changes(self) -> bool:
-        """Return True if the agent has no uncommitted state changes."""
+        """Return whether the agent has no uncommitted state changes."""
         state = self._handler.state
         is_unchanged = state is None or state.is_unchanged()
         return is_unchanged and self._steps.audit.changing_step is None and self._handler.can_roll_back_alone()
@@ -254,14 +219,11 @@ class Dormancy:
     def _size_bytes(self) -> int:
         journal, parts = self._steps.journal, self._handler.parts
         signals = () if journal.mailbox is None else journal.mailbox.signals
-        payloads = journal.job.size_bytes + journal.entries.size_bytes + sum(len(one.value[2]) for one in signals)
+        payloads = journal.job.size_bytes + journal.entries.size_bytes + sum(len(signal.value[2]) for signal in signals)
         return HANDLER_BYTES + ENTRY_BYTES * journal.job.entries + payloads + (0 if parts is None else parts.size_bytes)
 
     def begin(self) -> None:
-        """Make the handler dormant, and start the timer that will evict it.
-
-        The pending call of ``run`` then wakes up and stores the job as suspended.
-        """
+        """Make the handler dormant, start its eviction timer, and let ``run`` store the suspension."""
         handler = self._handler
         handler.advance(HandlerEvent.SLEEP)
         handler.stop_timeout()
@@ -305,22 +267,14 @@ class Dormancy:
     # -- continuing --------------------------------------------------------------------------------------------
 
     def can_continue(self, job: DurableMessage) -> bool:
-        """Return whether the suspended job's in-memory handler can resume without a replay.
-
-        The handler must not have been cancelled. ``job``, the current record, must be unchanged since the suspension,
-        apart from being woken or rescheduled.
-        """
+        """Return whether the handler can resume: it isn't evicted, and ``job`` was at most woken or rescheduled."""
         is_dormant = self._handler.is_dormant and not self._handler.is_interrupted()
         return is_dormant and job.is_idle and job.was_at_most_woken_since(self._steps.journal.job)
 
     async def recheck(self, job: DurableMessage) -> Swap | None:
-        """Check the jobs that the suspended ``job`` awaits, and postpone ``job`` if none has finished.
+        """Postpone the job without waking its handler, if none of the jobs that it awaits has finished.
 
-        The dormant handler is not woken. The returned ``Swap`` says whether the store applied the postponement, and
-        holds the latest record. Raises StoreError.
-
-        Returns None without writing in three cases: ``job`` awaits no jobs, one of its waits is over, or its handler
-        can't resume.
+        Returns None if it awaits no jobs, a wait is over, or the handler can't resume. Raises StoreError.
         """
         journal, waits = self._steps.journal, self._steps.control.waits
         is_for_jobs = any(wait.kind == "job" for wait in waits.open) and job.waits[0].deadline_ms > journal.now_ms()
@@ -330,11 +284,7 @@ class Dormancy:
         return await self._record.storage.apply(job, Rechecked(is_parent=waits.are_all_for_children))
 
     def claim(self, job: DurableMessage) -> None:
-        """Reserve the dormant handler for the job's next attempt.
-
-        After this call, other messages can't evict the handler. ``job`` is the job's current record. Nothing is written
-        to the store.
-        """
+        """Reserve the dormant handler for the job's next attempt, so that other messages can't evict it."""
         self._record.message = self._steps.journal.job = job
         self._jobs.discard(self)
         self._release_agent()
@@ -344,11 +294,7 @@ class Dormancy:
         self._is_stored.clear()
 
     async def _resume(self) -> Swap:
-        """Store the start of the job's next attempt, and wake the dormant handler.
-
-        In the result, ``applied`` is True if the attempt started, and ``latest`` is the job's latest record. If the
-        attempt did not start, the handler is cancelled.
-        """
+        """Store the next attempt's start and wake the handler, or evict it if the attempt can't start."""
         handler, record = self._handler, self._record
         try:
             if not await self._has_latest_state():
@@ -372,10 +318,7 @@ class Dormancy:
             handler.evict_if_dormant()
 
     async def _has_latest_state(self) -> bool:
-        """Return whether the agent's state in memory is still current.
-
-        Another process may have activated the agent meanwhile, as during a network split.
-        """
+        """Return whether the agent's state is still current, since another process may have activated the agent."""
         if (activation := self._handler.activation) is None:
             return True
         try:
@@ -387,10 +330,7 @@ class Dormancy:
     # -- eviction ----------------------------------------------------------------------------------------------
 
     def evict(self) -> asyncio.Event:
-        """Cancel the dormant handler.
-
-        Returns an event that is set once other messages may use the job's agent.
-        """
+        """Cancel the dormant handler, and return an event that is set once others may use its agent."""
         if self._timer is not None and not self._is_evicted:
             self._is_evicted = True
             self._timer.cancel()
@@ -406,10 +346,7 @@ class Dormancy:
         self._is_out_of_the_way.set()
 
     async def end(self) -> DurableMessage | None:
-        """Finish evicting the dormant handler, and return the job's last known record.
-
-        This stores any replay warnings that the handler's ``finally`` blocks have caused.
-        """
+        """Store any warnings from an evicted handler's ``finally`` blocks, and return the job's last known record."""
         await self._is_stored.wait()
         journal = self._steps.journal
         if journal.warnings != journal.job.warnings and journal.job.is_idle:  # of its ``finally`` blocks

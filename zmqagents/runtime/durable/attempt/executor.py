@@ -76,10 +76,7 @@ CHECK_SIGNALS = OperationSpec[str, None](Operation.CHECK_SIGNALS, str, NoneType,
 CHILD_FINISHED = OperationSpec[tuple[str, str], None](
     Operation.CHILD_FINISHED, tuple[str, str], NoneType, background=True
 )
-"""The operation that reports a finished child job to the process running the parent job.
-
-The argument is (parent's key, child's key).
-"""
+"""The operation that tells a parent job's process of a finished child, as (parent's key, child's key)."""
 IS_SUBMITTING = OperationSpec[str, bool](Operation.IS_SUBMITTING, str, bool, background=True)
 
 
@@ -125,19 +122,13 @@ class Executor:
         self._order = Lanes()
         self._returned = ReturnedMessages()
         self._last_spawned: Attempt | None = None
-        """The newest attempt, until its asyncio task begins to run; then None.
-
-        Tasks begin in creation order, so None means that every attempt's task has begun.
-        """
+        """The newest attempt, until its task begins. Tasks begin in order, so None means that all have begun."""
         self._refused: deque[str] = deque(maxlen=MAX_REFUSED)
         """The keys of the jobs whose patches this process lacks, so that an offer of one costs no further replay."""
         self._closed = False
 
     def handlers(self, storages: Iterable[MessageStore]) -> list[Handler]:
-        """Return the RPC handlers that this executor offers to peers.
-
-        Peers use them to run the messages in ``storages``, and to cancel, notify or query running jobs.
-        """
+        """Return the handlers through which peers run, cancel, notify and query messages here."""
         by_name = {storage.name: storage for storage in storages}
         return [
             RUN_MESSAGE.served_by(partial(self._serve_run, by_name)),
@@ -156,22 +147,16 @@ class Executor:
         return sum(attempt.handler.phase not in INTERRUPTIBLE for attempt, _ in self._attempts.values())
 
     def running(self, key: str) -> DurableMessage | None:
-        """Return the record of the job ``key`` if this process is running that job, or else None.
-
-        The record is the attempt's copy in memory. The store is not read.
-        """
+        """Return the in-memory record of a job that this process is running, or None."""
         attempt, _ = self._attempts.get(key, (None, None))
         return attempt.handler.stored if attempt is not None and attempt.has_started else None
 
     async def run(
         self, storage: MessageStore, message: DurableMessage, dispatch: Dispatch | None = None
     ) -> DurableMessage | None:
-        """Run one attempt at the message, and return the message's latest record (None if deleted).
+        """Run or join an attempt, and return the message's latest record (None if deleted). Raises StoreError.
 
-        If this process is already running the message, the call waits for the existing attempt. If this process can't
-        run the message now, the call returns ``message`` unchanged.
-
-        ``dispatch`` replaces the default function that invokes the handler. Raises StoreError.
+        A message that can't run here now is returned unchanged.
         """
         key = message.key
         # This process has lost the store, so the agent must move to a host that still reaches it.
@@ -232,22 +217,14 @@ class Executor:
         return job
 
     def _attempt_before_detaching(self, occurrence: DurableMessage) -> asyncio.Future[DurableMessage | None] | None:
-        """Return the future of the local attempt that is already running a detached reminder occurrence, or None.
-
-        An occurrence is one firing of a reminder. Setting the reminder again during a firing *detaches* the occurrence:
-        its record moves to a new key. The attempt stays registered under the original key.
-        """
+        """Return the attempt, if any, that still runs a detached occurrence under its reminder's original key."""
         key = key_of(occurrence.agent, Kind.REMINDER, occurrence.reminder_name)
         asked = self._asked.get(key)
         is_under_way = asked is not None and asked.created_us == occurrence.created_us and occurrence.is_running
         return self._attempts[key][1] if is_under_way else None
 
     async def _run(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> DurableMessage | None:
-        """Admit and run the attempt, and return the message's latest record (None if deleted).
-
-        ``asked`` is the copy of the message that the scheduler sent. The attempt is skipped if admission is refused,
-        for example because the message has already finished.
-        """
+        """Admit and run an attempt at the scheduler's copy ``asked``, and return the latest record, if any."""
         if self._last_spawned is attempt:
             self._last_spawned = None
         agent = asked.agent
@@ -285,11 +262,7 @@ class Executor:
                 self._client.left(agent)
 
     async def _admit_in_order(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> _Admission:
-        """Load a message, and decide whether its attempt may begin.
-
-        ``asked`` is the copy of the message that the scheduler sent. Each agent's messages are admitted in arrival
-        order, even if their store reads finish in a different order.
-        """
+        """Load a message and decide whether it may begin, in arrival order even if the reads finish out of order."""
         with self._order.enter(asked.agent) as is_first:
             message = asked if asked.body is not None else await self._read(attempt, storage)
             # The message was deleted, finished or rescheduled after its home sent it.
@@ -310,11 +283,7 @@ class Executor:
         return _Admission(message if is_reserved or message is None else message.header(), is_reserved)
 
     async def _continue(self, attempt: Attempt, job: DurableMessage) -> Dormancy:
-        """Prepare to continue a suspended job, and return the ``Dormancy`` that the caller must run.
-
-        If the job's dormant handler can resume, that handler's attempt replaces ``attempt`` in this executor. Otherwise
-        ``attempt`` replays the job.
-        """
+        """Return the ``Dormancy`` that continues a suspended job, and register its attempt in place of ``attempt``."""
         dormancy = self._dormant.continuation(attempt, job)
         self._attempts[job.key] = dormancy.attempt, self._attempts[job.key][1]
         if dormancy.attempt is attempt:
@@ -322,22 +291,15 @@ class Executor:
         return dormancy
 
     async def _read(self, attempt: Attempt, storage: MessageStore) -> DurableMessage | None:
-        """Read the attempt's message from the store, or return None if it was deleted.
-
-        The read is retried during a store outage, because giving up would let the agent's next message run first.
-        Retrying stops if the attempt is interrupted, or if this process leaves its work to other hosts.
-        """
+        """Read the attempt's message, retrying during an outage so that the agent's next one can't overtake it."""
         return await storage.get_despite_outage(
             attempt.key, lambda: not (attempt.handler.is_interrupted() or attempt.record.is_withdrawn)
         )
 
     async def _admit(self, attempt: Attempt, storage: MessageStore, message: DurableMessage) -> Swap:
-        """Try to reserve the message's agent for this process.
+        """Try to reserve the message's agent, polling the store while the other side of a split is using it.
 
-        The reservation stops both sides of a network split from working on the agent at once. While the other side is
-        using the agent, this method polls the store.
-
-        In the result, ``applied`` is True if the agent was reserved, and ``latest`` is the message's latest record.
+        The result's ``applied`` says whether the agent is reserved.
         """
         liveness = self._liveness
         while True:
@@ -365,10 +327,7 @@ class Executor:
             message = latest
 
     def _hold_back(self, unfinished: DurableMessage) -> None:
-        """Prevent later messages of the same agent from running before ``unfinished``.
-
-        Later messages that have not started are handed back to the scheduler.
-        """
+        """Hand back the agent's later unstarted messages, so that they can't run before ``unfinished``."""
         agent = unfinished.agent
         was_returned = self._attempts[unfinished.key][0].is_returned
         if was_returned:  # the later messages went back with it; searching again would take quadratic time
@@ -380,10 +339,7 @@ class Executor:
                 self._return(attempt)
 
     def _return(self, attempt: Attempt) -> None:
-        """Stop an unstarted attempt, and hand its message back to the scheduler.
-
-        The scheduler may send the message to this process again.
-        """
+        """Stop an unstarted attempt, and hand its message back to the scheduler."""
         attempt.is_returned = True
         attempt.handler.interrupt(Interruption.STOP)
         if not self._view.is_keyless(attempt.agent):
@@ -399,10 +355,7 @@ class Executor:
         return RunResponse(None if latest is None else latest.header())
 
     async def _cancel(self, key: str) -> None:
-        """Cancel this process's attempt at the job ``key``.
-
-        Then wait until the attempt ends or its first clean-up step begins, for at most ``CANCEL_S`` seconds.
-        """
+        """Cancel a job's attempt, and wait up to ``CANCEL_S`` for it to end or begin its clean-up."""
         if key in self._attempts:
             attempt, task = self._attempts[key]
             attempt.handler.interrupt(Interruption.CANCEL)
@@ -431,55 +384,35 @@ class Executor:
                 attempt.handler.steps.control.waits.child_finished(child)
 
     async def _is_submitting(self, key: str) -> bool:
-        """Return True if the job ``key`` has a pending cancellation and is still submitting a child job.
-
-        Returns False if this process is not running the job.
-        """
+        """Return whether a job runs here with a pending cancellation, and is still submitting a child."""
         steps = self._attempts[key][0].handler.steps if key in self._attempts else None
         return steps is not None and steps.control.phase in CANCEL_PENDING and steps.control.submitting > 0
 
     def cancel_outdated(self, message: DurableMessage) -> None:
-        """Cancel this process's attempt at a message whose record is no longer valid.
-
-        ``message`` is the outdated record: an operator has replaced or deleted it, or its insertion has failed. An
-        attempt that holds a different version of the record keeps running.
-        """
+        """Cancel the attempt at this version of a record, which was replaced, deleted or never inserted."""
         running = self._attempts.get(message.key)
         if running is not None and running[0].handler.stored.version == message.version:
             running[0].handler.interrupt(Interruption.CANCEL)
 
     async def abandon_superseded(self) -> None:
-        """Interrupt each local attempt whose job has been taken over by another process.
-
-        Such an attempt can no longer commit. If left running, it could hold its agent's lock for hours.
-        """
+        """Interrupt the attempts that were taken over, which can't commit but could hold their locks for hours."""
         running = [attempt for attempt, _ in self._attempts.values() if attempt.has_started]
         with suppress(StoreError):  # the next heartbeat tries again
             await gather_all(attempt.abandon_if_superseded() for attempt in running)
 
     def abandon_withdrawn(self) -> None:
-        """Interrupt the attempts of all agents from which this process has withdrawn.
-
-        A process withdraws when it can't reach the store. Other hosts then take over the agents' messages.
-        """
+        """Interrupt the attempts of the agents that this process has given up after losing the store."""
         for attempt, _ in list(self._attempts.values()):
             if attempt.record.is_withdrawn:
                 attempt.handler.interrupt(Interruption.STOP)
 
     def release_misplaced(self) -> None:
-        """Start a background task that hands misplaced agents' unstarted messages back to their schedulers.
-
-        An agent is misplaced if it is assigned to this process, has no instance yet, and has its home on another host.
-        """
+        """Start handing back the unstarted messages of agents that belong on another host."""
         if self._attempts:
             self._tasks.spawn(self._release_misplaced(), self._tasks.context)
 
     async def _release_misplaced(self) -> None:
-        """Hand the unstarted messages of misplaced agents back to their schedulers.
-
-        A misplaced agent has no instance yet and belongs on another host. The hand-back repeats for a few seconds,
-        because a scheduler resends the messages to this process until it learns of the move.
-        """
+        """Keep handing back misplaced agents' messages, since a scheduler resends them until it learns of the move."""
         agents: set[AgentKey] = set()
         for pause_s in RELEASE_PAUSES_S:
             returned: set[AgentKey] = set()
@@ -499,10 +432,7 @@ class Executor:
                 self._view.node.agents.retire(agent)
 
     def _is_misplaced(self, agent: AgentKey) -> bool:
-        """Return True if the agent should leave this process before it is instantiated.
-
-        Such an agent is assigned to this process and has no instance yet, but its home is another host.
-        """
+        """Return whether the agent is assigned to this process, but has no instance yet and its home elsewhere."""
         view = self._view
         catalog = self._catalog
         if agent in catalog.instances or agent in catalog.arrived or catalog.is_activating(agent):
@@ -511,10 +441,7 @@ class Executor:
         return view.node.agents.is_active(agent) and not is_routed_here and view.home(agent) not in (view.own, None)
 
     def close(self) -> None:
-        """Stop accepting attempts, because this process is stopping.
-
-        Unstarted messages go back to their schedulers, and dormant handlers are cancelled.
-        """
+        """Stop accepting attempts, hand back unstarted messages, and evict dormant handlers."""
         if not self._closed and self._attempts:
             self._tasks.spawn(self._release_stalled_parents(), self._tasks.context)
         self._closed = True
@@ -528,11 +455,7 @@ class Executor:
                 self._return(attempt)
 
     async def _release_stalled_parents(self) -> None:
-        """Interrupt and requeue the parent jobs that would stall this process's shutdown.
-
-        A parent stalls if it awaits a child job that no other process can run. The child can't start, because a
-        stopping process starts no new jobs.
-        """
+        """Requeue the parents that would stall the shutdown, since no other process can start their children."""
         suspects: set[tuple[str, str]] = set()
         while self._attempts:
             await asyncio.sleep(STALL_CHECK_S)
@@ -550,11 +473,7 @@ class Executor:
             suspects = stalled
 
     def _is_stuck_here(self, agent: AgentKey, parent: AgentKey) -> bool:
-        """Return True if no other process can run a child job of a local parent job.
-
-        ``agent`` is the child's agent, and ``parent`` is the parent's agent. The child is stuck if they are the same
-        agent. The child is also stuck if no other process hosts its agent type.
-        """
+        """Return whether only this process could run a job of ``agent`` for a local job of the agent ``parent``."""
         return agent == parent or all(host == self._view.own for host in self._view.hosts(agent_type_of(agent)))
 
     async def interrupt_all(self) -> None:
@@ -572,10 +491,9 @@ def is_void(storage: MessageStore, message: DurableMessage | None) -> bool:
 
 
 def _has_same_place(stored: DurableMessage, asked: DurableMessage) -> bool:
-    """Return True if a message has kept its position in its agent's queue.
+    """Return whether a message has kept its place in its queue since the scheduler sent it.
 
-    ``asked`` is the copy that the scheduler sent, and ``stored`` is the current record. Changes to other fields are
-    ignored, because refusing the message would let later messages overtake it.
+    Other changes are ignored, because refusing the message would let later ones overtake it.
     """
     if stored.version == asked.version:
         return True

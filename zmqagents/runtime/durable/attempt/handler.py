@@ -77,27 +77,18 @@ class AttemptHandler:
         """The label of a stored step or wait that a cancelled job's replay never reached; empty if none."""
         self.fatal_warning: str | None = None
         self.is_turn = False
-        """Whether the job is a conversation turn.
-
-        Cancelling such a job stops its handler at once, even during a replay.
-        """
+        """Whether the job is a conversation turn, which a cancellation stops at once, even during a replay."""
         self.state: AgentState | None = None
         self.replays_always = services.replays_always
         self.shows_message = True
-        """Whether approvers see the job's input message by default.
-
-        The default applies when the handler asks for approval without passing ``arguments``.
-        """
+        """Whether approvers see the job's message if the handler passes no ``arguments``."""
         self.leave_quarantine: Callable[[], object] = bool
         self.view = services.view
         self.dormancy: DormancyView | None = None
 
     @property
     def is_dormant(self) -> bool:
-        """Whether the handler became dormant (paused in memory) and has not resumed since.
-
-        Cancelling a dormant handler doesn't resume it, so the value stays True.
-        """
+        """Whether the handler has become dormant and not resumed, even if it was evicted since."""
         return self.phase in (HandlerPhase.DORMANT, HandlerPhase.EVICTED)
 
     @property
@@ -117,10 +108,7 @@ class AttemptHandler:
         self.phase = next_phase(self.phase, event)
 
     def prepare(self) -> None:
-        """Mark the handler as running, and start its timeout.
-
-        For a job, this also opens the buffer for streamed parts. Call this after the attempt's start has been stored.
-        """
+        """Mark the handler as running, start its timeout and open a job's part buffer, once its start is stored."""
         message = self._record.message
         self.advance(HandlerEvent.RUN)
         if message.attempt_timeout_ms:
@@ -135,12 +123,9 @@ class AttemptHandler:
             self._timer.cancel()
 
     async def load_journal(self) -> None:
-        """Load the job's journal from the store.
+        """Load the journal, and schedule the cancellation of a cancelled job's replay.
 
-        If the job has been cancelled, this also schedules a CancelledError for the replayed handler.
-
-        Call this before the handler runs. Loading at the first step would add an ``await`` that could reorder the
-        handler's asyncio tasks.
+        Call this before the handler runs: an extra ``await`` at the first step could reorder its tasks.
         """
         journal = self._record.new_journal(self.published_tokens)
         await journal.load()
@@ -151,9 +136,7 @@ class AttemptHandler:
     def observed(self, activation: Activation, invocation: Invocation) -> Awaitable[Outcome]:
         """Start tracking changes to the agent's state, and return an awaitable that runs the handler.
 
-        The result is normally ``invocation``, the pending call of the handler. If a job replays without its agent's
-        lock, the result is a wrapper that watches for state changes. Such a job was not rolled back, so the replay
-        could apply a change twice.
+        A replay without the agent's lock is watched, since it follows no rollback and could apply a change twice.
         """
         contender, is_exclusive = self.running.contender, self.running.is_exclusive
         is_interleaved = contender is not None and contender.per_agent == 1 and not is_exclusive
@@ -163,11 +146,7 @@ class AttemptHandler:
         return self.state.watch_replay(invocation) if is_repeating else invocation
 
     def _create_steps(self, journal: Journal | None = None) -> StepRunner | None:
-        """Return the job's step runner, creating it on first use.
-
-        Returns None for a reminder, and for a job that has not started. Pass the loaded ``journal`` if the job has
-        stored entries.
-        """
+        """Return or create the step runner of a started job, from its loaded ``journal`` if it has entries."""
         if self.steps is None and self.parts is not None:
             journal = self._record.journal = journal or self._record.new_journal(self.published_tokens)
             self.steps = self.runner_class(self, journal, self._services.codec, self.parts, self.running.task)
@@ -177,10 +156,9 @@ class AttemptHandler:
         return self.steps
 
     async def end(self, *, has_raised: bool) -> None:
-        """Finish the handler's outstanding work after the handler has returned or raised.
+        """Wait for an ended handler's journal writes, and after a failure or cancellation also for its steps.
 
-        This waits for pending journal writes. If the handler failed or the job was cancelled, this first waits for
-        running steps. Afterwards, the handler's leftover asyncio tasks can't change the job's record.
+        Afterwards, its leftover tasks can't change the job's record.
         """
         self._has_returned = not has_raised
         # Advance the phase first, or the eviction would cancel the task that runs this method.
@@ -216,9 +194,8 @@ class AttemptHandler:
     def close(self) -> None:
         """Release the attempt's resources and break its reference cycles.
 
-        With the cycles intact, ended attempts would stay in memory until a full garbage collection. That matters when
-        many jobs are suspended at once. The message's body is released too, since any copy of the handler's context
-        retains this object, and a framework's cycle or a client's connection may hold such a copy for long.
+        Cycles would keep many suspended jobs in memory until a full collection. The body is released too, since a
+        framework or a connection may retain this object for long, through a copy of the handler's context.
         """
         self.advance(HandlerEvent.END)
         self.delivery = self.state = self.dormancy = None
@@ -239,11 +216,7 @@ class AttemptHandler:
         return self.interruption is not None
 
     def interrupt(self, reason: Interruption) -> None:
-        """Ask the handler to stop.
-
-        A running handler is cancelled, and an unstarted handler never starts. After several interruptions, the first
-        ``reason`` decides the attempt's outcome.
-        """
+        """Cancel the handler, or keep it from starting. The first ``reason`` decides the attempt's outcome."""
         # A dormant handler no longer owns the job's record, so any interruption is only an eviction.
         if self.is_dormant:
             reason = Interruption.SUSPEND
@@ -267,7 +240,7 @@ class AttemptHandler:
             self.steps.control.abort_drain()
 
     def evict_if_dormant(self) -> None:
-        """Cancel the handler if it is paused in memory while its job is suspended; otherwise do nothing."""
+        """Cancel the handler if it is dormant."""
         if self.is_dormant:
             self.interrupt(Interruption.SUSPEND)
 
@@ -288,20 +261,13 @@ class AttemptHandler:
         return TimeoutError(f"the attempt was cancelled after attempt_timeout_s={message.attempt_timeout_ms / 1_000:g}")
 
     def cancel_handler(self) -> None:
-        """Cancel the handler's asyncio task and its cancellation token.
-
-        Does nothing unless the handler's phase is in ``INTERRUPTIBLE``.
-        """
+        """Cancel the handler's task and cancellation token, if its phase is ``INTERRUPTIBLE``."""
         if self.phase in INTERRUPTIBLE and self.running.task is not None:
             self.running.task.cancel(SUSPENDED if self.interruption is Interruption.SUSPEND else None)
             self.token.cancel()
 
     def suspend(self) -> bool:
-        """Try to suspend the job by cancelling its handler. Return True on success.
-
-        Suspending rolls back the job's changes to the agent's state. If the rollback would also lose another handler's
-        changes, this returns False and leaves the handler running.
-        """
+        """Suspend the job by cancelling its handler. Return False if that would undo another handler's changes."""
         if can_suspend := self.can_roll_back_alone():
             self.interrupt(Interruption.SUSPEND)
         return can_suspend
@@ -313,10 +279,7 @@ class AttemptHandler:
         self.interrupt(Interruption.SUSPEND)
 
     def should_hand_over(self) -> bool:
-        """Return whether the job should move to another host because this process is stopping.
-
-        Returns False if no other host can take the job, or if replaying it there would apply a state change twice.
-        """
+        """Return whether this process is stopping, and another host can replay the job without repeating a change."""
         if self.view.is_active or not self.view.can_take_over(self.agent, self._record.message.type_name):
             return False
         if self.state is None:  # a state that isn't persisted migrates as it is, with the job's changes
@@ -324,10 +287,7 @@ class AttemptHandler:
         return self.can_roll_back_alone() if self.state.is_exclusive else not self.state.may_have_changed()
 
     def can_roll_back_alone(self) -> bool:
-        """Return True if rolling back this job would lose no other handler's changes to the agent's state.
-
-        If the job and another handler have changed the same state, this also logs a warning, once.
-        """
+        """Return whether a rollback would lose no other handler's changes. Warns once if their changes are mixed."""
         others = None if self.activation is None else self.activation.other_changes
         if others is not None and others.is_mixed and not others.has_warned:
             others.has_warned = True
@@ -339,19 +299,12 @@ class AttemptHandler:
         return others is None or not (others.is_mixed or others.running)
 
     def abandon(self) -> None:
-        """Cancel the handler without failing the job. Does nothing if the attempt is already interrupted.
-
-        This is called when the attempt can no longer write the job's record. It is also called during a shutdown, if
-        the job awaits a child job that can't start.
-        """
+        """Cancel the handler without failing the job, unless the attempt is already interrupted."""
         if self.interruption is None:
             self.interrupt(Interruption.STOP)
 
     def report_idle(self) -> None:
-        """Tell the scheduler that the job is idle: its handler is blocked in a wait.
-
-        The scheduler reacts by rereading the job's record, so store the wait before calling this.
-        """
+        """Tell the scheduler to reread the job's record, which must already say that the handler is waiting."""
         self._services.notify_home(self._record.message)
 
     def timers(self) -> list[Timer]:
@@ -365,27 +318,16 @@ class AttemptHandler:
     # -- for the handler's code --------------------------------------------------------------------------------
 
     def runs_this_code(self) -> bool:
-        """Return True if the calling code belongs to this job's handler.
-
-        Code in asyncio tasks that the handler has started also counts. Those tasks stop counting once the handler
-        returns normally. They still count after the handler fails or is interrupted.
-        """
+        """Return whether the caller is this job's handler or one of its tasks, unless it has returned normally."""
         is_over = self._has_returned and self.phase in CLOSED and self.interruption is None
         return self._record.message.kind is Kind.JOB and running_handler() is self.running and not is_over
 
     def runs_this_reminder(self) -> bool:
-        """Return True if this attempt is for a reminder and the calling code belongs to its handler.
-
-        Code in asyncio tasks that the handler has started also counts.
-        """
+        """Return whether the caller is this reminder's handler or one of its tasks."""
         return self._record.message.kind is Kind.REMINDER and running_handler() is self.running
 
     def will_continue(self) -> bool:
-        """Return True if the handler is being interrupted and a later attempt will continue the job.
-
-        That is the case for a suspension, a hand-over and a shutdown. Returns False if the calling code doesn't belong
-        to this job.
-        """
+        """Return whether the caller's job is being suspended, handed over or stopped, to continue later."""
         if not self.runs_this_code():
             return False
         self.evict_if_dormant()
@@ -403,60 +345,46 @@ class AttemptHandler:
         return not any(map(self.view.lacks_steps, self.view.hosts(agent_type_of(self.agent))))
 
     def all_hosts_replay(self) -> bool:
-        """Return True if every host of the agent's type runs zmqagents 0.4.0 or later.
-
-        Older releases can't replay failed steps, or the data that framework adapters store in a journal.
-        """
+        """Return whether all the type's hosts can replay failed steps and notes, which needs release 0.4.0."""
         return not any(map(self.view.lacks_replay, self.view.hosts(agent_type_of(self.agent))))
 
     # -- warnings ----------------------------------------------------------------------------------------------
 
-    def warn(self, doubt: WarningKind, name: str, site: Site | None = None) -> None:
-        """Add a replay warning to the job, and log the warning.
-
-        ``doubt`` is the kind of warning. ``name`` is its subject, such as a step's label. ``site`` is the source
-        location to report, by default the current line of application code.
-        """
+    def warn(self, kind: WarningKind, name: str, site: Site | None = None) -> None:
+        """Store and log a warning about ``name``, such as a step. ``site`` defaults to the application's line."""
         if (steps := self._create_steps()) is None:
             return
         journal, site = steps.journal, site or self.site()
-        warning = doubt.about(name, "" if site is None else f"{PurePath(site.file).name}, line {site.line}")
-        if doubt in FATAL:
+        warning = kind.about(name, "" if site is None else f"{PurePath(site.file).name}, line {site.line}")
+        if kind in FATAL:
             self.fatal_warning = self.fatal_warning or warning.text
         earlier, journal.warnings = journal.warnings, with_warning(journal.warnings, warning)
         is_stored = journal.warnings is not earlier
-        self._services.warnings.add(journal.job, doubt, warning.text, site, is_stored=is_stored)
+        self._services.warnings.add(journal.job, kind, warning.text, site, is_stored=is_stored)
         # Write now, so that a crash can't lose the warning. An ending attempt includes it in its last write.
         if is_stored and steps.control.is_recording:
             journal.write_soon()
 
     def site(self) -> Site | None:
-        """Return the file and line of the application code that led to this call, for use in warnings.
-
-        If the call stack has no application code, this returns the line at which the handler is waiting. Returns None
-        if that line is unknown too.
-        """
+        """Return the application line that led to this call, or else the one at which the handler is waiting."""
         return Site.of(own_frames()) or Site.of(suspended_frames(self.running.task))
 
     def reason_to_halt(self) -> str | None:
-        """Return the reason to make the job a dead letter, or None if the job may continue.
+        """Return the text of a warning that makes the job a dead letter, or None if it may continue.
 
-        The reason is the text of a replay warning. Warnings in ``FATAL`` always stop the job. With ``strict_replay``,
-        any unacknowledged warning stops the job. An operator acknowledges warnings by resuming or retrying the job. A
-        cancelled job's clean-up is never stopped.
+        ``FATAL`` warnings always do. With ``strict_replay``, so does any that no resume or retry has acknowledged.
         """
         if self.steps is None or self.steps.journal.is_cancelled:  # a clean-up can't wait for an operator
             return None
         warnings = self.steps.journal.warnings if self._services.is_strict else ()
-        reasons = (f"strict_replay has stopped it: {one.text}" for one in warnings if not one.is_accepted)
+        reasons = (f"strict_replay has stopped it: {warning.text}" for warning in warnings if not warning.is_accepted)
         return self.fatal_warning or next(reasons, None)
 
 
 def owner_of_timer(context: Context) -> object:
-    """Return the ``AttemptHandler`` that owns an asyncio timer, given the timer's ``context``.
+    """Return the ``AttemptHandler`` that owns the timer with this context.
 
-    A pending timer can delay the suspension of its owner's job. Returns None for a timer set inside a step, such as a
-    connection pool's keep-alive, which must not cause that delay.
+    Timers set inside a step, such as a connection pool's keep-alive, have no owner, so they can't delay a suspension.
     """
     return None if context.get(current_step) else context.get(timer_owner)
 
@@ -468,20 +396,13 @@ def current_job_handler() -> AttemptHandler | None:
 
 
 def current_steps() -> StepRunner | None:
-    """Return the current job's step runner, or None if called outside a job.
-
-    When a job calls another agent, that agent's handler runs outside the job.
-    """
+    """Return the current job's step runner, or None outside a job, as in the handlers that it calls."""
     attempt = current_attempt.get()
     return None if attempt is None else attempt.step_runner()
 
 
 def warn_if_step_is_repeated() -> None:
-    """Log a warning if the current ``step`` call comes from the handler of a reminder or durable event.
-
-    Only jobs store their steps, so each retry of such a handler runs the step again. The warning is logged once per
-    agent type and message type.
-    """
+    """Warn once per handler if a reminder or durable event calls ``step``, since each retry repeats it."""
     handler = running_handler()
     if handler is None or handler.context is None:
         return

@@ -1,8 +1,4 @@
-"""Stores an attempt's start and outcome in the record of its job or reminder.
-
-``AttemptRecord.commit`` stores the outcome together with the agent's state. ``AttemptRecord.write`` stores the outcome
-alone.
-"""
+"""Stores an attempt's start and outcome in the record of its job or reminder."""
 
 from __future__ import annotations
 
@@ -55,10 +51,7 @@ class AttemptServices(Struct, frozen=True):
     announcements: Announcements
     telemetry: Telemetry
     notify_home: Callable[[DurableMessage], None]
-    """A callback that tells a message's scheduler to reread that message from the store.
-
-    The scheduler runs at the home of the message's agent.
-    """
+    """A callback that tells a message's scheduler to reread that message from the store."""
     class_of: Callable[[AgentKey], type[Any] | None]
     warnings: WarningLog
     timers: Timers
@@ -68,11 +61,7 @@ class AttemptServices(Struct, frozen=True):
 
 
 class AttemptRecord:
-    """Writes one attempt's start and outcome to the store.
-
-    A write succeeds only if the stored record still has the version of ``self.message``. So the attempt can't overwrite
-    a job that another process has taken over.
-    """
+    """Writes an attempt's start and outcome by compare-and-set, so it can't overwrite a job that was taken over."""
 
     def __init__(self, services: AttemptServices, storage: MessageStore, message: DurableMessage) -> None:
         self._services = services
@@ -83,25 +72,15 @@ class AttemptRecord:
         """The job's journal, or None. Unwritten journal changes are stored together with the attempt's outcome."""
         self._has_failed_start = False
         self.may_need_cleanup = False
-        """Whether the job may have work to undo if it is cancelled.
-
-        True if the job has begun a step and is not a conversation turn.
-        """
+        """Whether the job has begun a step and is no conversation turn, so a cancellation may leave work to undo."""
 
     @property
     def is_withdrawn(self) -> bool:
-        """Whether this process has stopped serving the message's agent because the store is unreachable.
-
-        Another host must then run the message.
-        """
+        """Whether this process has stopped serving the message's agent because the store is unreachable."""
         return has_withdrawn(self._services.view.node.record, self.message.agent)
 
     def new_journal(self, tokens: list[str]) -> Journal:
-        """Create the job's ``Journal`` object, without reading the store.
-
-        ``tokens`` is a list shared with the handler. The handler appends a deduplication token for each event it
-        publishes.
-        """
+        """Create the job's unloaded ``Journal``. The handler appends its events' deduplication tokens to ``tokens``."""
         return Journal(
             self.storage,
             self.message,
@@ -113,13 +92,9 @@ class AttemptRecord:
     def write_start(
         self, queued: DurableMessage, group_size: int, *, is_exclusive: bool, is_interrupted: Callable[[], bool]
     ) -> Awaitable[Swap]:
-        """Mark the message ``queued`` as running in the store.
+        """Mark the message as running in the store. ``group_size`` is 0 unless it is a suspect.
 
-        The returned ``Swap`` says whether the write was applied, and holds the latest record. ``group_size`` is the
-        size of the group in which a crash suspect runs, or 0 for other messages.
-
-        ``is_exclusive`` means that the attempt holds its agent's lock. The write is then retried during an outage,
-        until ``is_interrupted()`` returns True. Giving up would let the agent's next message run first.
+        An attempt that holds its agent's lock retries during an outage, or the next message would run first.
         """
         if not is_exclusive:
             return self._try_start(queued, group_size)
@@ -140,10 +115,7 @@ class AttemptRecord:
         return swap
 
     async def commit(self, transition: Transition, activation: Activation) -> DurableMessage | None:
-        """Write the attempt's outcome in one transaction with the agent's state.
-
-        Returns the message's updated record, or None if the record was deleted. Raises StateError.
-        """
+        """Store the outcome with the agent's state, and return the new record (None if deleted). Raises StateError."""
         after = transition.message if transition.is_retained else None
         if self.journal is not None and after is not None:
             writes, after = self.journal.writes_for(after)
@@ -155,13 +127,10 @@ class AttemptRecord:
         return after
 
     def write(self, transition: Transition, *, is_last_resort: bool = False) -> Awaitable[DurableMessage | None]:
-        """Store the attempt's outcome, and return the message's latest record.
+        """Store the outcome without the agent's state, and return the message's latest record.
 
-        The agent's state is not written. During an outage, the write is retried, which is cheaper than running the
-        handler again.
-
-        If the store permanently rejects a job's write, this raises StoreError. With ``is_last_resort``, the write is
-        retried instead. A reminder's write is always retried, because giving up would end the reminder's schedule.
+        An outage is waited out, which is cheaper than running the handler again. A permanent rejection raises
+        StoreError, but is retried with ``is_last_resort``, and for a reminder, whose schedule would otherwise end.
         """
         message = self.message
         if self.is_withdrawn:
@@ -173,10 +142,9 @@ class AttemptRecord:
         )
 
     async def give_up(self, rejection: StoreError) -> DurableMessage | None:
-        """Make the started job a dead letter, and return its latest record.
+        """Dead-letter a job whose request the store permanently rejects, and return its latest record.
 
-        ``rejection`` is the store's permanent refusal of one of the job's reads or writes. Another attempt would repeat
-        the handler's side effects and then get the same error.
+        Another attempt would repeat the handler's effects, only to get the same error.
         """
         if self.journal is not None and self.journal.job.version != self.message.version:  # as after a suspension
             self.message = self.journal.job
@@ -221,10 +189,7 @@ class AttemptRecord:
         return has_unstored_step and allows(stored, CleanupMissed) and stored.reference == self.message.reference
 
     def _report(self, after: DurableMessage | None) -> None:
-        """Add the message to this process's list of dead letters if the message was given up.
-
-        ``after`` is the message's record after the attempt, or None if there is no record.
-        """
+        """Add the message to this process's list of dead letters if the message was given up."""
         if after is not None and after.dead:
             payload: tuple[str, bytes | None] = "", None
             with suppress(msgspec.DecodeError):

@@ -24,17 +24,11 @@ class WarningLog:
         self._logged: set[tuple[str, str, WarningKind]] = set()
         self.listener: Callable[[str, Site | None], None] | None = None
 
-    def add(self, job: DurableMessage, doubt: WarningKind, text: str, site: Site | None, *, is_stored: bool) -> None:
-        """Log and count a job's replay warning.
-
-        ``doubt`` is the kind of warning. Each kind is logged only once per agent type and message type.
-
-        ``is_stored`` says whether the job has kept the warning. A job drops duplicates, and warnings beyond its limit.
-        Only kept warnings are counted and passed to ``listener``.
-        """
+    def add(self, job: DurableMessage, kind: WarningKind, text: str, site: Site | None, *, is_stored: bool) -> None:
+        """Log a warning once per kind and handler. Count and report it only if the job has stored it."""
         agent_type = without_uuids(agent_type_of(job.agent))
-        if (agent_type, job.type_name, doubt) not in self._logged:
-            self._logged.add((agent_type, job.type_name, doubt))
+        if (agent_type, job.type_name, kind) not in self._logged:
+            self._logged.add((agent_type, job.type_name, kind))
             logger.warning("%s: %s. This is logged once for each handler", job.label, text)
         if is_stored:
             self._counts[agent_type] += 1

@@ -33,17 +33,11 @@ class HandlerEnd(Struct, frozen=True, gc=False):
     is_cut_off: bool = False
     """Whether this process is shutting down and has cancelled all its handlers."""
     is_leaving: bool = False
-    """Whether the handler's exception was caused by an agent migration or a process shutdown.
-
-    Such an exception counts as an interruption, not as a failure.
-    """
+    """Whether a migration or a shutdown caused the handler's exception, which makes it an interruption."""
 
 
 class AttemptEnd(Enum):
-    """The ways in which an attempt can end.
-
-    The value determines which event from ``transitions.py`` is applied to the stored message.
-    """
+    """The ways in which an attempt can end."""
 
     RETURNED = auto()
     CLEANED_UP = auto()
@@ -58,10 +52,7 @@ class AttemptEnd(Enum):
 
 
 def end_of(message: DurableMessage, end: HandlerEnd) -> AttemptEnd:
-    """Classify an attempt by how its handler ended.
-
-    Call this only for an attempt that has started. Don't call it for a suspension or a hand-over.
-    """
+    """Classify a started attempt, other than a suspension or a hand-over, by how its handler ended."""
     if end.has_returned:
         return AttemptEnd.CLEANED_UP if message.is_cleaning_up else AttemptEnd.RETURNED
     # A clean-up ends by passing its cancellation on. One that was cancelled for another reason has to run again.

@@ -27,15 +27,10 @@ Ending: TypeAlias = Literal["", "done", "timeout", "abandoned", "failed", "retry
 Path: TypeAlias = tuple[tuple[str, int], ...]
 """The identity of a journal entry: one (name, count) pair for each nesting level, outermost step first.
 
-The count is the number of earlier uses of the name at that level. For a child job, the name is the child's key in the
-store. This type is unrelated to network paths.
+The count is the number of earlier uses of the name at that level. A child job's name is its key.
 """
 Round: TypeAlias = tuple[EntryKind, str, int]
-"""A reference to a journal entry, as (kind, name, number of earlier uses of the name).
-
-A replay identifies a loop iteration (a "round") by a reference to the iteration's first entry. Asyncio tasks are
-identified in the same way.
-"""
+"""A reference to an entry, as (kind, name, count). A loop iteration or a task is identified by its first entry."""
 
 
 class FromStep(NamedTuple):
@@ -46,21 +41,12 @@ class FromStep(NamedTuple):
 
 
 class CallRound(Struct, frozen=True, array_like=True, gc=False):
-    """The retry state of one call from a step to an agent.
-
-    The journal keeps this state until the step succeeds.
-    """
+    """The retry state of a step's call to an agent, kept until the step succeeds."""
 
     number: int = 0
-    """A counter that is used to derive the call's message id.
-
-    Incrementing the counter changes the id, so a retry gets a fresh response instead of the stored one.
-    """
+    """A counter that changes the call's message id, so that a retry gets a fresh response."""
     sent_ms: int = 0
-    """The time at which the call was first sent with its current message id.
-
-    The value is 0 unless the callee may have acted on the call.
-    """
+    """The time of the first send with the current message id; 0 unless the callee may have acted on it."""
 
 
 class Entry(Struct, omit_defaults=True, gc=False):
@@ -80,69 +66,37 @@ class Entry(Struct, omit_defaults=True, gc=False):
     signal: int | None = None
     """The mailbox index of the signal that ended this wait; None if no signal did."""
     epoch: int = 0
-    """The time of the last manual ``retry()`` of the job before this entry was written; 0 if none.
-
-    The value is copied from the job's ``planned_ms``. If the two differ, the job has since been retried again.
-    """
+    """The job's ``planned_ms`` when this entry was written: the time of its last ``retry()``, or 0."""
     index: int = 0
     """The entry's position in the journal."""
     seen: tuple[int, ...] = ()
-    """The journal indexes of the last outcomes that the job had received when this entry began.
-
-    There is one index per nesting level: first the handler's top level, then each enclosing step. -1 means that the
-    level had received no outcome yet.
-    """
+    """The index of the last outcome received before this entry began, or -1, per nesting level, outermost first."""
     tries: int = 0
     """The number of failed tries so far, for a step with a retry policy."""
     released: int = 0
-    """Nonzero if this outcome was discarded to make the step run again.
-
-    The value is the number of entries that the journal had at that moment.
-    """
+    """The journal's length when this outcome was released to make the step run again; 0 if it wasn't."""
     is_final: bool = False
-    """Whether this failure is exempt from automatic retries, because the step's result can't be stored.
-
-    Only an operator can make such a step run again.
-    """
+    """Whether only an operator can rerun this failed step, because its result can't be stored."""
     has_result: bool = False
-    """Whether the entry holds a result although the step was cancelled.
-
-    This happens if the handler cancels the step just after its function has returned. A retry uses that result instead
-    of calling the function again.
-    """
+    """Whether the function returned just before the step was cancelled, so that a retry can use its result."""
     replaces: int | None = None
-    """For a step that was run again, the journal index of the entry that holds its original, discarded outcome."""
+    """The index of the original, released outcome of a step that ran again."""
     round: Round | None = None
-    """A reference to the first step of the loop iteration that made this entry.
-
-    This is set only in entries that follow a failed step. It stops a retry of the failed iteration from taking a later
-    iteration's results.
-    """
+    """The first step of this entry's loop iteration; set only after a failed step. See ``replay/rounds.py``."""
     origin: Round | None = None
-    """A reference to the first journal entry of the asyncio task that made this entry.
+    """The first entry of the spawned task that made this one, which identifies that task across replays.
 
-    The reference identifies the task across replays. It is None in the task's first entry. It is also None for the main
-    task of the handler or of the enclosing step.
+    It is None in that first entry, and for the main task of the handler or the enclosing step.
     """
     compensation: str = ""
-    """The label of an inner step that may have undone this failed step's work; empty if none.
-
-    An example is a refund step that ran in this step's ``except`` block.
-    """
+    """The label of an inner step, such as a refund, that may have undone this failed step's work."""
     calls: dict[str, CallRound] | None = None
     has_stale_calls: bool = False
-    """Whether running the step again would get outdated responses to its agent calls.
-
-    A step that runs again reuses its calls' message ids, so a persisted agent returns its stored responses. A step that
-    polls an agent, for example, would see the old values.
-    """
+    """Whether a rerun, which reuses message ids, would get outdated responses to its calls, as when it polls."""
     changed: str = ""
     """The comma-separated keys of the agent's state that the step changed without committing them."""
     site: tuple[str, int] | None = None
-    """The file and line of the application code that called this step or wait.
-
-    This is stored only if the ``always_replay`` option is on.
-    """
+    """The file and line that called this step or wait; stored only under ``always_replay``."""
     token: str = ""
     """The id that the runtime generated for a ``submit`` or ``signal`` call without an explicit id."""
     is_patched: bool = False
@@ -152,43 +106,31 @@ class Entry(Struct, omit_defaults=True, gc=False):
     is_in_except: bool = False
     """Whether the handler was handling an exception when it made this ``submit`` or ``signal`` call."""
     is_set_aside: bool = False
-    """Whether a replay matches this ``submit`` or ``signal`` entry by message content instead of by call order.
+    """Whether this operation is matched by content instead of order, since a retry sent another in its place.
 
-    For example, the first attempt sends message A, but a retry sends B at the same point. A's entry is then set aside.
-    If the retry sends A later, A's entry is copied to the later position. The ``arguments`` hash of the old entry is
-    then cleared.
+    If the retry sends it later, the entry is copied to that position, and its ``arguments`` are cleared here.
     """
     is_accepted: bool = False
-    """For a child job, whether its submission has succeeded."""
+    """Whether a child job's submission has succeeded."""
     has_failed: bool = False
     """Whether the parent's handler has learned that this entry's child job ended unsuccessfully."""
     arguments: bytes = b""
-    """A hash of the step's arguments, which a replay compares with those of the repeated call.
-
-    For a ``submit`` or ``signal`` call, the hash covers the message that was sent.
-    """
+    """A hash of the step's arguments or the operation's message, which a replay compares."""
     closure: bytes = b""
-    """A hash of the step's arguments and of the variables that the step's function captures.
+    """A hash that tells concurrent steps apart by their arguments and the variables that they capture.
 
-    A replay uses the hash to distinguish concurrent steps with the same name. Only variables defined outside the job's
-    code count. The field is empty unless the step is concurrent and captures such variables.
+    It is empty unless the step is concurrent and captures variables from outside the job's code.
     """
     digest: bytes = b""
     """The hash of a concurrent step's arguments in the older format of zmqagents 0.4.0."""
     is_shared: bool = False
-    """Whether several asyncio tasks use the same step or wait name as this entry.
-
-    If True, a replay matches steps of that name by their arguments first, since their call order can vary.
-    """
+    """Whether several tasks use this name, so that its steps are matched by arguments before call order."""
     role: Literal["", "plain", "commit", "turn"] = ""
     """Whether a step has ``commit=True``, belongs to a conversation's turn, or neither; empty before release 0.7.0."""
     submitted_in: Path = ()
-    """For a child job, the path of the outermost step that has submitted it; empty if the handler itself has."""
+    """The path of the outermost step that submitted this child job; empty if the handler itself did."""
     is_ordered: bool = True
-    """Whether this outcome is delivered to the handler in journal order, relative to other steps and waits.
-
-    That order makes concurrent steps finish in the same sequence in a replay as in the original run.
-    """
+    """Whether this outcome is delivered in journal order, so that concurrent steps end alike in every replay."""
     # ``replay/order.py`` explains the remaining fields.
     is_sequential: bool = False
     batch: int | None = None
@@ -198,7 +140,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     @property
     def is_wait(self) -> bool:
-        """Whether the entry is a wait. Sleeps and waits for signals both count."""
+        """Whether the entry is a sleep or a wait for a signal."""
         return self.kind in ("signal", "sleep")
 
     @property
@@ -214,26 +156,17 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     @property
     def fingerprint(self) -> bytes:
-        """A hash of the step's inputs; empty if no hash is stored.
-
-        A replay uses the hash to distinguish concurrent steps with the same name.
-        """
+        """The hash that tells concurrent steps with one name apart; empty if none is stored."""
         return self.closure or self.arguments or self.digest
 
     @property
     def has_ended(self) -> bool:
-        """Whether the step or wait has ended with an outcome that a replay must reproduce.
-
-        False for a step that is between retries, or has been marked to run again.
-        """
+        """Whether the step or wait has ended with an outcome that a replay must reproduce."""
         return self.outcome not in ("", "retrying") and not self.released
 
     @property
     def is_failure(self) -> bool:
-        """Whether the entry holds a failure that is still in effect.
-
-        A step or wait that the handler cancelled counts as failed. False once the step is marked to run again.
-        """
+        """Whether the entry has failed or was cancelled by the handler, and is not released."""
         return self.outcome in ("failed", "abandoned") and not self.released
 
     @property
@@ -243,10 +176,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     @property
     def is_rerun(self) -> bool:
-        """Whether this step has been marked to run again.
-
-        This stays True after the step has run again.
-        """
+        """Whether this step is marked to run again, or has done so."""
         return self.released > 0 or self.replaces is not None
 
     @property
@@ -260,20 +190,14 @@ class Entry(Struct, omit_defaults=True, gc=False):
         return [f"{name}#{count + 1}" if count else name for name, count in self.path]
 
     def follows(self, failure: Entry) -> bool:
-        """Return True if this entry may be the job's reaction to ``failure``.
-
-        The entry must be a successful step or a child job. It must also have begun after the job received ``failure``.
-        """
+        """Return whether this entry is an effect that began after the job received ``failure``, so may react to it."""
         level = len(failure.path) - 1
         is_beside = self.path[:level] == failure.path[:level] and self.path[: level + 1] != failure.path
         return self.is_effect and is_beside and level < len(self.seen) and self.seen[level] >= failure.index
 
 
 Names: TypeAlias = dict[tuple[EntryKind, str], dict[int, Entry]]
-"""The journal entries of one nesting level, as ``{(kind, name): {count: entry}}``.
-
-``count`` is 0 for the first use of a name, 1 for the second, and so on.
-"""
+"""The journal entries of one nesting level, as ``{(kind, name): {count: entry}}``."""
 
 
 class EntryIndex:
@@ -283,10 +207,7 @@ class EntryIndex:
         self._names: dict[Path, Names] = {}
         self.count = 0
         self.operations = 0
-        """The number of entries for ``submit`` or ``signal`` calls that had no explicit id.
-
-        ``count`` covers all other entries. The limit ``MAX_STEPS`` applies to each of the two numbers separately.
-        """
+        """The number of operations. ``count`` covers all other entries, and ``MAX_STEPS`` limits each separately."""
         self.tokens: set[str] = set()
         """The ids generated so far for submitted jobs and signals."""
         self.size_bytes = 0
@@ -294,10 +215,7 @@ class EntryIndex:
         """The signals that waits have already consumed, as indexes into the job's list of received signals."""
 
     def add(self, entry: Entry, size_bytes: int) -> None:
-        """Add ``entry`` to the index, replacing any entry with the same kind and path.
-
-        ``size_bytes`` is the size of the entry's stored body.
-        """
+        """Add ``entry`` to the index, replacing any entry with the same kind and path."""
         name, count = entry.path[-1]
         entries = self._names.setdefault(entry.path[:-1], {}).setdefault((entry.kind, name), {})
         replaced = entries.get(count)
@@ -335,14 +253,13 @@ class EntryIndex:
         return self.names_in(path[:-1]).get((kind, name), {}).get(count)
 
     def final_timeouts(self) -> list[Entry]:
-        """Return the entries of the job's last waits for signals, if those waits timed out.
-
-        A wait counts as last if the job began no step or wait after the timeout.
-        """
+        """Return the timed-out signal waits after which the job began no step or wait."""
         entries = [entry for entry in self.within(()) if entry.kind != "note"]
         # Entries of release 0.3.0 don't say what they have seen.
         seen = max((entry.seen[0] if entry.seen else entry.index - 1 for entry in entries), default=-1)
-        return [one for one in entries if one.kind == "signal" and one.outcome == "timeout" and one.index > seen]
+        return [
+            entry for entry in entries if entry.kind == "signal" and entry.outcome == "timeout" and entry.index > seen
+        ]
 
 
 def label_of(entry: Entry) -> str:
@@ -367,10 +284,9 @@ def with_entries(
     has_cleaned_up: bool,
     has_approvals: bool,
 ) -> DurableMessage:
-    """Return a copy of the job's record that accounts for the new journal entries in ``appended``.
+    """Return a copy of the job's record that accounts for the ``appended`` entries.
 
-    ``warnings`` replaces the job's warnings. ``has_cleaned_up`` means that the job was cancelled and has begun to undo
-    its work. ``has_approvals`` means that the job has waited for an approver.
+    ``has_cleaned_up`` means that the job was cancelled and has begun to undo its work.
     """
     # ``retry()`` cuts the journal at ``first_outcome``. After a clean-up, no step's effect can be relied on.
     first_outcome = 0 if has_cleaned_up else job.first_outcome
@@ -396,19 +312,12 @@ def with_entries(
 
 
 def is_progress(entry: Entry) -> bool:
-    """Return True if a new entry shows that the job is advancing.
-
-    A successful entry counts, and so does a wait that timed out. The job's cancellation doesn't count.
-    """
+    """Return whether a new entry shows that the job is advancing."""
     return entry.outcome in ("done", "timeout") and entry.kind != "cancel"
 
 
 def outlasts_requeueing(entry: Entry) -> bool:
-    """Return True if ``entry`` stays valid after a manual ``retry()`` of its job.
-
-    Finished steps, results of awaited jobs, child jobs and bookkeeping entries (kind "note") stay valid. Waits,
-    unfinished steps and the job's cancellation don't.
-    """
+    """Return whether ``entry`` stays valid after a manual ``retry()`` of its job."""
     if entry.kind in ("step", "result"):
         return entry.outcome in ("done", "failed", "abandoned")
     return entry.kind in ("job", "note")
@@ -420,31 +329,27 @@ def outlasts_requeueing(entry: Entry) -> bool:
 def released_by(
     releasing: Releasing, raised: Sequence[Entry], entries: Sequence[Entry], outages: Sequence[Entry] = ()
 ) -> list[Entry]:
-    """Return the entries of the failed steps that must run again after an exception.
+    """Return the failed steps to run again, among the ``entries`` of a handler or step that has raised.
 
-    The exception was raised by the handler, or by a step that has inner steps. ``entries`` are all journal entries
-    inside that handler or step. ``raised`` are the step failures that led to the exception. ``outages`` are the step
-    failures caused by an unavailable store or peer.
-
-    With ``Releasing.UNUSED``, the result also includes other failures that the job has not acted on.
+    ``raised`` are the failures that led to the exception, and ``outages`` those caused by an outage.
     """
     # A task group cancels the siblings of a step that fails. Nothing would cancel them once it succeeds.
     first = min((entry.index for entry in raised if entry.outcome == "failed"), default=NEVER_MS)
-    siblings = [one for one in entries if one.outcome == "abandoned" and one.seen and one.seen[-1] < first < one.index]
+    siblings = [
+        entry
+        for entry in entries
+        if entry.outcome == "abandoned" and entry.seen and entry.seen[-1] < first < entry.index
+    ]
     unused = unused_failures(entries)
     if releasing is not Releasing.UNUSED:
         # One outage fails many concurrent calls. Release them together, or each would cost another attempt.
-        concurrent = {one.index for one in outages if one.seen and one.seen[-1] < first < one.index}
-        unused = [one for one in unused if one.index in concurrent]
-    return [one for one in (*raised, *siblings, *unused) if not one.is_final]
+        concurrent = {entry.index for entry in outages if entry.seen and entry.seen[-1] < first < entry.index}
+        unused = [entry for entry in unused if entry.index in concurrent]
+    return [failure for failure in (*raised, *siblings, *unused) if not failure.is_final]
 
 
 def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
-    """Return the failed entries that the job has not acted on.
-
-    The job has acted on a failure if a successful step or a child job began afterwards. The returned steps can
-    therefore safely run again.
-    """
+    """Return the failures that no successful step or child job has followed, and that can safely run again."""
     failures: list[Entry] = []
     latest: dict[tuple[Path, int], Entry] = {}
     for entry in entries:
@@ -457,38 +362,44 @@ def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
                 if place not in latest or latest[place].seen[level] < seen:
                     latest[place] = entry
     followers = (latest.get((failure.path[:-1], len(failure.path) - 1)) for failure in failures)
-    return [one for one, after in zip(failures, followers, strict=True) if after is None or not after.follows(one)]
+    return [
+        failure
+        for failure, after in zip(failures, followers, strict=True)
+        if after is None or not after.follows(failure)
+    ]
 
 
 def released_by_resuming(job: DurableMessage, entries: Sequence[Entry], names: Collection[str]) -> list[int]:
     """Return the journal indexes of the failed steps that ``resume(rerun=names)`` marks to run again.
 
-    Raises JobError if a name matches no failed step.
-
-    The job's last attempt may already have marked other steps to run again. If the job has reacted to such a step's
-    failure, for example with a refund, ``names`` must include that step. Otherwise this raises JobError too.
+    Raises JobError if a name matches no failed step, or if ``names`` omits a released step whose failure the job has
+    reacted to, as with a refund.
     """
-    failures = [one for one in entries if one.outcome in ("failed", "abandoned")]
-    finished = {one.path for one in entries if one.kind == "step" and one.outcome == "done" and not one.released}
+    failures = [entry for entry in entries if entry.outcome in ("failed", "abandoned")]
+    finished = {
+        entry.path for entry in entries if entry.kind == "step" and entry.outcome == "done" and not entry.released
+    }
     # A replay skips a successful step, so the failures inside it can never run again.
-    failures = [one for one in failures if not _is_inside(one, finished)]
-    named = [one for one in failures if rerun_name_of(one) in names]
+    failures = [entry for entry in failures if not _is_inside(entry, finished)]
+    named = [entry for entry in failures if rerun_name_of(entry) in names]
     if unknown := set(names) - set(map(rerun_name_of, named)):
-        known = _listed([repr(rerun_name_of(one)) for one in failures]) or "none"
+        known = _listed([repr(rerun_name_of(entry)) for entry in failures]) or "none"
         raise JobError(f"{job.label} has no failed step {min(unknown)!r} to run again; it has {known}")
-    paths = {one.path for one in named}
+    paths = {entry.path for entry in named}
     # A named inner step is reached only if the failed steps around it run again too.
     enclosing = {path[:level] for path in paths for level in range(1, len(path))}
-    named += [one for one in failures if one.path in enclosing or (one.released and _is_inside(one, paths))]
-    final = [one for one in unused_failures(entries) if one.is_final]
-    rerun = {one.index for one in (*named, *released_by(Releasing.RAISED, named, entries), *final)}
-    replayed = {one.path for one in entries if one.kind == "step" and one.has_ended and one.index not in rerun}
+    named += [entry for entry in failures if entry.path in enclosing or (entry.released and _is_inside(entry, paths))]
+    final = [entry for entry in unused_failures(entries) if entry.is_final]
+    rerun = {entry.index for entry in (*named, *released_by(Releasing.RAISED, named, entries), *final)}
+    replayed = {
+        entry.path for entry in entries if entry.kind == "step" and entry.has_ended and entry.index not in rerun
+    }
     for failure in failures:
         is_requested = failure.index in rerun or failure.index in job.rerun
         if not failure.released or is_requested or _is_inside(failure, replayed):
             continue
         # The job may have compensated, as with a refund. Running the step again needs the operator's consent.
-        if later := [one for one in entries if one.index < failure.released and one.follows(failure)]:
+        if later := [entry for entry in entries if entry.index < failure.released and entry.follows(failure)]:
             raise JobError(
                 f"{job.label} can't be resumed: {label_of(failure)} would run again, but"
                 f" {_listed(list(map(label_of, later)))} acted on its failure. Submit a new job, or use"
@@ -498,10 +409,7 @@ def released_by_resuming(job: DurableMessage, entries: Sequence[Entry], names: C
 
 
 def rerun_name_of(failure: Entry) -> str:
-    """Return the name to pass to ``resume(rerun=...)`` for this failure.
-
-    For a failed step, that is the step's name. For an awaited job that failed, it is that job's id.
-    """
+    """Return a failure's name for ``resume(rerun=...)``: the step's name, or the awaited job's id."""
     return split_key(failure.path[-1][0])[2] if failure.kind == "result" else failure.name
 
 

@@ -16,41 +16,26 @@ class HandlerPhase(IntEnum):  # every step looks the phase up in sets, and an In
     """The life-cycle phases of a job's or reminder's handler within one attempt."""
 
     NEW = auto()
-    """The initial phase, in which the attempt reads its message.
-
-    The handler returns to this phase if the attempt ends before its start is stored.
-    """
+    """The attempt is reading its message, or has ended before its start was stored."""
     QUEUED = auto()
-    """The handler is waiting for its agent's lock or for a concurrency slot.
-
-    A message that was running during a crash also waits for the ``Quarantine`` in this phase.
-    """
+    """The handler is waiting for its lock, for a slot or, as a suspect, for the ``Quarantine``."""
     STARTING = auto()
     """The attempt's start is being written to the store."""
     RUNNING = auto()
     DORMANT = auto()
     """The job is suspended in the store, but its handler stays in memory; see ``attempt/dormancy.py``."""
     CANCELLING = auto()
-    """The job is cancelled, but the handler has not received CancelledError yet.
-
-    The handler first receives the outcomes of the steps that ended before the cancellation.
-    """
+    """The job is cancelled, but the handler first receives the outcomes that preceded the cancellation."""
     CLEANING_UP = auto()
     """The handler has received its job's cancellation, and may run steps in ``except`` and ``finally`` blocks."""
     DRAINING = auto()
     """The handler has raised an exception, and the attempt is waiting for running steps to finish."""
     DRAINING_CANCELLED = auto()
-    """The attempt is waiting for a cancelled job's running steps to finish.
-
-    The handler has already ended, without receiving the cancellation.
-    """
+    """The handler has ended without receiving its job's cancellation, and steps are still running."""
     DRAINING_CLEANUP = auto()
     """A cancelled job's handler has ended its clean-up, and the attempt waits for steps that are still running."""
     ENDED = auto()
-    """The handler has ended, and the attempt did not wait for any of its steps to finish.
-
-    This is the case if the handler returned normally, was interrupted, or used no steps.
-    """
+    """The handler has returned, was interrupted or used no steps, so the attempt waited for none."""
     DRAINED = auto()
     EVICTED = auto()
     """The dormant handler has ended instead of resuming. The job remains suspended in the store."""
@@ -95,15 +80,9 @@ TABLE: dict[HandlerPhase, dict[HandlerEvent, HandlerPhase]] = {
 UNSTARTED = frozenset([P.NEW, P.QUEUED, P.STARTING])
 """The phases before the store has recorded the attempt's start."""
 INTERRUPTIBLE = frozenset([P.QUEUED, P.RUNNING, P.DORMANT, P.CANCELLING, P.CLEANING_UP])
-"""The phases in which it is safe to cancel the attempt's asyncio task.
-
-In other phases, cancelling could abort a write of the message's record.
-"""
+"""The phases in which cancelling the attempt's task can't abort a write of the message's record."""
 CANCEL_PENDING = frozenset([P.CANCELLING, P.DRAINING_CANCELLED, P.CANCEL_MISSED])
-"""The phases in which a cancelled job's handler has not received CancelledError.
-
-No new step or wait begins in these phases.
-"""
+"""The phases in which a cancelled job's handler has not received CancelledError. No step or wait begins."""
 CANCEL_DELIVERED = frozenset([P.CLEANING_UP, P.DRAINING_CLEANUP, P.CLEANED_UP])
 """The phases after the handler has received its job's cancellation. Steps may run, but the job can't suspend."""
 CANCELLED = CANCEL_PENDING | CANCEL_DELIVERED
@@ -113,10 +92,7 @@ WINDING_DOWN = frozenset([P.DRAINING, P.DRAINING_CANCELLED, P.DRAINING_CLEANUP, 
 Those tasks may finish their running steps. They may begin new steps only to clean up after a cancellation.
 """
 CLOSED = frozenset([P.ENDED, P.DRAINED, P.EVICTED, P.CANCEL_MISSED, P.CLEANED_UP])
-"""The handler's final phases.
-
-In these phases, asyncio tasks that outlive the handler can't write to the journal.
-"""
+"""The final phases, in which tasks that outlive the handler can't write to the journal."""
 
 
 def next_phase(phase: HandlerPhase, event: HandlerEvent) -> HandlerPhase:

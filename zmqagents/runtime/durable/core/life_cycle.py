@@ -53,7 +53,7 @@ TABLE: tuple[tuple[type[t.JobEvent], frozenset[JobPhase], frozenset[JobPhase]], 
     (t.Suspended,        ACTIVE,                                  WAITING),
     (t.Postponed,        ACTIVE,                                  POSTPONED),
     (t.Rechecked,        WAITING,                                 STAYS),
-    (t.Woken,            QUEUED | WAITING | POSTPONED,        QUEUED),
+    (t.Woken,            QUEUED | WAITING | POSTPONED,            QUEUED),
     (t.Woken,            CLOSING,                                 RUNNING),
     (t.NoCapableHost,    IDLE | ACTIVE,                           BLOCKED | DEAD),
     (t.CalleeAbsent,     QUEUED,                                  QUEUED | BLOCKED),
@@ -98,9 +98,8 @@ def apply(
 ) -> t.Transition:
     """Return the transition that ``event`` causes in a job or reminder, without storing it.
 
-    ``jitter``, from 0 to 1, lengthens the delay before a retry. If the event fails a job that has the default
-    retention, the job is retained for at least ``failed_retention_ms``. Raises IllegalTransitionError if the message's
-    phase doesn't allow the event.
+    ``jitter``, from 0 to 1, lengthens a retry's delay. ``failed_retention_ms`` extends a failed job's default
+    retention. Raises IllegalTransitionError.
     """
     if (message.phase, type(event)) not in _CELLS:
         raise IllegalTransitionError(f"{type(event).__name__} can't happen to {message.label} in {message.phase.name}")

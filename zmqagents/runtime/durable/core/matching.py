@@ -26,10 +26,7 @@ class Digested(Protocol):
 
     @property
     def fingerprint(self) -> bytes:
-        """A hash of the step's arguments; empty if unknown.
-
-        A replay uses the hash to distinguish concurrent steps that have the same name.
-        """
+        """A hash of the step's arguments; empty if unknown."""
 
 
 class MatchKind(Enum):
@@ -38,10 +35,7 @@ class MatchKind(Enum):
     STORED = auto()
     NEW = auto()
     AMBIGUOUS = auto()
-    """The journal has unmatched entries with the step's name, but their arguments differ.
-
-    Either the step's arguments have changed, or the step is new.
-    """
+    """The unmatched entries with this name have other arguments: the step has changed, or is new."""
 
 
 class Match(Struct, frozen=True, gc=False):
@@ -49,63 +43,39 @@ class Match(Struct, frozen=True, gc=False):
 
     kind: MatchKind
     count: int
-    """The step's occurrence number among the steps with its name, counting from 0.
-
-    If ``kind`` is AMBIGUOUS, this is the lowest number that is not assigned yet.
-    """
+    """The step's number among those with its name, from 0; the lowest unclaimed one if AMBIGUOUS."""
 
 
 class NameUse(Struct):
     """Tracks one attempt's use of one step name.
 
-    Steps with the same name are numbered from 0. That occurrence number is called a *count*, and identifies the step's
-    journal entry. A count is *claimed* once the attempt has assigned it to a step.
+    Steps with one name are numbered from 0. Such a *count* is *claimed* once the attempt assigns it to a step.
     """
 
     next_count: int = 0
-    """The lowest occurrence number (0 for the first step with this name) that this attempt has not assigned yet."""
+    """The lowest unclaimed count."""
     claimed: set[int] = field(default_factory=set)
-    """The occurrence numbers above ``next_count`` that this attempt has already assigned to steps.
-
-    Steps with the same name are numbered from 0, but concurrent steps can get their numbers out of order.
-    """
+    """The claimed counts above ``next_count``, since concurrent steps claim out of order."""
     by_digest: dict[bytes, list[int]] | None = None
-    """An index of the stored steps by argument hash; None until ``find`` builds it.
-
-    Each value lists the occurrence numbers of the steps with that hash, highest first.
-    """
+    """The stored steps' counts by digest, highest first; None until ``find`` needs them."""
 
     def is_claimed(self, count: int) -> bool:
-        """Return whether this attempt has assigned the occurrence number ``count`` to a step.
-
-        Steps with the same name are numbered from 0.
-        """
+        """Return whether this attempt has assigned ``count`` to a step."""
         return count < self.next_count or count in self.claimed
 
     def claim(self, count: int) -> None:
-        """Mark the occurrence number ``count`` as assigned to a step of this attempt.
-
-        Steps with the same name are numbered from 0. ``next_count`` advances to the lowest unassigned number.
-        """
+        """Assign ``count`` to a step, and advance ``next_count``."""
         self.claimed.add(count)
         while self.next_count in self.claimed:
             self.claimed.remove(self.next_count)
             self.next_count += 1
 
     def unused_count(self, stored: Mapping[int, Digested]) -> int:
-        """Return a fresh occurrence number for a new step.
-
-        Steps with the same name are numbered from 0. The result exceeds every key of ``stored``, and every number that
-        this attempt has assigned.
-        """
+        """Return a count above all stored and claimed ones."""
         return max([self.next_count - 1, *stored, *self.claimed]) + 1
 
     def find(self, stored: Mapping[int, Digested], digest: bytes) -> int | None:
-        """Find the first unmatched step in ``stored`` whose argument hash equals ``digest``.
-
-        ``stored`` holds the journal's steps with one name, keyed by occurrence number. Return that key, or None if no
-        step qualifies.
-        """
+        """Return the lowest unclaimed count in ``stored`` that has this digest, if any."""
         if self.by_digest is None:
             self.by_digest = {}
             for count in sorted(stored, reverse=True):
@@ -117,11 +87,7 @@ class NameUse(Struct):
 
 
 def match_arguments(use: NameUse, stored: Mapping[int, Digested], digest: bytes) -> Match:
-    """Find a step's journal entry by the hash of the step's arguments, ``digest``.
-
-    ``stored`` holds the entries with the step's name. ``use`` tracks which entries are already matched, and those are
-    skipped. Conversation turns match this way instead of by call order, because all their steps store a hash.
-    """
+    """Match a step by its digest instead of call order, as conversation turns do, whose steps all have one."""
     if (count := use.find(stored, digest)) is not None:
         return Match(MatchKind.STORED, count)
     has_unclaimed = use.next_count in stored or not all(map(use.is_claimed, stored))
@@ -129,13 +95,9 @@ def match_arguments(use: NameUse, stored: Mapping[int, Digested], digest: bytes)
 
 
 def match_step(use: NameUse, stored: Mapping[int, Digested], digests: Collection[bytes], *, is_shared: bool) -> Match:
-    """Find the journal entry for a step that a job's handler has called.
+    """Match a step to the first unclaimed entry, but prefer equal arguments if concurrent tasks share the name.
 
-    ``stored`` holds the entries with the step's name, keyed by occurrence number. ``use`` tracks which entries are
-    already matched. ``digests`` holds the hash of the step's arguments in each supported format.
-
-    The step normally gets the first unmatched entry. Pass ``is_shared=True`` if concurrent asyncio tasks use the name.
-    An entry with equal arguments is then preferred.
+    ``digests`` holds the hash of its arguments in each supported format.
     """
     following = stored.get(use.next_count)
     if following is not None and (not following.fingerprint or following.fingerprint in digests):

@@ -97,10 +97,7 @@ class Blocked(Struct, frozen=True, array_like=True, gc=False):
     due_ms: int
     """The message's original due time, which is restored when the message is unblocked."""
     state_version: int = 0
-    """The state version that no host can load, if that is why the message is blocked.
-
-    The value is 0 if the message is blocked for another reason.
-    """
+    """The state version that no host can load; 0 if the message is blocked for another reason."""
     needs: str = ""
     """The agent type that the handler calls, if the message is blocked because that type has no host."""
 
@@ -143,10 +140,7 @@ class JobWarning(Struct, frozen=True, array_like=True, gc=False):
 
 
 class JobReference(Struct, frozen=True, array_like=True, gc=False):
-    """Identifies a job and one of its attempts.
-
-    ``created_us`` distinguishes the job from a later job that reuses its id. ``starts`` is the attempt's number.
-    """
+    """Identifies a job's attempt number ``starts``. ``created_us`` tells the job from a later one with its id."""
 
     key: str
     created_us: int
@@ -193,12 +187,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     cron: Cron | None = None
     """The reminder's cron schedule, if it has a schedule instead of a fixed period."""
     planned_ms: int = 0
-    """A timestamp whose meaning depends on the message's kind.
+    """The original due time of a reminder's current occurrence, or the time of a job's last ``retry()``.
 
-    For a reminder, this is the original due time of the current occurrence.
-
-    For a job, this is the time of the last manual ``retry()``. Each signal stores a copy of the value, which lets the
-    job ignore signals from before that retry.
+    Signals are stored with this value, so that a job ignores those from before its retry.
     """
     state: State = "queued"
     dead: bool = False
@@ -213,8 +204,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     group_size: int = 0
     """The number of suspects that ran together during this message's latest attempt.
 
-    The value matters only if this message is a suspect. After two crashes, suspects are retried in ever smaller groups,
-    to find the one at fault.
+    After two crashes, suspects are retried in ever smaller groups, to find the one at fault.
     """
     lost_commits: int = 0
     losses: int = 0
@@ -240,26 +230,20 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     has_steps: bool = False
     """Whether the job's journal contains any steps or waits."""
     blocked: Blocked | None = None
-    """The details of the message's wait for a suitable host, if it was blocked.
-
-    They are kept until an attempt starts, so that unblocking and blocking again doesn't extend the deadline.
-    """
+    """The wait for a suitable host. It is kept until an attempt starts, so blocking again doesn't extend it."""
     cleanup: State | None = None
-    """Marks a cancelled job that still has to clean up; None for any other message.
+    """The mark of a cancelled job that still has to clean up; None for any other message.
 
-    In memory, only the difference from None matters. In the store, this field holds the job's real state, "queued" or
-    "running". The stored ``state`` is then "cancelled", which keeps older zmqagents versions from running the job.
-    Decoding copies the real state back to ``state``.
+    In the store, this holds the real state, and ``state`` is "cancelled" so that older releases don't run the job.
     """
     is_closing: bool = False
     """Whether the job has made its last check for signals and is about to commit. New signals wait for that commit."""
     has_approvals: bool = False
     """Whether the job has ever called ``wait_for_signal`` with ``approvers``."""
     has_operations: bool = False
-    """Whether the journal has tracked the job's ``submit`` and ``signal`` calls since the job began.
+    """Whether the journal has recorded the job's operations from the start.
 
-    Older zmqagents versions don't track these calls. If such a version rewrites the job's record, this field reverts to
-    False. The fields ``warnings`` and ``rerun`` are then lost too.
+    An older release that rewrites the record resets this, and also drops ``warnings`` and ``rerun``.
     """
     warnings: tuple[JobWarning, ...] = ()
     rerun: tuple[int, ...] = ()
@@ -284,7 +268,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
             return JobPhase.BLOCKED
         if self.waits:
             return JobPhase.WAITING
-        # Standing back has no field of its own: the job is unchanged since its suspension, and due later. Any later
+        # Postponing has no field of its own: the job is unchanged since its suspension, and due later. Any later
         # event, such as a signal, advances ``changed_ms`` or makes the job due.
         is_postponed = self.was_suspended and self.history[-1].ended_ms == self.changed_ms < self.due_ms
         return JobPhase.POSTPONED if is_postponed else JobPhase.QUEUED
@@ -312,10 +296,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def place_ms(self) -> int:
-        """The due time that determines the message's place in its queue.
-
-        This normally equals ``due_ms``. For a blocked message, it is the due time from before the message was blocked.
-        """
+        """The due time that orders the message, which for a blocked one is its original due time."""
         return self.blocked.due_ms if self.blocked is not None and self.is_blocked else self.due_ms
 
     @property
@@ -340,11 +321,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def status(self) -> JobState:
-        """The state that applications see.
-
-        A suspended job shows as "waiting", and a job that is cleaning up shows as "cancelled". Otherwise the value
-        equals ``state``.
-        """
+        """The state that applications see: "waiting" while suspended, and "cancelled" while cleaning up."""
         if self.cleanup is not None:
             return "cancelled"
         return "waiting" if self.waits and self.state == "queued" else self.state
@@ -360,11 +337,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return JobReference(self.key, self.created_us, self.starts)
 
     def is_waiting_for(self, kind: WaitKind, name: str) -> bool:
-        """Return whether the job may be waiting for the given signal or job.
-
-        ``name`` is the signal's name or the awaited job's key. The header lists at most ``MAX_LISTED_WAITS`` waits. If
-        that list is full, some waits may be unlisted, so the result is True for every name.
-        """
+        """Return whether the job may await this signal name or job key. It always may if ``waits`` is full."""
         is_named = any(wait.kind == kind and wait.name == name for wait in self.waits)
         return self.status == "waiting" and (is_named or len(self.waits) == MAX_LISTED_WAITS)
 
@@ -380,11 +353,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def reminder_name(self) -> str:
-        """The name that the application gave the reminder.
-
-        This normally equals ``id``. If a reminder is set again while running, the running occurrence is stored
-        separately as ``<name>@occurrence-<number>``, and this property strips that suffix.
-        """
+        """The application's name for the reminder: its id, without any ``@occurrence-<number>`` suffix."""
         name, _, number = self.id.rpartition(DETACHED)
         return name if name and number.isdecimal() else self.id
 
@@ -403,10 +372,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def attempt_id(self) -> str:
-        """The id used to detect duplicate deliveries of a reminder.
+        """The id that deduplicates a reminder's deliveries, in the format of release 0.1.0.
 
-        The id changes each time the handler raises. Otherwise a retry would count as a duplicate, and would get the
-        stored exception instead of running the handler. zmqagents 0.1.0 uses the same format.
+        It changes whenever the handler raises, or a retry would only get the stored exception.
         """
         raised = self.failures + self.raised_outages
         return f"{self.message_id} try {raised + 1}" if raised else self.message_id
@@ -423,11 +391,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def was_interrupted(self) -> bool:
-        """Whether this is a job whose last attempt was cut short by a crash, a shutdown or a brief outage.
-
-        Such a job gets priority when it waits for a concurrency slot. False for a job that was suspended, is waiting
-        out a retry delay, or was restarted with ``retry()``.
-        """
+        """Whether a crash, shutdown or brief outage cut this job's last attempt short, so it gets a slot first."""
         if self.kind is not Kind.JOB or not self.starts or self.failures:
             return False
         is_backing_off = 0 < self.changed_ms < self.due_ms  # release 0.2.0 stores no ``changed_ms``
@@ -435,29 +399,23 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return not (self.was_suspended or is_backing_off or was_requeued)
 
     def was_at_most_woken_since(self, earlier: DurableMessage) -> bool:
-        """Return whether the job is unchanged since the snapshot ``earlier``, ignoring wake-ups and rescheduling.
-
-        The comparison ignores ``waits``, ``due_ms``, ``changed_ms``, ``version`` and ``body``.
-        """
+        """Return whether the job is unchanged since the snapshot ``earlier``, ignoring wake-ups and rescheduling."""
         woken = replace(earlier, waits=self.waits, due_ms=self.due_ms, changed_ms=self.changed_ms)
         return replace(woken, version=self.version, body=self.body) == self
 
     def was_lost_since(self, time_ms: int) -> bool:
         """Return whether an attempt's uncommitted state changes may have been lost since ``time_ms``.
 
-        Return True if the history shows a crash at or after ``time_ms``. Also return True if any commit has failed,
-        because the time of that failure is not stored.
+        Any failed commit counts, because its time is not stored.
         """
-        return self.lost_commits > 0 or any(one.outcome == LOST and one.ended_ms >= time_ms for one in self.history)
+        return self.lost_commits > 0 or any(
+            attempt.outcome == LOST and attempt.ended_ms >= time_ms for attempt in self.history
+        )
 
     @property
     def cut_off_since_ms(self) -> int | None:
-        """The time at which the current streak of cut-off attempts began.
-
-        An attempt is *cut off* if it ends in a crash or an interruption. The value is None unless the last attempt in
-        the history was cut off.
-        """
-        cut_off = list(takewhile(lambda one: one.outcome in (LOST, INTERRUPTED), reversed(self.history)))
+        """The start of the current streak of crashed or interrupted attempts, if there is one."""
+        cut_off = list(takewhile(lambda attempt: attempt.outcome in (LOST, INTERRUPTED), reversed(self.history)))
         return cut_off[-1].started_ms if cut_off else None
 
     def header(self) -> DurableMessage:
@@ -465,31 +423,19 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return replace(self, body=None)
 
     def reported(self) -> DurableMessage:
-        """Return a copy of the message for a status response.
-
-        The copy has no body. If a cancelled job is still cleaning up, the copy shows only the state "cancelled".
-        Callers that run older zmqagents versions don't know about clean-up.
-        """
+        """Return the header for a status response, hiding any clean-up, which older callers don't know about."""
         if self.cleanup is None:
             return self.header()
         return replace(self, body=None, state="cancelled", cleanup=None, waits=())
 
     @property
     def has_setbacks(self) -> bool:
-        """Whether the message has had a setback since it last made progress.
-
-        A setback is a crash, an outage, or a failure to activate the agent. Progress means that a step, a wait or a
-        child job has finished.
-        """
+        """Whether a crash, outage or failed activation has occurred since a step, wait or child last finished."""
         return bool(self.crashes or self.lost_runners or self.outages or self.failed_activations)
 
     @property
     def max_group(self) -> float:
-        """The maximum number of suspects that may run together during this message's next attempt.
-
-        Suspects are retried in ever smaller groups, to find the message that causes the crashes. The limit is half the
-        size of this message's previous group. Without a previous group, the limit is infinite.
-        """
+        """The most suspects that may run together in the next attempt, halved each time to find the one at fault."""
         return self.group_size // 2 if self.group_size > 1 else math.inf
 
     def is_own_failure(self, cause: Cause) -> bool:
@@ -521,11 +467,7 @@ def encode_body(body: Body) -> bytes:
 
 
 def encode_header(message: DurableMessage) -> bytes:
-    """Serialize a message without its body.
-
-    If the message uses a feature that older zmqagents versions would mishandle, such as steps or a cron schedule, it is
-    deliberately encoded in a form that those versions skip.
-    """
+    """Serialize a message without its body, in a form that older releases skip if they would mishandle it."""
     if message.cleanup is not None:  # release 0.3.0 would run it as if nobody had cancelled it
         return encode(replace(message, body=None, state="cancelled", cleanup=message.state))
     header = encode(replace(message, body=None))

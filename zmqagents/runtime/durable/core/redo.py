@@ -49,11 +49,15 @@ def cut_at(job: DurableMessage, entries: Sequence[Entry], start: FromStep, *, ha
     first_end = step.index if step.outcome not in ("", "retrying") else job.entries
     cut_index = min(first_end if step.replaces is None else step.replaces, cancelled_at)
     later = [entry for entry in entries if entry.kind == "cancel" or _seen_by(entry) >= cut_index]
-    indexes = {entry.index for entry in (step, *later, *(one for one in entries if _is_inside(one, step)))}
+    indexes = {entry.index for entry in (step, *later, *(inner for inner in entries if _is_inside(inner, step)))}
     # A decision of ``patched`` doesn't record what it has followed, and is stored again when it gains ``replaces``. It
     # must stay if a remaining step began after it, or the job could take the other branch too.
-    latest_ms = max((one.started_ms for one in entries if one.kind == "step" and one.index not in indexes), default=0)
-    indexes -= {one.index for one in later if one.kind == "note" and not one.seen and one.started_ms <= latest_ms}
+    latest_ms = max(
+        (entry.started_ms for entry in entries if entry.kind == "step" and entry.index not in indexes), default=0
+    )
+    indexes -= {
+        entry.index for entry in later if entry.kind == "note" and not entry.seen and entry.started_ms <= latest_ms
+    }
     discarded = [entry for entry in entries if entry.index in indexes]
     kept = [_reinstated(entry, step) for entry in entries if entry.index not in indexes]
     repeated = [*discarded, *(entry for entry in kept if entry.released)]

@@ -65,22 +65,13 @@ _OUTAGES = (Cause.OUTAGE, Cause.LOST_PEER)
 
 
 class Releasing(Enum):
-    """Selects which failed steps run again in a job's next attempt.
-
-    To *release* a step's failure is to undo that failure in the journal. ``entries.released_by`` applies the selection.
-    """
+    """Selects which failed steps run again in a job's next attempt; see ``entries.released_by``."""
 
     NOTHING = auto()
     RAISED = auto()
-    """Rerun the step whose failure ended the attempt, but not unrelated failed steps.
-
-    This applies when the job is not at fault, as in an outage.
-    """
+    """Only the step whose failure ended the attempt, if the job is not at fault, as in an outage."""
     UNUSED = auto()
-    """Rerun the step whose failure ended the attempt, and every step with an *unused* failure.
-
-    A failure is unused if the job neither ran a successful step nor submitted a child job afterwards.
-    """
+    """The step whose failure ended the attempt, and all failures that no successful step or child job followed."""
 
 
 class LogLine(Struct, frozen=True, gc=False):
@@ -94,8 +85,7 @@ class LogLine(Struct, frozen=True, gc=False):
 class Transition(Struct, frozen=True, gc=False):
     """The result of a life-cycle event: the updated message, and the side effects to perform.
 
-    Only the code that runs an attempt has to perform side effects, such as logging. The events that other code applies
-    have no side effects, so that code just stores ``message``.
+    Only the events of attempts have side effects, so other callers just store ``message``.
     """
 
     message: DurableMessage
@@ -113,11 +103,7 @@ class JobEvent(Struct, frozen=True, gc=False):
     """The base class of life-cycle events for jobs and reminders. Some also apply to stored events."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
-        """Compute how this life-cycle event changes ``message``.
-
-        The result holds an updated copy and the side effects to perform. ``jitter`` is a random number from 0 to 1 that
-        lengthens a retry delay. ``life_cycle.apply`` has already checked that the message's phase allows the event.
-        """
+        """Compute how this event changes a message whose phase allows it; see ``life_cycle.apply``."""
         raise NotImplementedError
 
 
@@ -129,7 +115,7 @@ class JobEvent(Struct, frozen=True, gc=False):
 class AttemptStarted(JobEvent, frozen=True):
     """Marks the message as running in the process ``runner``, and counts the attempt.
 
-    This is stored before the handler runs, so a message that is marked as running in a lost process reveals a crash.
+    This is stored before the handler runs, so that a crash can be detected.
     """
 
     runner: NodeId
@@ -167,10 +153,7 @@ class JournalWritten(JobEvent, frozen=True):
 
 
 class CancellationSeen(JobEvent, frozen=True):
-    """Marks a running job as cancelled and cleaning up.
-
-    The current attempt continues, and its handler performs the clean-up.
-    """
+    """Marks a running job as cancelled, while its current attempt continues to clean up."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         return Transition(replace(message, cleanup="running"))
@@ -180,11 +163,7 @@ class CancellationSeen(JobEvent, frozen=True):
 
 
 class Succeeded(JobEvent, frozen=True):
-    """Ends an attempt whose handler has returned normally.
-
-    A repeating reminder is queued for its next occurrence. Any other message is marked as succeeded. For a job,
-    ``body`` is the encoded ``Body`` that contains the result.
-    """
+    """Marks a message as succeeded, or queues a reminder's next occurrence. ``body`` holds a job's result."""
 
     body: bytes | None = None
 
@@ -204,10 +183,7 @@ class Succeeded(JobEvent, frozen=True):
 
 
 class SignalMissed(JobEvent, frozen=True):
-    """Queues a job again because a signal arrived just before the job could finish.
-
-    The handler had already stopped waiting for the signal. The next attempt can read the signal.
-    """
+    """Queues a job again, so that it can read a signal that arrived after it had stopped waiting."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         # The mailbox stays closed, or a busy sender could make the job run again for ever.
@@ -215,17 +191,10 @@ class SignalMissed(JobEvent, frozen=True):
 
 
 class Interrupted(JobEvent, frozen=True):
-    """Queues a message again after its attempt was cut short, for example by a shutdown.
-
-    The attempt doesn't count, and the message keeps its place in the queue.
-    """
+    """Requeues a message whose attempt was cut short, as by a shutdown, in its old place and using no attempt."""
 
     has_raised: bool = False
-    """Whether a shutdown or migration made the handler raise an exception.
-
-    The value is False if the handler was simply cancelled. If a step failed with that exception, the step runs again in
-    the next attempt.
-    """
+    """Whether a shutdown or migration caused an exception, so that a step that failed with it runs again."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         releasing = Releasing.RAISED if self.has_raised else Releasing.NOTHING
@@ -233,13 +202,9 @@ class Interrupted(JobEvent, frozen=True):
 
 
 class Crashed(JobEvent, frozen=True):
-    """Ends an attempt whose process was lost.
+    """Requeues or dead-letters a message whose process was lost, as ``survivor`` has noticed.
 
-    The message is queued again, or becomes a dead letter after too many losses. ``survivor`` is the process that
-    noticed the loss.
-
-    The message's ``crashes`` counter is not incremented if the job was only waiting, or ran together with other
-    suspects.
+    The crash isn't blamed on a job that was only waiting, or ran together with other suspects.
     """
 
     survivor: NodeId
@@ -272,15 +237,9 @@ class Failed(JobEvent, frozen=True):
     classes: AbstractSet[str] = frozenset()
     """The qualified names of the exception's class and base classes, to match against the retry policy."""
     body: bytes | None = None
-    """The encoded ``Body`` that holds the exception.
-
-    The body is stored only for a final failure that counts against the retry policy. An outage is not such a failure.
-    """
+    """The encoded ``Body`` with the exception. It is stored only for the message's own final failure."""
     has_raised: bool = False
-    """Whether the exception came from the handler rather than from the runtime.
-
-    The value is used only if the cause is an outage.
-    """
+    """Whether an outage's exception came from the handler rather than from the runtime."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         after = self._decided(message, now_ms, jitter)
@@ -294,10 +253,7 @@ class Failed(JobEvent, frozen=True):
         return Transition(after, releasing=Releasing.RAISED, log=log)
 
     def _after_own_failure(self, message: DurableMessage, after: DurableMessage, now_ms: int) -> Transition:
-        """Build the transition, with its log line, for a failure that counts against the message's retry policy.
-
-        ``message`` is the record before the failure, and ``after`` is the updated record.
-        """
+        """Build the transition, with its log line, for a failure that counts against the message's retry policy."""
         # A reminder that has moved on to its next occurrence is pending too, but its failure count was reset.
         if after.is_pending and after.failures:
             return Transition(after, releasing=Releasing.UNUSED, log=_retry_line(after, now_ms))
@@ -310,11 +266,7 @@ class Failed(JobEvent, frozen=True):
         return Transition(replace(after, body=body), releasing=Releasing.UNUSED, log=log)
 
     def _decided(self, message: DurableMessage, now_ms: int, jitter: float) -> DurableMessage:
-        """Decide whether to retry after this failure, and return an updated copy of ``message``.
-
-        The copy is queued to run again, is marked as failed, or is a dead letter. ``jitter`` is a random number from 0
-        to 1 that lengthens the retry delay.
-        """
+        """Return the message as queued for a retry, failed or dead-lettered."""
         earlier, after = self._counted(message, now_ms)
         after = replace(after, error=abridged(self.summary, MAX_ERROR_CHARS))
         retry = message.retry
@@ -336,11 +288,7 @@ class Failed(JobEvent, frozen=True):
         return _dead_lettered(after, f"{decision.reason}: {self.summary}" if decision.reason else self.summary, now_ms)
 
     def _counted(self, message: DurableMessage, now_ms: int) -> tuple[int, DurableMessage]:
-        """Count this failure in a copy of ``message``.
-
-        ``self.cause`` selects the counter to increment, such as ``failures`` or ``outages``. Return the counter's
-        previous value and the copy. The copy's attempt has ended, so its state is "queued".
-        """
+        """Return the previous value of this cause's counter, and the message with its attempt ended and counted."""
         if self.cause in _OUTAGES:
             return message.outages, replace(
                 _excused(message, self.summary, now_ms),
@@ -372,11 +320,7 @@ class GivenUp(JobEvent, frozen=True):
 
 
 class Suspended(JobEvent, frozen=True):
-    """Ends a job's attempt because the handler is waiting.
-
-    The job becomes due at the earliest deadline in ``waits``. A ``Woken`` event makes the job due sooner. A job that
-    awaits other jobs also becomes due early, to poll those jobs.
-    """
+    """Suspends a waiting job until its earliest deadline, a ``Woken`` event, or its next poll of awaited jobs."""
 
     waits: Sequence[Wait]
     has_progressed: bool = False
@@ -391,10 +335,7 @@ class Suspended(JobEvent, frozen=True):
 
 
 class Postponed(JobEvent, frozen=True):
-    """Postpones a job to let other jobs run first.
-
-    The job becomes due after ``delay_ms``, or at an earlier ``Woken`` event. Applications see the job as queued.
-    """
+    """Lets other jobs run first, for ``delay_ms`` or until a ``Woken`` event. Applications see the job as queued."""
 
     delay_ms: int
 
@@ -405,8 +346,7 @@ class Postponed(JobEvent, frozen=True):
 class Rechecked(JobEvent, frozen=True):
     """Schedules a suspended job's next poll of the jobs that it awaits.
 
-    ``is_parent`` is True if all the awaited jobs are children of the suspended job. Polls can then be rare, because a
-    finishing child wakes its parent. A poll matters only if a crash has lost that wake-up.
+    If all are its children (``is_parent``), polls are rare: they matter only if a crash has lost a wake-up.
     """
 
     is_parent: bool
@@ -421,8 +361,7 @@ class Rechecked(JobEvent, frozen=True):
 class Woken(JobEvent, frozen=True):
     """Makes a job due now, because a signal has arrived or an awaited job has finished.
 
-    The job may be about to commit its outcome. Storing this transition changes the record's version, which makes that
-    commit fail. So the job can't finish without seeing the signal.
+    The new version also fails a concurrent commit, so the job can't finish without seeing the signal.
     """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
@@ -434,10 +373,9 @@ class Woken(JobEvent, frozen=True):
 
 
 class NoCapableHost(JobEvent, frozen=True):
-    """Blocks a message because no live host can run it.
+    """Blocks a message that no live host can run, or dead-letters it after ``until_ms``.
 
-    If ``until_ms`` has already passed, the message becomes a dead letter instead. ``error`` is set if no host can load
-    the agent's state. ``reason`` is set if the code lacks a job's patch. Otherwise no host has a handler for it.
+    ``error`` means that no host can load the state, and ``reason`` that a patch is missing. Otherwise a handler is.
     """
 
     error: StateVersionError | None
@@ -455,10 +393,7 @@ class NoCapableHost(JobEvent, frozen=True):
 
 
 class CalleeAbsent(JobEvent, frozen=True):
-    """Blocks a message whose handler failed because it calls an agent type that currently has no host.
-
-    Retrying is pointless until that type has a host again.
-    """
+    """Blocks a message until the agent type that its handler calls has a host, since a retry would be pointless."""
 
     agent_type: str
     until_ms: int
@@ -492,10 +427,7 @@ class CancelRequested(JobEvent, frozen=True):
 
 
 class CleanupMissed(JobEvent, frozen=True):
-    """Queues a clean-up for a job that was cancelled during its first step.
-
-    At the time of the cancellation, the job's record showed no steps yet. So ``CancelRequested`` queued no clean-up.
-    """
+    """Queues a clean-up for a job that was cancelled during its first step, before its record showed any."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         return Transition(_awaiting_cleanup(replace(message, has_steps=True), now_ms))
@@ -507,10 +439,9 @@ class CleanedUp(JobEvent, frozen=True):
     is_late: bool = False
     """Whether the handler returned before it saw the cancellation, and so cleaned nothing up."""
     missed: str = ""
-    """The name of a stored step or wait that a cancelled job's replay never reached; empty if there is none.
+    """The label of a stored step or wait that the clean-up's replay never reached; empty if there is none.
 
-    A cancelled job is replayed so that it can clean up, and gets CancelledError at the first step that is not in its
-    journal. If a deploy has inserted a new step, the stored steps after that one are never reached.
+    The replay is cancelled at the first unstored step, which a deploy may have inserted before stored ones.
     """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
@@ -544,8 +475,7 @@ class Resumed(JobEvent, frozen=True):
 class Retried(JobEvent, frozen=True):
     """Queues a failed or cancelled message again with a fresh retry budget.
 
-    A job's signals are discarded. Its journal is truncated just before the first entry that holds a wait's outcome. In
-    contrast, ``Resumed`` keeps the signals and the whole journal.
+    Unlike ``Resumed``, it discards a job's signals, and its journal from the first wait's outcome on.
     """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
@@ -580,11 +510,7 @@ class Retained(JobEvent, frozen=True):
 
 
 def _ended(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessage:
-    """Return a copy of ``message`` with its current attempt ended.
-
-    The copy's state is "queued". If the message is a running job, the attempt is added to the copy's history.
-    ``outcome`` says how the attempt ended, such as "suspended" or an error text.
-    """
+    """Return the message as queued, with a running job's attempt added to its history."""
     history = message.history
     if message.is_running and message.kind is Kind.JOB:
         attempt = EndedAttempt(message.started_ms, now_ms, message.host, abridged(outcome, MAX_OUTCOME_CHARS))
@@ -593,19 +519,12 @@ def _ended(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessage
 
 
 def _excused(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessage:
-    """Return a copy of ``message`` with its attempt ended and not counted.
-
-    This works like ``_ended``, but also subtracts a running attempt from ``attempts``. ``outcome`` is the text for the
-    job's history, such as "interrupted".
-    """
+    """End the message's attempt as ``_ended`` does, but without counting it."""
     return replace(_ended(message, outcome, now_ms), attempts=message.attempts - message.is_running)
 
 
 def _progressed(message: DurableMessage) -> DurableMessage:
-    """Return a copy of ``message``, updated for a job that has made progress.
-
-    The counts of crashes, outages and failed activations are reset to 0.
-    """
+    """Return the message with the counters reset that progress resets."""
     return replace(message, crashes=0, lost_runners=(), outages=0, failed_activations=0)
 
 
@@ -625,11 +544,7 @@ def _awaiting_cleanup(job: DurableMessage, now_ms: int) -> DurableMessage:
 
 
 def _dead_lettered(message: DurableMessage, error: str, now_ms: int) -> DurableMessage:
-    """Return a copy of ``message`` that is marked as a dead letter, with ``error`` as the reason.
-
-    A cancelled job that was cleaning up does not become a dead letter. Its copy has the state "cancelled", and an error
-    that describes the failed clean-up.
-    """
+    """Return the message as a dead letter, or as cancelled with an error if it was cleaning up."""
     after = _ended(message, error, now_ms)
     if message.is_cleaning_up:  # callers have seen it cancelled
         return replace(_cancelled(after, now_ms), error=abridged(CLEANUP_FAILED + error, MAX_ERROR_CHARS))
@@ -638,7 +553,7 @@ def _dead_lettered(message: DurableMessage, error: str, now_ms: int) -> DurableM
 
 
 def _resumed(message: DurableMessage, due_ms: int) -> DurableMessage:
-    accepted = tuple(replace(one, is_accepted=True) for one in message.warnings)
+    accepted = tuple(replace(warning, is_accepted=True) for warning in message.warnings)
     fresh = replace(_progressed(message), failures=0, lost_commits=0, losses=0, raised_outages=0, warnings=accepted)
     return replace(fresh, state="queued", dead=False, blocked=None, due_ms=due_ms, changed_ms=due_ms)
 
@@ -649,10 +564,7 @@ def _retried(message: DurableMessage, due_ms: int) -> DurableMessage:
 
 
 def _next_period(reminder: DurableMessage, now_ms: int) -> DurableMessage:
-    """Return a copy of a repeating reminder, queued for the next occurrence.
-
-    If the time of that occurrence can't be computed, the copy is a dead letter instead.
-    """
+    """Return a repeating reminder queued for its next occurrence, or dead-lettered if that can't be computed."""
     try:
         return replace(_retried(reminder, reminder.next_occurrence_ms(now_ms)), attempts=0, error=None)
     except ValueError as error:  # this host lacks the time zone

@@ -110,19 +110,12 @@ class WarningKind(Enum):
 
 
 FATAL = (WarningKind.SHIFTED_ITEMS, WarningKind.NO_SOURCE)
-"""The replay warnings that always make a job a dead letter, because continuing could skip or repeat a loop item.
-
-Unlike other warnings, these can't be overridden by calling ``resume()``.
-"""
+"""The warnings that dead-letter a job even after ``resume()``, since it could skip or repeat a loop item."""
 
 
 def with_warning(warnings: tuple[JobWarning, ...], new: JobWarning) -> tuple[JobWarning, ...]:
-    """Return ``warnings`` with ``new`` appended.
-
-    Nothing is appended if a warning has the same subject, or if there are already ``MAX_WARNINGS`` items. If only one
-    place is left, a fixed notice takes that place. The notice refers the reader to the log for further warnings.
-    """
-    subjects = [one.subject for one in warnings]
+    """Append a warning with a new subject. The last of ``MAX_WARNINGS`` places gets a pointer to the log instead."""
+    subjects = [warning.subject for warning in warnings]
     if new.subject in subjects or _MORE.subject in subjects:
         return warnings
     return (*warnings, new if len(warnings) < MAX_WARNINGS - 1 else _MORE)

@@ -43,17 +43,13 @@ WARN_EVERY_S = 10.0
 HELD_EVENTS = OperationSpec[list[str], dict[str, bool]](
     Operation.HELD_EVENTS, list[str], dict[str, bool], background=True, detached=True
 )
-"""The operation that asks a process which stored events it is delivering.
-
-The request is a list of store keys. The response has an item for each of those events that the process is delivering.
-The item's value is True if the event has been sent, and False if the process is still preparing to send it.
-"""
+"""The operation that asks which of these store keys a process holds, and whether it has sent each event."""
 
 
 class Holdings:
     """Answers requests about which stored events this process is delivering.
 
-    ``held`` is a live view of the store keys of the events in this process's outbox.
+    ``held`` is a live view of the outbox's store keys.
     """
 
     def __init__(self, held: Container[str]) -> None:
@@ -61,19 +57,12 @@ class Holdings:
         self._claimed: set[str] = set()
 
     def handlers(self) -> list[Handler]:
-        """Return a list with the handler for HELD_EVENTS requests.
-
-        Even a process without a store must answer these requests.
-        """
+        """Return the handler of HELD_EVENTS, which even a process without a store must serve."""
         return [HELD_EVENTS.served_by(self._among)]
 
     @contextmanager
     def claiming(self, key: str) -> Iterator[None]:
-        """Count the stored event ``key`` as held by this process during the ``with`` block.
-
-        Use this while taking over an event that is not in the outbox yet. Responses to HELD_EVENTS then include the
-        event, so the asking process doesn't requeue it.
-        """
+        """Count an event as held before it reaches the outbox, so that no other process requeues it."""
         self._claimed.add(key)
         try:
             yield
@@ -85,11 +74,7 @@ class Holdings:
 
 
 class HolderAudit:
-    """Finds and requeues stored events that their holders aren't delivering.
-
-    An event's *holder* is the process that the event's record names as responsible for delivery. The callback
-    ``announce`` passes each requeued event to the scheduler.
-    """
+    """Finds and requeues stored events that their holders aren't delivering."""
 
     def __init__(
         self,
@@ -105,17 +90,13 @@ class HolderAudit:
         self._announce = announce
         self._tasks = tasks
         self._unchecked: dict[NodeId, dict[str, DurableMessage]] = {}
-        """The events to ask each holder about, keyed by the holder's id and then by store key.
-
-        One ``_check_all`` task runs for each holder in this dict.
-        """
+        """The events to ask about, by holder and store key. Each holder has one ``_check_all`` task."""
         self._warned_s = -math.inf
 
     def check(self, event: DurableMessage) -> None:
-        """Start a background check that a stored event's holder is really delivering the event.
+        """Ask a live holder in the background about an event older than ``MIN_AGE_MS``, and requeue it if denied.
 
-        The event is requeued if the holder answers no. No check is made if the holder is dead, or if the event has been
-        due for less than ``MIN_AGE_MS``. An unanswered check is repeated when the scheduler next reads the event.
+        An unanswered check is repeated when the scheduler next reads the event.
         """
         holder = event.runner
         if not self._view.is_member(holder) or event.due_ms > self._store.clock.now_ms() - MIN_AGE_MS:
@@ -126,18 +107,12 @@ class HolderAudit:
         self._unchecked[holder][event.key] = event.header()
 
     async def is_sent(self, event: DurableMessage) -> bool:
-        """Ask an event's holder whether the event has been sent to its recipient.
-
-        Return the answer, or False if the holder doesn't respond.
-        """
+        """Ask an event's holder whether it has sent the event. Return False if it doesn't respond."""
         held = await self._operations.try_ask(event.runner, HELD_EVENTS, [event.key], timeout_s=TIMEOUT_S)
         return not isinstance(held, NoResponse) and held.get(event.key, False)
 
     async def _check_all(self, holder: NodeId) -> None:
-        """Verify that ``holder`` is delivering the events listed in ``_unchecked[holder]``.
-
-        The events are queried in batches. Each event that ``holder`` isn't delivering is requeued.
-        """
+        """Ask ``holder`` about its unchecked events, and requeue those that it isn't delivering."""
         unchecked = self._unchecked[holder]
         try:
             while events := [unchecked.pop(key) for key in list(islice(unchecked, MAX_KEYS))]:
@@ -155,13 +130,9 @@ class HolderAudit:
             del self._unchecked[holder]
 
     async def _release_in_order(self, denied: list[DurableMessage]) -> None:
-        """Requeue the stored events in ``denied``, oldest first.
+        """Requeue events of one recipient and one holder, oldest first.
 
-        All the events must have the same recipient and the same holder. That holder has answered that it isn't
-        delivering them.
-
-        An event is skipped if the holder published it and still holds earlier events for the recipient. A requeued
-        event would overtake those earlier events.
+        An event is skipped if it would overtake earlier ones that its publisher still holds.
         """
         first = denied[0]
         keys = {event.key for event in denied}
@@ -176,21 +147,14 @@ class HolderAudit:
         await asyncio.gather(*map(self._release, sorted(free, key=attrgetter("rank"))))
 
     async def _release(self, event: DurableMessage) -> None:
-        """Requeue a stored event: remove the holder from its record, and notify the scheduler.
-
-        Do nothing if the record has changed since ``event`` was read.
-        """
+        """Clear an event's holder and notify the scheduler, unless the record has changed."""
         is_applied, released = await self._store.swap(event, replace(event, runner=b""))
         if is_applied and released is not None:
             self.report(event)
             await self._announce(released)
 
     def report(self, event: DurableMessage) -> None:
-        """Log that an event was requeued because its holder wasn't delivering it.
-
-        One outage can affect many events. So at most one line per ``WARN_EVERY_S`` is a warning, and the other lines
-        have debug level.
-        """
+        """Log a requeued event, with at most one warning per ``WARN_EVERY_S``, since an outage affects many."""
         now_s = asyncio.get_running_loop().time()
         level = logging.WARNING if now_s - self._warned_s >= WARN_EVERY_S else logging.DEBUG
         if level == logging.WARNING:

@@ -43,29 +43,16 @@ class HeldEvent:
     is_written: bool
     """Whether the event's record may exist in the store."""
     crashes: int
-    """The number of times that a process has crashed while handling this event.
-
-    The stored ``message.crashes`` may be one higher, since it is raised in advance in case the handler crashes.
-    """
+    """The number of crashes while handling this event. ``message.crashes`` may count one more in advance."""
     is_finished: bool = False
     is_deferred: bool = False
-    """Whether the event waits unsent behind earlier outbox events for the same recipient.
-
-    Once those events have left the outbox, the recipient's scheduler takes over this event.
-    """
+    """Whether the event is unsent, and will be released once the recipient's earlier events leave the outbox."""
     writing: asyncio.Task[None] | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     is_first: asyncio.Event | None = None
-    """A flag that becomes set when this event is next in line to be released.
-
-    Releasing transfers an event to its recipient's scheduler. Waiting for the flag keeps one recipient's events in
-    order. The field is None unless this event is being released.
-    """
+    """A flag that is set when the event is next in its recipient's order of releases; None outside a release."""
     place: ExitStack | None = None
-    """The event's place in its recipient's queue of events that are being handed to the scheduler, or None.
-
-    Closing the ``ExitStack`` removes the event from that queue.
-    """
+    """The event's place in its recipient's order of releases, until it is closed."""
 
     @property
     def is_released(self) -> bool:
@@ -74,11 +61,7 @@ class HeldEvent:
 
     @property
     def is_ending(self) -> bool:
-        """Whether the event is about to leave the outbox.
-
-        True if the event was handled. Also True if the event was transferred to the scheduler. In both cases, only the
-        stored record remains to be updated.
-        """
+        """Whether the event is handled or released, so that only its record remains to be updated."""
         return self.is_finished or self.is_released
 
 
@@ -92,7 +75,7 @@ class Outbox:
         self._tasks = tasks
         self._held: dict[tuple[str, AgentKey], HeldEvent] = {}
         self.get = self._held.get
-        """A function that looks up an event in the outbox by (event token, recipient); it returns None if absent."""
+        """A function that looks up a held event by (token, recipient)."""
         self.keys: set[str] = set()
         """The store keys of all events in the outbox."""
         self._by_recipient: dict[AgentKey, OrderedDict[HeldEvent, None]] = {}
@@ -100,10 +83,7 @@ class Outbox:
         self._failing: dict[AgentKey, set[HeldEvent]] = {}
         """The events whose writes to the store are being retried, by recipient."""
         self.left_behind: set[tuple[str, AgentKey]] = set()
-        """The events that were still in the outbox at shutdown, as (event token, recipient) pairs.
-
-        Their records stay in the store, for other processes to deliver.
-        """
+        """The (token, recipient) pairs whose records were left to other processes at shutdown."""
 
     def is_delivering(self, token: str, recipient: AgentKey) -> bool:
         """Return whether the event is in the outbox and on its way to the recipient."""
@@ -111,10 +91,7 @@ class Outbox:
         return held is not None and not (held.is_ending or held.is_deferred)
 
     def would_be_overtaken(self, recipient: AgentKey) -> bool:
-        """Return whether a newly stored event could overtake the recipient's events in the outbox.
-
-        This is possible while the outbox's events are delayed, for example because the recipient's host is unreachable.
-        """
+        """Return whether a newly stored event could overtake the recipient's delayed events in the outbox."""
         last = next(reversed(self._by_recipient.get(recipient, ())), None)
         if last is None:
             return False
@@ -123,12 +100,9 @@ class Outbox:
         return last.is_deferred or is_release_late or is_waiting
 
     def hold(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> HeldEvent:
-        """Add an event to the outbox, and return the event's ``HeldEvent``.
+        """Add an event to the outbox, unless it is already being delivered.
 
-        ``token`` is the event's deduplication token. If the outbox is already delivering the event, nothing changes.
-
-        The next state commit of ``publisher`` stores the event's record. If ``publisher`` is None, the caller must
-        store the record.
+        The next commit of ``publisher`` stores the record. If that is None, the caller must store it.
         """
         held = self._held.get((token, message.agent))
         if held is None:
@@ -159,11 +133,7 @@ class Outbox:
             self._forget(held)
 
     def withdraw(self, events: Sequence[HeldEvent]) -> None:
-        """Remove events from the outbox after their publish call has failed.
-
-        An event that was never written is dropped. An event that may have been written is transferred to its
-        recipient's scheduler, and so is still delivered.
-        """
+        """Remove the events of a failed publish call. Those that may have been written are still delivered."""
         for held in events:
             if held.is_written:
                 # Deleting the record could lose an earlier, successful publication of the same event, which has the
@@ -173,20 +143,13 @@ class Outbox:
                 self._forget(held)
 
     def count_attempt(self, held: HeldEvent, crashes: int) -> asyncio.Task[None]:
-        """Increment an event's stored crash count before the next attempt begins.
-
-        The handler may kill this process, so a crash must be counted in advance. ``crashes`` is the number of crashes
-        so far, so the record gets ``crashes + 1``. Return the asyncio task that writes the record.
-        """
+        """Store one more crash in advance, since the handler may kill this process. Return the writing task."""
         held.crashes = crashes
         held.message = replace(held.message, crashes=crashes + 1)
         return self._write_soon(held)
 
     def release(self, held: HeldEvent, crashes: int | None = None) -> asyncio.Task[None]:
-        """Transfer an event's delivery from this outbox to the recipient's scheduler.
-
-        Return the asyncio task that updates the stored record. A nonzero ``crashes`` replaces the event's crash count.
-        """
+        """Leave an event to its recipient's scheduler, and return the writing task."""
         held.is_deferred = False
         held.message = replace(held.message, runner=b"", crashes=crashes or held.crashes)
         if held.place is None:  # now, because its write may be asleep between two retries
@@ -195,10 +158,7 @@ class Outbox:
         return self._write_soon(held)
 
     def release_in_order(self, held: HeldEvent) -> None:
-        """Transfer an unsent event to its recipient's scheduler, preserving the order of events.
-
-        This method returns at once. The transfer happens when the outbox has no earlier event for that recipient.
-        """
+        """Arrange to release an unsent event once the outbox has no earlier one for its recipient."""
         held.is_deferred = True
         self._release_deferred(held.message.agent)
 
@@ -207,10 +167,7 @@ class Outbox:
             self.release(held)
 
     def release_all(self) -> Sequence[asyncio.Task[None]]:
-        """Transfer all events in the outbox to their recipients' schedulers, at shutdown.
-
-        Return the asyncio tasks that update the stored records. The interrupted deliveries don't count as crashes.
-        """
+        """Release all events at shutdown, without counting crashes, and return the writing tasks."""
         self.left_behind.update(self._held)
         return [self.release(held) for held in self._held.values()]
 
@@ -221,11 +178,7 @@ class Outbox:
         return held.writing
 
     async def _write(self, held: HeldEvent) -> None:
-        """Bring the event's stored record up to date.
-
-        A finished event's record is deleted, and any other event's record is written. The operation is repeated if it
-        fails, or if ``held`` changes meanwhile.
-        """
+        """Write or delete the event's record, repeating after a failure or a further change."""
         written = None
 
         def note_failure(_error: Exception) -> bool:
@@ -252,11 +205,7 @@ class Outbox:
             held.place = held.is_first = None
 
     async def _try_write(self, held: HeldEvent, written: EventRequest | None) -> EventRequest:
-        """Try once to bring the event's stored record up to date.
-
-        Return the put or delete request that the store now reflects. ``written`` is the result of the previous
-        successful call, or None. If ``written`` is still up to date, the store is not accessed.
-        """
+        """Try once to update the event's record, and return the request that the store now reflects."""
         agent = held.message.agent
         if written is not None and written == _request_for(held):  # it has changed back while a write was failing
             return written
@@ -282,10 +231,7 @@ class Outbox:
 
 
 def _write_with_state(held: HeldEvent) -> Write:
-    """Build the ``Write`` that stores an event together with its publisher's state.
-
-    This also sets ``held.is_written``, because the event's record may exist from now on.
-    """
+    """Build the write that stores an event with its publisher's state, and mark the event as possibly written."""
     held.is_written = True
     return Write(held.message.key, None, record_of(versioned(held.message)))
 

@@ -61,10 +61,7 @@ FLUSH_S = 2.0  # at a stop, for each bit of progress of the last writes
 
 
 class _Parked(NamedTuple):
-    """A reference to a *parked* event: an event that waits in the store for delivery.
-
-    Later events for the same recipient must not overtake a parked event.
-    """
+    """A reference to a parked event, which later events for its recipient must not overtake."""
 
     created_us: int
     key: str
@@ -97,19 +94,12 @@ class DurableEvents:
         self._announcements = announcements
         self.is_unhandled = announcements.is_unhandled
         self._save_subscriptions = save_subscriptions
-        """A callback that stores this process's subscriptions and the message classes that it handles.
-
-        The callback runs at shutdown. It is None if this process has no store.
-        """
+        """A callback that stores subscriptions and handled classes at shutdown; None without a store."""
         self._dead_letters = dead_letters
         self._tasks = tasks
         self._last_parked: OrderedDict[AgentKey, _Parked] = OrderedDict()
         self._last_certain: dict[AgentKey, _Parked | None] = {}
-        """The values to restore in ``_last_parked`` if writing a new parked event fails.
-
-        A *parked* event waits in the store for later delivery. Each value is the recipient's newest parked event whose
-        write succeeded, or None. A recipient is listed only while a newer event is being written.
-        """
+        """Each recipient's last successfully parked event, kept while a newer one is written in case that fails."""
         self._unannounced: set[AgentKey] = set()
         """The agents whose scheduler has not been told that a new event is waiting for them in the store."""
         self._absent: dict[str, list[str]] = {}
@@ -121,20 +111,14 @@ class DurableEvents:
     # -- publishing --------------------------------------------------------------------------------------------
 
     def warn_of_absent(self, topic_type: str) -> None:
-        """Log a warning if an agent type subscribes to ``topic_type`` but has no host.
-
-        Such a subscriber misses events that are not durable.
-        """
+        """Warn of the topic's subscribing types that have no host, and so miss non-durable events."""
         self._subscribers.warn(topic_type)
 
     async def accept(self, event: Event, publisher: AgentKey | None) -> Accepted:
-        """Store a newly published event, with one record per recipient.
+        """Store a record per recipient, with the next commit of ``publisher``, or at once if that is None.
 
-        The records are written with the next state commit of ``publisher``. If ``publisher`` is None, they are written
-        at once.
-
-        A scheduler later delivers the event to the recipients in the result's ``parked`` field. The caller must send
-        the event to all other recipients. Raises StateError or MessageTooLargeError if a durable event can't be stored.
+        The caller must send the event to all but the result's ``parked`` recipients. Raises StateError or
+        MessageTooLargeError if it can't be stored.
         """
         token = event.token or ""
         added = list[HeldEvent]()
@@ -177,10 +161,7 @@ class DurableEvents:
         return Accepted(parked, partial(self._outbox.withdraw, added))
 
     async def _absent_types(self, topic_type: str) -> list[str]:
-        """Return the agent types that subscribe to ``topic_type`` but have no host.
-
-        A process without a store gets the list from a member that has the store.
-        """
+        """Return the topic's subscribing types that have no host, asking a member if this process has no store."""
         if self._records.has_store:
             return self._subscribers.stored(topic_type)
         version = self._view.version
@@ -198,11 +179,7 @@ class DurableEvents:
         await self._at_any_store(message.agent, partial(self._records.ask, message.agent, EventRequest(put=message)))
 
     async def _at_any_store(self, agent: AgentKey, ask: Callable[[NodeId], Awaitable[T]]) -> T:
-        """Call ``ask`` with the id of a process that has the store.
-
-        Return the result of ``ask``. This process is preferred, and then the scheduler of ``agent``. If the chosen
-        process is unreachable, the choice and the call are repeated.
-        """
+        """Call ``ask`` with a process that has the store, and choose again if that process is unreachable."""
         rerouting = Rerouting(self._view.node, agent.strip("/"), asyncio.get_running_loop().time(), RETRY_S)
         while True:
             node_id = self._records.any_store(agent)
@@ -212,11 +189,7 @@ class DurableEvents:
                 await rerouting.failed(node_id, error)
 
     async def _must_park(self, agent: AgentKey) -> bool:
-        """Return whether a new event for the agent must wait in the store instead of being sent at once.
-
-        The event must wait if the agent has no host, or if an earlier event for the agent is still waiting in the
-        store.
-        """
+        """Return whether a new event must be parked, because the agent lacks a host or has an earlier parked event."""
         if not self._records.has_host(agent):
             return self._view.node.agents.event_target(agent) is None  # a process that stops still serves itself
         last = self._last_parked.get(agent)
@@ -234,9 +207,7 @@ class DurableEvents:
     ) -> None:
         """Store an event for later delivery, behind its recipient's earlier events.
 
-        ``token`` is the event's deduplication token. ``publisher`` is the agent whose next commit can store the event,
-        or None. ``added`` is an output list of outbox entries. If this method raises, the caller must pass ``added`` to
-        ``Outbox.withdraw``.
+        If this raises, the caller must withdraw the outbox entries appended to ``added``.
         """
         agent = message.agent
         rescan = agent in self._unannounced
@@ -257,14 +228,7 @@ class DurableEvents:
     async def _park_behind_held(
         self, token: str, message: DurableMessage, publisher: AgentKey | None, added: list[HeldEvent]
     ) -> None:
-        """Queue an event in the outbox behind its recipient's earlier events, without sending it.
-
-        The scheduler takes over the event once those earlier events have left the outbox. The next state commit of
-        ``publisher`` stores the event. If ``publisher`` is None, the event is stored at once.
-
-        ``added`` is an output list. If the write raises, ``added`` contains the new outbox entry, which the caller must
-        withdraw.
-        """
+        """Hold an event unsent, to be released after its recipient's earlier ones. ``added`` is as in ``_park``."""
         was_sent = self._outbox.is_delivering(token, message.agent)  # by an earlier publication, which then ends it
         held = self._outbox.hold(token, message, publisher)
         added += [] if was_sent else [held]
@@ -274,11 +238,7 @@ class DurableEvents:
             self._outbox.release_in_order(added.pop())
 
     def _confirm_parked(self, agent: AgentKey, parked: _Parked) -> None:
-        """Note in memory that the event ``parked`` now waits in the store.
-
-        New events for ``agent`` then queue behind the newest waiting event. Calls may come in any order, because
-        concurrent writes finish in any order.
-        """
+        """Note that a parked event is stored. Concurrent writes may be confirmed in any order."""
         last = self._last_parked.get(agent)
         if last is None or last < parked:
             self._parked(agent, parked)
@@ -305,11 +265,7 @@ class DurableEvents:
             self._outbox.release(self._outbox.hold(token, message, publisher))
 
     def _parked(self, agent: AgentKey, last: _Parked | None) -> None:
-        """Remember ``last`` as the agent's newest parked event.
-
-        A *parked* event waits in the store for later delivery. If ``last`` is None, clear the in-memory notes about the
-        agent's parked events.
-        """
+        """Remember the agent's newest parked event, or forget all if ``last`` is None."""
         if last is None:
             self._last_parked.pop(agent, None)
             self._last_certain.pop(agent, None)
@@ -323,32 +279,19 @@ class DurableEvents:
     # -- how deliveries end ------------------------------------------------------------------------------------
 
     async def count_attempt(self, event: Event) -> None:
-        """Increment an event's stored crash count before the next attempt begins.
-
-        Call this before handling an event that is suspected of causing a crash. The handler may kill this process, so a
-        crash must be counted in advance.
-
-        Only events in this process's outbox are counted. The method waits at most ``COUNT_S`` seconds for the store.
-        """
+        """Store one more crash for a held suspect before its handler can kill this process. Waits up to ``COUNT_S``."""
         found = filter(None, (self._outbox.get((event.token or "", key)) for key in event.recipients))
         if writes := [self._outbox.count_attempt(held, event.crashes or 0) for held in found]:
             await asyncio.wait(writes, timeout=COUNT_S)
 
     def finished(self, token: str, recipient: AgentKey) -> None:
-        """Remove an event from the outbox after ``recipient`` has handled it.
-
-        ``token`` identifies the event. The event's stored record is deleted in the background. Do nothing if the event
-        is not in this process's outbox.
-        """
+        """Remove a handled event from the outbox, if it is there, and delete its record in the background."""
         held = self._outbox.get((token, recipient))
         if held is not None and not self._closed:
             self._outbox.finish(held)
 
     def is_stored(self, event: Event) -> bool:
-        """Return whether the event has a stored record or can be given one.
-
-        Such an event can wait in the store for later delivery. ``event`` must have exactly one recipient.
-        """
+        """Return whether an event with a single recipient has a stored record or can be given one."""
         return self._can_have_record(event, event.recipients[0])
 
     def _can_have_record(self, event: Event, recipient: AgentKey) -> bool:
@@ -357,11 +300,7 @@ class DurableEvents:
         return self._records.has_store or self._outbox.get((event.token, recipient)) is not None
 
     def give_up(self, event: Event, reason: str, *, may_wait: bool = False) -> list[asyncio.Task[Any]]:
-        """Give up this process's delivery of an event.
-
-        By default, the event becomes a dead letter with the given ``reason``. With ``may_wait=True``, the event is
-        instead stored for later delivery, if possible. Return the asyncio tasks that perform the store writes.
-        """
+        """Dead-letter an event, or park it if ``may_wait`` and that is possible. Return the writing tasks."""
         writes: list[asyncio.Task[Any]] = []
         can_store = self._can_store()
         for key in event.recipients:
@@ -383,13 +322,9 @@ class DurableEvents:
         return writes
 
     async def must_block(self, recipient: AgentKey, type_name: str, token: str) -> bool:
-        """Return whether a stored event should wait for a host that can handle it.
+        """Return whether a stored event that has no handler here should wait for another host.
 
-        Call this when this process has no handler for the message class ``type_name``. Return True if a current or
-        recent host handles that class. Also return True if the event's ``token`` shows that the event has waited for a
-        host before.
-
-        This may read the store, and keeps retrying during an outage.
+        It should if a recent host handles its class, or if it has waited before. This keeps retrying during an outage.
         """
         if EventHistory.of(token).was_blocked:
             return True
@@ -397,10 +332,9 @@ class DurableEvents:
         return await retrying(is_expected, errors=UNAVAILABLE, essential_for=f"an event for {recipient!r}")
 
     async def block(self, event: Event, error: StateVersionError | None) -> None:
-        """Store an event to wait for a host that can handle it.
+        """Store a single-recipient event to wait for a capable host, or dead-letter it after too long a wait.
 
-        An event that has already waited too long becomes a dead letter instead. ``event`` must have exactly one
-        recipient. ``error`` is set if the agent's state can't be loaded, and is None if a handler is missing.
+        ``error`` says why the agent's state can't be loaded. None means that a handler is missing.
         """
         await self._records.sync_clock()
         earlier = EventHistory.of(event.token)
@@ -413,12 +347,7 @@ class DurableEvents:
         await self._store_copy(event, apply(message, blocking, now_ms=now_ms).message)
 
     async def retry(self, event: Event, cause: Cause, reason: str, error: BaseException) -> None:
-        """Store a failed event for another attempt.
-
-        If no attempts remain, the event becomes a dead letter instead. ``event`` must have exactly one recipient.
-        ``cause`` selects the retry rule, and ``reason`` is the error text to store. ``error`` is examined to detect an
-        outage, which uses no attempt.
-        """
+        """Store a failed single-recipient event for another attempt, or dead-letter it if none remains."""
         await self._records.sync_clock()
         now_us = self._records.next_us()
         earlier = EventHistory.of(event.token)
@@ -443,10 +372,7 @@ class DurableEvents:
         await self._store_copy(event, message)
 
     def _next_copy(self, event: Event, history: EventHistory) -> DurableMessage:
-        """Return a copy of the event to store for redelivery, with the ``history`` of its failed deliveries.
-
-        The copy gets a new store key, so that it survives when the sender deletes the original event's record.
-        """
+        """Copy an event for redelivery under a new key, which survives the sender's deletion of the original."""
         token = history.token(event.token or "")
         return self._records.message_of(replace(event, token=token), event.recipients[0], token)
 
@@ -481,12 +407,7 @@ class DurableEvents:
         await self._store(event, apply(message, GivenUp(reason), now_ms=self._records.now_us() // 1_000).message)
 
     async def _store(self, event: Event, message: DurableMessage) -> None:
-        """Store the retry copy or the dead letter of a failed event.
-
-        ``message`` is that copy or dead letter. After a successful write, the original ``event`` is removed from the
-        outbox. Failed writes are retried. If the write is finally given up, a warning is logged and the outbox is
-        unchanged.
-        """
+        """Store a failed event's retry copy or dead letter, and only then remove the original from the outbox."""
         key = message.agent
         tries = 0
         # Write a retry copy through the recipient's scheduler if possible, so that it is scheduled at once.
@@ -517,11 +438,7 @@ class DurableEvents:
     # -- the cluster and this process --------------------------------------------------------------------------
 
     def member_changed(self, change: MemberChange) -> None:
-        """Update what this process knows about subscribers after a membership change.
-
-        This process notes which message classes the member handles. If the member is leaving or gone, this process also
-        remembers the member's subscriptions.
-        """
+        """Remember the message classes that a member handles, and its subscriptions if it is departing."""
         record = change.previous or change.record
         is_gone = change.change in (MemberEvent.LEFT, MemberEvent.DIED)
         has_store = self._records.has_our_store(record)
@@ -533,10 +450,7 @@ class DurableEvents:
             self.has_absent_subscribers |= bool(self._subscribers.known)
 
     async def flush(self) -> None:
-        """At shutdown, leave all undelivered events in the store for other processes, and wait for the pending writes.
-
-        The wait ends early if no write finishes for ``FLUSH_S`` seconds.
-        """
+        """Release all events at shutdown, and wait for the writes until none has finished for ``FLUSH_S``."""
         writes: Collection[asyncio.Task[None]] = [*self._unwritten, *self._outbox.release_all()]
         if self._save_subscriptions is not None:
             writes = [*writes, self._tasks.spawn(self._save_subscriptions(), self._tasks.context)]
@@ -546,11 +460,7 @@ class DurableEvents:
                 break
 
     async def close(self) -> None:
-        """Finish storing events, after this process has left the cluster.
-
-        Leaving can turn undelivered events into dead letters. A process with a store first waits for those writes, as
-        in ``flush``. Any remaining writes are then cancelled.
-        """
+        """Store the dead letters that leaving the cluster has caused, and cancel any remaining writes."""
         if self._records.has_store and self._tasks:
             await self.flush()
         self._closed = True

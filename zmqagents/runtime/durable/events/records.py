@@ -38,17 +38,14 @@ MAX_DRIFT_US = 1_000_000  # a smaller change of the offset doesn't disturb the o
 class EventRequest(Struct, omit_defaults=True):
     """A request to store an event (``put``), delete it (``delete``), or ask if it awaits delivery (``is_parked``).
 
-    Exactly one of those three fields is set. ``delete`` and ``is_parked`` hold the key of the event's record.
+    Exactly one of the three is set. The strings are record keys.
     """
 
     put: DurableMessage | None = None
     delete: str | None = None
     is_parked: str | None = None
     rescan: bool = False
-    """Whether the scheduler must reread the stored queue of the recipient's agent type.
-
-    Set this with ``put`` if earlier events were stored without notifying the scheduler.
-    """
+    """Whether the scheduler must reread its queue, because earlier events were stored without notifying it."""
 
 
 STORE_EVENT = OperationSpec[EventRequest, bool](Operation.STORE_EVENT, EventRequest, bool, background=True)
@@ -57,10 +54,7 @@ STORE_TIME = OperationSpec[None, int](Operation.STORE_TIME, NoneType, int, backg
 
 
 class EventRecords:
-    """A client that reads and writes stored events, directly or through a cluster member that has the store.
-
-    ``identity`` is the id of this process's store, or None if this process has no store that can hold events.
-    """
+    """Reads and writes stored events, through a member if this process has no store (``identity`` is None)."""
 
     def __init__(
         self, view: ClusterView, operations: Operations, clock: Clock, identity: str | None, max_message_bytes: int
@@ -79,10 +73,7 @@ class EventRecords:
         self._created_us = 0
 
     def has_our_store(self, record: Record) -> bool:
-        """Return whether the member described by ``record`` uses the same store as this process.
-
-        If this process has no store, return whether the member has any store.
-        """
+        """Return whether the member uses our store, or any store if this process has none."""
         return any(feature.startswith(self._feature) for feature in record.features)
 
     def members(self) -> set[NodeId]:
@@ -98,19 +89,12 @@ class EventRecords:
         return bool(self._view.hosts(agent_type_of(agent)) or self._view.pinned_at(agent))
 
     def is_cut_off(self, agent: AgentKey) -> bool:
-        """Return whether the connection to the agent's host is down.
-
-        While the connection is down, events for the agent wait in this process.
-        """
+        """Return whether the connection to the agent's host is down, so that its events wait in this process."""
         node = self._view.node
         return node.is_cut_off(node.agents.event_target(agent) or b"")
 
     def scheduler_of(self, agent: AgentKey) -> NodeId | None:
-        """Return the id of the process that delivers the agent's stored events.
-
-        That process is the agent's home, if the home has the store. Otherwise it is the member with the lowest id among
-        those with the store. Return None if no member has the store.
-        """
+        """Return the member with the store that delivers the agent's events: its home, or else the lowest id."""
         home = self._view.home(agent)
         members = self.members()
         return home if home in members else min(members, default=None)
@@ -135,11 +119,9 @@ class EventRecords:
         return min(filterfalse(is_cut_off, self.members()), default=node_id) if is_cut_off(node_id) else node_id
 
     async def ask(self, agent: AgentKey, request: EventRequest, at: NodeId | None = None) -> bool:
-        """Send a request to store, delete or query one of ``agent``'s events.
+        """Send a request to ``at``, or to any process with the store. Raises one of ``UNAVAILABLE``.
 
-        ``at`` is the process to ask, and defaults to any process with the store. A put or a delete always returns True.
-        A query returns True if the event is pending in the store and has no holder. Raises ZmqAgentsError or
-        UndeliverableException on failure.
+        Returns False only for ``is_parked``, if the event is not pending or has a holder.
         """
         node_id = at or self.any_store(agent)
         limit = limit_bytes(self._max_message_bytes, self._view.member(node_id)) // 2  # it travels in JSON
@@ -150,11 +132,7 @@ class EventRecords:
         return await self._operations.ask(node_id, STORE_EVENT, request)
 
     async def sync_clock(self) -> None:
-        """Measure the offset between the local clock and the store's clock.
-
-        A process without a store asks a member for the store's time, unless the last measurement is recent. A process
-        with a store does nothing. Call this before ``now_us`` and ``message_of``.
-        """
+        """Refresh the offset from the store's clock in a process without a store. Call this before taking times."""
         if self.has_store:
             return
         async with self._syncing:
@@ -175,19 +153,12 @@ class EventRecords:
         return self._clock.now_us() + self._offset_us
 
     def next_us(self) -> int:
-        """Return a timestamp for a new event, in microseconds on the store's clock.
-
-        Each result is greater than the previous one, which keeps this process's events in order.
-        """
+        """Return a strictly increasing timestamp on the store's clock, which keeps this process's events in order."""
         self._created_us = max(self.now_us(), self._created_us + 1)
         return self._created_us
 
     def message_of(self, event: Event, recipient: AgentKey, record_id: str) -> DurableMessage:
-        """Build the ``DurableMessage`` that stores an event for one recipient.
-
-        ``record_id`` becomes the message's id. Each message gets a later timestamp than the previous one, which keeps
-        this process's events in order.
-        """
+        """Build an event's stored form for one recipient, with the next timestamp."""
         created_us = self.next_us()
         payload = bytes(event.payload)
         header = EventHeader(event.topic_type, event.topic_source, event.message_id, event.token or record_id)
@@ -207,10 +178,7 @@ class EventServer:
         self._subscribers = subscribers
 
     def handlers(self) -> list[Handler]:
-        """Return this server's request handlers.
-
-        They store events, list the subscribers that have no host, and read the store's clock.
-        """
+        """Return this server's request handlers."""
         return [
             STORE_EVENT.served_by(self._perform),
             ABSENT_SUBSCRIBERS.served_by(self._absent),
@@ -243,11 +211,7 @@ class EventServer:
         return True
 
     async def _add_dead_letter(self, letter: DurableMessage) -> None:
-        """Store an event's dead letter without overwriting another dead letter.
-
-        ``letter.id`` is the event's message id. If that id is taken, the letter is stored with a suffix added to its
-        id.
-        """
+        """Store an event's dead letter, with a suffix if another dead letter has its id."""
         _, stored = await self._store.insert(letter)
         if stored is None or stored.created_us != letter.created_us:
             await self._store.put(replace(letter, id=f"{letter.id}~{letter.created_us:x}"))

@@ -40,10 +40,7 @@ from zmqagents.runtime.serialization.tagged.compiler import simplified
 
 
 class EventRelay:
-    """Delivers events from the store on behalf of the scheduler.
-
-    The relay takes over events that have no holder, or whose holder has died.
-    """
+    """Delivers the stored events that have no live holder, on behalf of the scheduler."""
 
     def __init__(
         self,
@@ -82,9 +79,7 @@ class EventRelay:
     def is_ours(self, message: DurableMessage) -> bool:
         """Return whether this process should schedule the stored event.
 
-        This process must be the recipient's scheduler, and the recipient must have a host. An event with a live holder
-        is normally excluded. The exception is a holder that may never finish: one that is stopping, has lost the store,
-        or was the previous scheduler. Scheduling that holder's events keeps later events from overtaking them.
+        That includes events whose live holder may never send them, so that later events don't overtake them.
         """
         agent = message.agent
         records = self._records
@@ -96,30 +91,18 @@ class EventRelay:
         return is_free and records.has_host(agent) and records.scheduler_of(agent) == self._view.own
 
     def _has_former_scheduler(self, message: DurableMessage) -> bool:
-        """Return whether a scheduler in another process has taken the event for delivery.
-
-        The result is False for an event that its publisher is delivering.
-        """
+        """Return whether another process holds the event as its scheduler, rather than as its publisher."""
         # A scheduler sets ``started_ms`` when it takes an event. A publisher doesn't.
         return message.started_ms > 0 and message.runner != self._view.own
 
     def passed_over(self, message: DurableMessage) -> None:
-        """Check the holder of a stored event that the scheduler has skipped.
-
-        A background task asks the holder whether it is really delivering the event, and requeues the event if not. The
-        check runs only if this process is the holder or the recipient's scheduler.
-        """
+        """Audit the holder of an event that the scheduler has skipped, if this process is holder or scheduler."""
         own = self._view.own
         if message.runner and own in (message.runner, self._records.scheduler_of(message.agent)):
             self._audit.check(message)
 
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
-        """Send a stored event to its recipient, and wait for the delivery to end.
-
-        The recipient's earlier events are sent first. Return None if the event was handled or its record is gone.
-        Otherwise return the latest record: the event may have been requeued, dead-lettered, or taken by another
-        process.
-        """
+        """Deliver a stored event in order, and return its latest record, or None once it is handled or gone."""
         with ExitStack() as reservation:
             with self._holdings.claiming(message.key), self._order.enter(message.agent) as is_first:
                 is_claimed, latest = await self._claim_patiently(message, is_first, reservation)
@@ -143,11 +126,7 @@ class EventRelay:
             self._claimed.remove(is_first)
 
     def _let_claimed_pass(self, agent: AgentKey, place: asyncio.Event) -> None:
-        """Let the agent's later events overtake an event that another process is still delivering.
-
-        ``place`` identifies the overtaken event in the agent's queue of deliveries. A later event overtakes only if it
-        is *claimed*: this process is its holder, and is ready to send it.
-        """
+        """Let the agent's ready events overtake the one at ``place``, which another process is still delivering."""
         # A claimed event has reserved the agent. The other process may be waiting for that reservation to end, so
         # keeping the order could deadlock.
         for later in dropwhile(lambda other: other is not place, self._order.busy[agent]):
@@ -155,14 +134,10 @@ class EventRelay:
                 later.set()
 
     async def _claim_patiently(self, message: DurableMessage, is_first: asyncio.Event, reservation: ExitStack) -> Swap:
-        """Make this process the holder of a stored event, retrying as needed.
+        """Become an event's holder, waiting out store outages and other processes' work on it or its recipient.
 
-        Retries continue during a store outage, and while another process is working on the event or its recipient. The
-        returned ``Swap`` says whether the write was applied, and holds the event's latest record.
-
-        ``is_first`` becomes set once the recipient's earlier events have been sent. On success, the recipient stays
-        reserved until the caller closes ``reservation``. Processes across a network split don't run a reserved agent's
-        work.
+        ``is_first`` is set once earlier events are sent. On success, the recipient stays reserved until ``reservation``
+        is closed.
         """
 
         async def try_claim() -> Swap | None:
@@ -183,15 +158,7 @@ class EventRelay:
         return swap
 
     async def _try_claim(self, key: str, place: asyncio.Event, reservation: ExitStack) -> Swap | None:
-        """Try once to make this process the holder of the stored event ``key``.
-
-        Return None if the caller should retry later. Otherwise the returned ``Swap`` says whether the write was
-        applied, and holds the event's latest record.
-
-        ``place`` identifies this delivery in the recipient's queue of deliveries. On success, the recipient stays
-        reserved until the caller closes ``reservation``. Processes across a network split don't run a reserved agent's
-        work.
-        """
+        """Try once to become an event's holder, and return None if the caller should retry."""
         latest = await self._store.get(key)
         if latest is None or not latest.is_pending or not self.is_ours(latest):
             return Swap(applied=False, latest=latest)
@@ -219,14 +186,9 @@ class EventRelay:
             return swap
 
     async def _claim(self, message: DurableMessage, *, is_orphan: bool) -> Swap:
-        """Write this process into a stored event's record as the event's holder.
+        """Store this process as the event's holder, or dead-letter an event that is unreadable or keeps crashing.
 
-        Pass ``is_orphan=True`` if the previous holder crashed. The event's failure count is then incremented.
-
-        An unreadable event becomes a dead letter instead. So does an event with too many crashes, unless a receipt
-        shows that the event was handled. In that case the record is deleted.
-
-        The returned ``Swap`` says whether the write was applied, and holds the record that is now stored.
+        ``is_orphan`` means that the previous holder crashed.
         """
         try:
             event = event_of(message)
@@ -244,10 +206,7 @@ class EventRelay:
         return await self._store.swap(message, claimed)
 
     async def dead_letter(self, message: DurableMessage, reason: str) -> Swap:
-        """Turn a stored event into a dead letter, and return the result of that compare-and-set.
-
-        ``message`` must include its payload, not just its header. Raises StoreError.
-        """
+        """Turn a stored event, which must include its payload, into a dead letter. Raises StoreError."""
         released = replace(message, runner=b"", attempts=max(message.starts, message.crashes))
         letter = apply(released, GivenUp(reason), now_ms=self._store.clock.now_ms()).message
         swap = await self._store.swap(message, letter)
@@ -259,10 +218,7 @@ class EventRelay:
         return swap
 
     def _readable(self, event: Event) -> Event:
-        """Return the event in a content type that the recipient's host can read.
-
-        The payload is re-encoded only if necessary.
-        """
+        """Return the event in a content type that the recipient's host can read."""
         host = self._view.member(self._view.home(event.recipients[0]) or b"")
         if host is None or event.content_type in (read_as(host.readable, event.type_name) or [event.content_type]):
             return event

@@ -41,10 +41,7 @@ ValueT = TypeVar("ValueT")
 
 
 class RenewedRecords(Generic[ValueT]):
-    """Rewrites a set of stored records periodically, to keep them from expiring.
-
-    All the records are of the given ``kind``. Each record holds one value, which ``header_of`` encodes.
-    """
+    """Rewrites a set of stored records periodically, to keep them from expiring."""
 
     def __init__(self, kind: RecordKind, header_of: Callable[[ValueT], bytes], clock: Clock, retention_ms: int) -> None:
         self._kind = kind
@@ -57,10 +54,7 @@ class RenewedRecords(Generic[ValueT]):
         """The values written in the current renewal period, by record name."""
 
     def begin_period_if_due(self) -> bool:
-        """Start a new renewal period if the current period has ended.
-
-        Return True if a new period started. In a new period, ``write`` stores each value again even if it is unchanged.
-        """
+        """Start a new renewal period if one is due, and return whether it was."""
         now_ms = self._clock.now_ms()
         if abs(now_ms - self._period_started_ms) < self.period_ms:  # the store's clock may also be set back
             return False
@@ -69,11 +63,7 @@ class RenewedRecords(Generic[ValueT]):
         return True
 
     async def write(self, store: RecordStore, values: Mapping[str, ValueT], *, only_if_absent: bool = False) -> None:
-        """Write one record to the store for each name in ``values``.
-
-        A value is skipped if the same value was already written in the current renewal period. If ``only_if_absent`` is
-        True, existing records are not overwritten. Raises StoreError.
-        """
+        """Store the values that have not been written in this renewal period. Raises StoreError."""
         unsaved = {name: value for name, value in values.items() if name not in self.saved or self.saved[name] != value}
         if not unsaved:
             return
@@ -103,10 +93,7 @@ class _Warnings:
             logger.warning(text, agent_type, *arguments)
 
     def reset(self, has_recovered: Callable[[str], bool]) -> None:
-        """Forget the logged warnings of recovered agent types, so the warnings can be logged again.
-
-        ``has_recovered(agent_type)`` returns True for each type to forget.
-        """
+        """Forget the logged warnings of recovered agent types, so the warnings can be logged again."""
         self._logged = {warning for warning in self._logged if not has_recovered(warning[0])}
 
 
@@ -122,14 +109,13 @@ IS_ANNOUNCED = OperationSpec[_Class, bool](Operation.IS_ANNOUNCED, _Class, bool,
 
 
 class Announcements:
-    """Remembers which message classes each agent type has recently had handlers for.
+    """Remembers which message classes each agent type has handled within ``event_retention_s``.
 
-    "Recently" means within ``event_retention_s``. A durable message without a handler waits only if its class recently
-    had a handler. For example, a rollback may have removed the handler, and the next deploy may restore it. A message
-    of any other class is ignored on purpose or was sent by mistake.
+    Only such messages wait for a missing handler, which a rollback may have removed. Any other is ignored on purpose or
+    was sent by mistake.
 
-    Each (agent type, class) pair has its own record, so hosts of different versions don't overwrite each other's
-    classes. If ``store`` is None, lookups go to a cluster member that has a store.
+    Each (type, class) pair has its own record, so that hosts of different versions don't overwrite each other. Without
+    a store, lookups go to a member that has one.
     """
 
     def __init__(
@@ -141,36 +127,23 @@ class Announcements:
         self._clock = clock_of(None) if store is None else store.clock
         self.retention_ms = retention_ms
         self._unsaved: set[_Class] = set()
-        """The (agent type, message class) pairs that have not been written to the store yet.
-
-        Each pair means that a host of the type has a handler for the class.
-        """
+        """The announced classes that are not stored yet."""
         self._records = RenewedRecords[None](ANNOUNCEMENT, lambda _: b"", self._clock, retention_ms)
         self._cache: dict[_Class, tuple[bool, int]] = {}
-        """A cache of whether an agent type is known to handle a message class.
-
-        It maps ``(agent type, class name)`` to ``(answer, time of caching in milliseconds)``.
-        """
+        """Whether each class is announced, and when that was cached (ms)."""
         self._lookups = asyncio.Lock()  # messages pass in their order of arrival
         self._warnings = _Warnings()
 
     def handlers(self) -> list[Handler]:
-        """Return the request handler for the IS_ANNOUNCED operation, in a list.
-
-        A process without store access uses that operation to ask whether an agent type handles a message class.
-        """
+        """Return the handler of IS_ANNOUNCED, which serves processes without a store."""
         return [IS_ANNOUNCED.served_by(self._is_announced)]
 
     def is_unhandled(self, agent: AgentKey, type_name: str) -> bool:
-        """Return True if, in this process, the agent has no handler for the message class ``type_name``."""
+        """Return whether the agent has no handler for the message class in this process."""
         return not self._view.handles(agent_type_of(agent), type_name, self._view.own)
 
     async def is_expected(self, agent: AgentKey, type_name: str) -> bool:
-        """Return True if the agent's type is known to handle the message class ``type_name``.
-
-        Both current and recent hosts of the type count. True means that such a message should wait for a suitable host.
-        Raises StoreError.
-        """
+        """Return whether a current or recent host of the agent's type handles the class. Raises StoreError."""
         name = agent_type_of(agent), type_name
         async with self._lookups:
             is_announced = await self._is_announced(name)
@@ -179,28 +152,17 @@ class Announcements:
         return is_announced
 
     def warn_of_blocking(self, message: DurableMessage, error: StateVersionError | None) -> None:
-        """Log a warning that a durable message must wait because no host can handle it.
-
-        ``error`` gives the reason why the agent's state can't be loaded. None means that the message has no handler
-        instead. Each warning is logged once per agent type and message class.
-        """
+        """Warn that a message waits for a capable host, once per agent type and message class."""
         obstacle = "has a handler for them" if error is None else "can load their agents' states"
         text = f"durable messages for %r of class %.100r wait in the store until a host {obstacle}"
         self._warnings.warn(text, agent_type_of(message.agent), message.type_name)
 
     async def is_known_type(self, agent_type: str) -> bool:
-        """Return True if the agent type has had a host within the last ``event_retention_s``.
-
-        A current host counts too. Raises StoreError.
-        """
+        """Return whether the type has a host, or had one within ``event_retention_s``. Raises StoreError."""
         return self._view.is_hosted(agent_type) or await self._is_announced((agent_type, THE_TYPE))
 
     async def absent_until_ms(self, agent_type: str) -> int:
-        """Return the time until which an agent type without a host is expected to come back.
-
-        At that time, the store's record of the type expires. Return 0 if the type has a host, or if the store has no
-        such record. Raises StoreError.
-        """
+        """Return until when an absent type is expected back; 0 if it is hosted or unknown. Raises StoreError."""
         if self._store is None or self._view.is_hosted(agent_type):
             return 0
         if (agent_type, THE_TYPE) in self._unsaved:
@@ -209,21 +171,14 @@ class Announcements:
         return 0 if record is None else record.due_ms
 
     def member_changed(self, record: Record) -> None:
-        """Remember which message classes a cluster member's agent types handle.
-
-        Call this when the member joins, changes or leaves. The next ``save`` writes new classes to the store.
-        """
+        """Remember the message classes that a member handles, for the next ``save``."""
         for name in _classes_of([record]):
             self._remember(name, is_announced=True)
             if self._store is not None and _name_of(name) not in self._records.saved:
                 self._unsaved.add(name)
 
     async def save(self, store: RecordStore, hosts: Iterable[Record]) -> None:
-        """Write to the store which message classes each agent type handles.
-
-        Newly seen classes are written at once. The classes that ``hosts`` handle are also rewritten once per renewal
-        period, to keep their records from expiring. Raises StoreError.
-        """
+        """Store newly seen classes, and renew those that ``hosts`` handle. Raises StoreError."""
         self._records.begin_period_if_due()
         classes = self._unsaved | set(_classes_of(hosts))
         await self._records.write(store, dict.fromkeys(map(_name_of, classes)))
@@ -256,11 +211,7 @@ class Announcements:
 
 
 def _classes_of(hosts: Iterable[Record]) -> Iterator[_Class]:
-    """Yield an (agent type, message class name) pair for each class that the hosts handle.
-
-    Each agent type also gets one pair with an empty class name. That pair means only that the type had a host. Types
-    with a UUID in their name are skipped, because such types are temporary.
-    """
+    """Yield the classes that the hosts' types handle, and ``THE_TYPE``. Skips temporary types, named with a UUID."""
     for host in hosts:
         for agent_type, hosted in host.types.items():
             if without_uuids(agent_type) == agent_type:
@@ -292,11 +243,8 @@ class _Known(NamedTuple):
 class Subscribers:
     """Remembers the subscriptions of agent types that have no host, so that their durable events can be stored.
 
-    The subscriptions come from the store, and from members that this process has seen leave. While a type has a host,
-    the live members' subscriptions are used instead.
-
-    Hosts with a store write one record per agent type, and always replace the whole record. So if a new version of the
-    application drops a subscription, the stored subscription disappears as soon as that version starts.
+    They come from the store and from departed members. Hosts replace a type's whole record, so a subscription that a
+    new version drops disappears when that version starts.
     """
 
     def __init__(self, view: ClusterView, clock: Clock, retention_ms: int) -> None:
@@ -308,29 +256,18 @@ class Subscribers:
         self._records = RenewedRecords[Entries](SUBSCRIPTIONS, _encode, clock, retention_ms)
         self._saved_version = -1
         self.recipients: set[str] = set()
-        """The agent types that have stored events, but may not have a subscription record in the store yet.
-
-        ``save`` creates the missing records, because the cleanup of expired events visits only the agent types that
-        have a subscription record.
-        """
+        """The agent types with stored events that may lack a subscription record, which event expiry needs."""
         self._matches: dict[str, list[str]] = {}
         """A cache of the subscribing agent types that have no host, by topic type."""
         self._matches_version = -1
         self._warnings = _Warnings()
 
     def stored(self, topic_type: str) -> list[str]:
-        """Return the agent types for which this topic's durable events must wait in the store.
-
-        These types subscribe to the topic but currently have no host.
-        """
+        """Return the topic's subscribing types that have no host, and whose events must wait in the store."""
         return [name for name in self._absent(topic_type) if self.known[name].is_stored]
 
     def stored_for_peer(self, topic_type: str) -> list[str]:
-        """Return the agent types for which a publishing peer must store this topic's events.
-
-        These types subscribe to the topic but have no host. Unlike the ``stored`` method, this method includes types
-        whose last host has only just left. The peer may have joined too late to learn of those types.
-        """
+        """Return ``stored`` plus the types whose last host has just left, which a new peer may never have seen."""
         # This process's routing table still lists a type for a while after its last host has left.
         lingering = [
             name
@@ -340,11 +277,7 @@ class Subscribers:
         return [*self.stored(topic_type), *lingering]
 
     def warn(self, topic_type: str) -> None:
-        """Log a warning for each agent type that subscribes to the topic but has no host.
-
-        Such a type misses all non-durable events. The warning for a type is not repeated until the type has had a host
-        again.
-        """
+        """Warn, once per absence, of each subscribing type that misses events because it has no host."""
         for name in self._absent(topic_type):
             self._warnings.warn(
                 "agent type %r has no host and misses the events that are published now,"
@@ -353,10 +286,7 @@ class Subscribers:
             )
 
     def warn_of_waiting(self, agent_type: str) -> None:
-        """Log a warning that events are waiting in the store because ``agent_type`` has no host.
-
-        The warning is not repeated until the type has had a host again.
-        """
+        """Warn, once per absence, that events wait in the store because the type has no host."""
         self._warnings.warn(
             "agent type %r has no host and its durable events, and those of persisted agents, wait in the store",
             agent_type,
@@ -382,11 +312,7 @@ class Subscribers:
         return names and [name for name in names if self.known[name].until_ms > self._clock.now_ms()]
 
     def left(self, record: Record, *, is_stored: bool) -> None:
-        """Remember the subscriptions of a member that is leaving or gone.
-
-        ``is_stored`` is True if the member used the same store as this process. Only in that case will events be stored
-        for the member's agent types.
-        """
+        """Remember a departing member's subscriptions. Events are stored only if it used our store (``is_stored``)."""
         self.known = {name: known for name, known in self.known.items() if known.until_ms > self._clock.now_ms()}
         for name, entries in _subscriptions(record, [record]).items():
             if entries:
@@ -396,10 +322,7 @@ class Subscribers:
         self._matches.clear()
 
     async def load(self, store: RecordStore) -> dict[str, StoredRecord]:
-        """Read the stored subscriptions into ``self.known``.
-
-        Return the raw store records, keyed by agent type. Raises StoreError.
-        """
+        """Read the stored subscriptions, and return their records by agent type. Raises StoreError."""
         found: dict[str, StoredRecord] = {}
         async for page in by_prefix(store.list_records, SUBSCRIPTIONS.prefix, ends_at_short_page=True):
             found.update((record.key.removeprefix(SUBSCRIPTIONS.prefix), record) for record in page)
@@ -411,11 +334,7 @@ class Subscribers:
         return found
 
     async def save(self, store: RecordStore) -> None:
-        """Store the subscriptions of the agent types that this process hosts.
-
-        Unchanged subscriptions are rewritten only once per renewal period, to keep their records from expiring. Raises
-        StoreError.
-        """
+        """Store or renew the subscriptions of the agent types that this process hosts. Raises StoreError."""
         if self._records.begin_period_if_due():
             self._saved_version = -1
         version = self._view.version
@@ -428,11 +347,7 @@ class Subscribers:
         self.recipients -= self._records.saved.keys()
 
     def _own_subscriptions(self) -> dict[str, Entries]:
-        """Return the subscriptions to store for each agent type that this process hosts.
-
-        A type without subscriptions is normally omitted. But if subscriptions were stored for the type earlier, the
-        type maps to an empty set, which overwrites them.
-        """
+        """Return each hosted type's subscriptions, with empty sets only to overwrite earlier records."""
         own = self._view.node.record
         current = _subscriptions(own, [own, *self._view.members()])
         had_record = self.known.keys() | self._records.saved.keys()
@@ -440,23 +355,17 @@ class Subscribers:
 
 
 def has_store(record: Record) -> bool:
-    """Return True if the member described by ``record`` has a store for durable messages."""
+    """Return whether the member has a store for durable messages."""
     return any(feature.startswith(STORES_EVENTS) for feature in record.features)
 
 
 def hosted_types(record: Record) -> set[str]:
-    """Return the agent types that a cluster member hosts.
-
-    This includes the types of agents that the member registered as individual instances.
-    """
+    """Return the agent types that a member hosts, including those of registered instances."""
     return {*record.types, *map(agent_type_of, record.pinned)}
 
 
 def _subscriptions(host: Record, members: Iterable[Record]) -> dict[str, Entries]:
-    """Return the subscriptions of each agent type on ``host``.
-
-    The subscriptions are collected from all ``members``, because any member can add a subscription for any type.
-    """
+    """Return the subscriptions of each agent type on ``host``, which any of the ``members`` may have added."""
     names = () if host.guest else hosted_types(host)
     # A type with a UUID in its name, as in AgentChat's teams, never comes back, so nothing should wait for it.
     found: dict[str, set[SubscriptionEntry]] = {name: set() for name in names if without_uuids(name) == name}
@@ -476,13 +385,10 @@ def _is_match(entry: SubscriptionEntry, topic_type: str) -> bool:
 
 
 def unavailable_in(error: BaseException) -> str | None:
-    """Return the name of the unavailable dependency that caused ``error``.
+    """Return the unavailable dependency that caused ``error``, unless a handler has wrapped the error.
 
-    The name is ``THE_STORE``, ``A_PEER`` (a peer was unreachable), ``LOST_PEER`` (a peer ended during the call), or an
-    agent type that has no host.
-
-    Return None if the error has another cause. Also return None if a handler has wrapped the original error in an
-    exception of its own.
+    That is ``THE_STORE``, ``A_PEER`` (unreachable), ``LOST_PEER`` (ended during the call), or an agent type without a
+    host.
     """
     if isinstance(error, StateError) and isinstance(error.__cause__, (StoreError, *UNREACHABLE)):
         return unavailable_in(error.__cause__)
@@ -505,9 +411,7 @@ def unavailable_in(error: BaseException) -> str | None:
 async def outage_in(error: BaseException, announcements: Announcements) -> Cause | None:
     """Classify an error as ``Cause.OUTAGE`` or ``Cause.LOST_PEER``, or return None if it is an ordinary failure.
 
-    LOST_PEER means that a callee's process or activation ended during the call. OUTAGE means that the store, a peer or
-    a recently hosted agent type was unavailable. Calling an agent type that no process has hosted recently is an
-    ordinary failure.
+    Calling an agent type that no process has hosted recently is an ordinary failure.
     """
     dependency = unavailable_in(error)
     if dependency is None:
@@ -524,8 +428,7 @@ async def outage_in(error: BaseException, announcements: Announcements) -> Cause
 def as_final(error: BaseException) -> BaseException:
     """Mark an exception as a permanent failure rather than an outage, and return it.
 
-    Use this before raising a failed job's stored exception in a handler that awaits that job. Without the mark, the
-    runtime might retry the waiting handler, which would only get the same exception again.
+    Otherwise a handler that awaits a failed job would be retried, only to get the same stored exception.
     """
     if unavailable_in(error) is not None:
         vars(error)[UNAVAILABLE] = None

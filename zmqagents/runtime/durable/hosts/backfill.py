@@ -40,11 +40,7 @@ logger = logging.getLogger("zmqagents")
 STARTUP_S = LEASE_S  # a process that has recorded its start has written a heartbeat or joined by then
 
 Scan: TypeAlias = Callable[[Position], Awaitable[Position | None]]
-"""A function that adds one page of stored data to an index.
-
-The page starts after the given position. The function returns the position for the next call, or None after the last
-page.
-"""
+"""A function that indexes the page after a position, and returns the next position, or None at the end."""
 
 
 class _Progress(Struct, frozen=True, array_like=True):
@@ -56,10 +52,7 @@ class _Progress(Struct, frozen=True, array_like=True):
 
 
 class Backfiller:
-    """Fills the per-user indexes with existing data, in the background.
-
-    Older zmqagents versions write data without indexing it. Store failures raise StoreError.
-    """
+    """Adds the data of older releases to the per-user indexes, in the background. Raises StoreError."""
 
     def __init__(self, view: ClusterView, store: GroupCommit, tasks: Tasks) -> None:
         self._view = view
@@ -68,13 +61,7 @@ class Backfiller:
         self._running: set[str] = set()
 
     async def complete_epoch(self, index: str, scans: Sequence[Scan]) -> str | None:
-        """Return the index's epoch if the index covers all stored data, or else None.
-
-        The *epoch* is an id that changes whenever a process starts that is too old to maintain the index.
-
-        If the index is incomplete, this method also starts a background backfill, unless such an old process may be
-        running. ``scans`` are the functions that add the existing data to the index.
-        """
+        """Return the index's epoch if it is complete. Otherwise start a backfill, unless an old process may run."""
         store = self._store
         if self._view.is_store_foreign:
             return None
@@ -103,14 +90,7 @@ class Backfiller:
     async def _backfill(
         self, index: str, scans: Sequence[Scan], progress: _Progress, stored: StoredRecord | None
     ) -> None:
-        """Add the store's existing data to the index, one page at a time.
-
-        ``scans`` are the functions that index the pages. ``progress`` says where to start. ``stored`` is the store's
-        current checkpoint record, or None.
-
-        A new checkpoint is stored after each page. The backfill stops if another process writes a checkpoint for the
-        same index.
-        """
+        """Run the scans from ``progress`` on, replacing the ``stored`` checkpoint after each page."""
         key = BACKFILL.prefix + index
         expected = ABSENT if stored is None else stored.version
         try:
@@ -135,30 +115,21 @@ class Backfiller:
 class Total(NamedTuple):
     """A stored estimate of how many bytes a user's data occupies, for quota checks.
 
-    The total may lag behind recent writes. Each write only leaves a small change record. A later reader adds those
-    changes to the total and deletes the change records, in one transaction. Writers don't update the total directly,
-    because concurrent transactions would conflict and older zmqagents versions would not do it.
+    Writers only leave change records, which a later reader folds into the total in one transaction. Direct updates
+    would conflict, and older releases would skip them.
 
-    The total may also be too high, because deleted data is never subtracted. A reader therefore recounts the data
-    before it refuses a request as over quota.
+    Deletions are never subtracted, so a reader recounts before it refuses a request.
     """
 
     key: str
-    """The key of the total's record in the store.
-
-    The key is a hash that hides the user's name, because the record remains after the user is deleted.
-    """
+    """The record's key: a hash that hides the user's name, since the record outlives the user."""
     version: int
     size_bytes: int | None
     """An upper bound on the size of the user's stored data, or None if not counted yet."""
 
     @classmethod
     async def read(cls, store: GroupCommit, *identity: str) -> Total:
-        """Read from the store how many bytes a user's data occupies.
-
-        ``identity`` is three strings that select the total: the name of a per-user index, that index's epoch (from
-        ``Backfiller.complete_epoch``), and the id prefix of the user's agents.
-        """
+        """Read a total. ``identity`` is the index's name, its epoch and the user's prefix."""
         key = TOTAL.prefix + _digest_of(identity)
         [record] = await store.get_records([key])
         if record is None:
@@ -166,18 +137,11 @@ class Total(NamedTuple):
         return cls(key, record.version, msgspec.msgpack.decode(record.header, type=int | None))
 
     async def add(self, store: GroupCommit, size_bytes: int, writes: Sequence[Write]) -> bool:
-        """Add ``size_bytes`` to the stored total, and apply ``writes`` in the same transaction.
-
-        Return True if the transaction succeeded.
-        """
+        """Add to the total and apply ``writes`` in one transaction, and return whether it succeeded."""
         return await self.replace(store, None if self.size_bytes is None else self.size_bytes + size_bytes, writes)
 
     async def replace(self, store: GroupCommit, size_bytes: int | None, writes: Sequence[Write] = ()) -> bool:
-        """Set the stored total to ``size_bytes``, and apply ``writes`` in the same transaction.
-
-        A size of None means "not counted yet". Return True on success. Return False if the total or a record in
-        ``writes`` has changed since it was read. Also return False on a store error, such as a full disk.
-        """
+        """Set the total and apply ``writes`` in one transaction. Return False on a conflict or a store error."""
         record = StoredRecord(
             self.key, new_version(), TOTALS.name, store.now_ms() + TOTAL_RETENTION_MS, encode(size_bytes)
         )

@@ -30,33 +30,23 @@ class SessionChecks:
         self._feature = REPAIRS_STORE + identity
 
     def handlers(self) -> list[Handler]:
-        """Return the request handler for the CHECK_SESSION operation, in a list.
-
-        A peer uses that operation to make this process check for writes lost in a database failover.
-        """
+        """Return the handler of CHECK_SESSION."""
         return [CHECK_SESSION.served_by(self._check)]
 
     async def _check(self, _: None) -> None:
         await self._store.check_session()
 
     def member_changed(self, change: MemberChange) -> None:
-        """Notify the ``Recovery`` object if a peer that shares the store has left or died.
-
-        Such a peer can no longer check whether a database failover has lost its writes.
-        """
+        """Tell ``Recovery`` of a departed peer, which can no longer check its own writes."""
         if change.change in (MemberEvent.LEFT, MemberEvent.DIED) and self._feature in change.record.features:
             self._recovery.peer_ended(change.record.instance_id)
 
     async def ask_peers(self) -> bool:
-        """Ask every peer that shares the store to check for writes lost in a database failover.
-
-        Return True if every peer has either completed the check or left the cluster. If this process has stopped,
-        return True without asking.
-        """
+        """Ask the peers that share the store to check for lost writes. Return whether all have done so or left."""
         if self._operations.is_closed:
             return True
         view = self._view
-        peers = [one.node_id for one in view.members() if self._feature in one.features and one.node_id != view.own]
+        peers = [peer.node_id for peer in view.members() if self._feature in peer.features and peer.node_id != view.own]
         return all(await asyncio.gather(*map(self._ask, peers)))
 
     async def _ask(self, peer: NodeId) -> bool:

@@ -89,10 +89,7 @@ class RunnerStatus(Enum):
 
 
 class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
-    """The data that a process periodically writes to the store to show that it is alive.
-
-    The data is encoded in a ``StoredRecord``, whose ``due_ms`` is the time at which the heartbeat expires.
-    """
+    """A process's periodic sign of life in the store. It expires at its record's ``due_ms``."""
 
     node_id: NodeId
     instance_id: str
@@ -104,17 +101,12 @@ class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     """The agents for which the process is running durable messages; always empty outside a network split."""
     stopping: bool = False
     types: dict[str, int] = {}
-    """The agent types that the process's cluster runs durable messages for.
+    """The agent types whose durable messages the cluster runs, each with a priority for release 0.4.0.
 
-    Each type maps to a priority, which matters only to zmqagents 0.4.0. If two clusters host the same type, that
-    version leaves the type to the cluster with the lower number. The number is 0 if the cluster owns the store.
-    Otherwise it is the time of the process's first heartbeat.
+    That release leaves a shared type to the lower number: 0 for the store's owner, else the first heartbeat's time.
     """
     has_user_indexes: bool = False
-    """True if the process updates the store's indexes of each user's data.
-
-    All processes of zmqagents 0.5.0 or later do so.
-    """
+    """Whether the process maintains the per-user indexes, as all do since release 0.5.0."""
 
 
 class _NonMember(Struct):
@@ -125,17 +117,9 @@ class _NonMember(Struct):
     has_renewed: bool = False
     probe_at_s: float = 0.0
     refused_ms: int | None = None
-    """The time at which a check of the process's port suggested that the process is dead.
-
-    Either the port refused a connection, or a cluster member now uses the same address. The value is None if neither
-    has happened.
-    """
+    """The time at which the process's port refused a connection, or was found reused by a member."""
     running: set[AgentKey] = field(default_factory=set)
-    """The agents for which this non-member process is known to be running a durable message.
-
-    An agent is added when one of its stored messages names the process as the runner. The set supplements
-    ``heartbeat.agents``, which may be out of date. Each new heartbeat clears the set.
-    """
+    """The agents whose messages name this process as runner, seen since its last heartbeat."""
 
     @property
     def is_alive(self) -> bool:
@@ -151,19 +135,12 @@ class _NonMember(Struct):
 
 
 class Liveness:
-    """Tracks which processes are alive, using heartbeats in the store.
-
-    This class writes this process's heartbeat and reads those of other processes. The heartbeats distinguish a crashed
-    process from an unreachable one. If ``store`` is None, only cluster members count as alive.
-    """
+    """Writes this process's heartbeat and reads the others'. Without a store, only members count as alive."""
 
     def __init__(
         self, view: ClusterView, store: GroupCommit | None, refuses: Callable[[str], Awaitable[bool]], tasks: Tasks
     ) -> None:
-        """Create the heartbeat tracker without accessing the store.
-
-        ``refuses(endpoint)`` must return True if a connection to that endpoint is refused.
-        """
+        """Create the tracker. ``refuses`` tests whether an endpoint refuses connections."""
         self._view = view
         self._node = view.node
         self._refuses = refuses
@@ -184,16 +161,9 @@ class Liveness:
         self._outage_started_ms = 0
         """The time of this process's last heartbeat before its most recent store outage."""
         self._outage_noticed_ms = 0
-        """The time at which the grace period after the latest store outage ends.
-
-        Until then, heartbeats that expired during the outage still count as valid.
-        """
-        self._doubts_expiry_until_ms = 0.0
-        """The time until which processes with expired heartbeats still count as alive; normally 0.
-
-        This grace period applies if this process started during a store outage, because the same outage may have kept
-        the other processes from renewing their heartbeats.
-        """
+        """The time until which heartbeats that expired during the latest store outage still count."""
+        self._ignores_expiry_until_ms = 0.0
+        """The time until which all expired heartbeats count, after a start during an outage of unknown length."""
         self._known: set[NodeId] = set()
         """The processes that have a heartbeat, expired or not."""
         self._stopping: set[NodeId] = set()
@@ -202,59 +172,35 @@ class Liveness:
         self._busy: Counter[AgentKey] = Counter()
         """The number of durable messages in progress in this process, by agent."""
         self._reserved: set[AgentKey] = set()
-        """The agents that this process has reserved during a network split, so that the other side leaves them alone.
-
-        A process reserves an agent by being the first to list the agent in its heartbeat.
-        """
+        """The agents that this process was the first to list in its heartbeat during a split."""
         self._legacy_waits_s: dict[int, float] = {}
-        """The deadlines for messages that may be running in a process too old to write heartbeats.
-
-        Each key is the version of a message's stored record. Each value is an event-loop time. Until that time, the
-        process running the message is assumed to be alive.
-        """
+        """The event-loop times until which runners too old for heartbeats count as alive, by message version."""
         self._cluster = view.node.record.cluster
         self.ownership = StoreOwnership(view)
         self._hosts_version = -1
         self._unverified: set[NodeId] = set()
-        """The members that the failure detector has declared dead since the heartbeats in the store were last read.
-
-        Until the next read, they are treated as possibly alive on the other side of a network split.
-        """
+        """The members declared dead since the last scan, which may be alive beyond a split."""
         self._on_change: Callable[[], None] = lambda: None
         self.split_from: list[str] = []
-        """The display names of the processes on the other side of a network split.
-
-        They are alive, belong to this cluster and use the same store, but this process can't reach them.
-        """
+        """The display names of this cluster's live processes on the other side of a split."""
 
     # -- queries -----------------------------------------------------------------------------------------------
 
     def is_reachable(self, message: DurableMessage) -> bool:
-        """Return True if the message's runner is a cluster member that can still run the message.
-
-        The *runner* is the process that started the message's latest attempt. Return False for a member that has given
-        up the agent's durable messages after losing store access.
-        """
+        """Return whether the process that last started the message is a member and has not withdrawn."""
         record = self._view.member(message.runner)
         return record is not None and not has_withdrawn(record, message.agent)
 
     def is_beyond_split(self, node_id: NodeId) -> bool:
-        """Return True if the process is alive on the other side of a network split.
+        """Return whether the process is alive on the other side of a split.
 
-        The process must have renewed its heartbeat in the store while it was not a cluster member. An unexpired
-        heartbeat alone is no proof, because a heartbeat stays valid for a while after its process dies.
+        Only a renewal proves that, since a heartbeat stays valid for a while after its process dies.
         """
         other = self._non_members.get(node_id)
         return other is not None and other.has_renewed
 
     async def status_of(self, message: DurableMessage) -> RunnerStatus:
-        """Return the status of the process that started the message's latest attempt.
-
-        ALIVE means that the process may still be running the message. WITHDRAWN means that the process lost store
-        access or was killed during shutdown. LOST means that the process has presumably crashed.
-
-        The store is read only if the process is not a cluster member. Raises StoreError.
-        """
+        """Return the status of the process that last started the message. Raises StoreError only for non-members."""
         runner = message.runner
         if self._view.member(runner) is not None:
             return RunnerStatus.ALIVE if self.is_reachable(message) else RunnerStatus.WITHDRAWN
@@ -267,7 +213,7 @@ class Liveness:
             other.running.add(message.agent)
             is_alive = other.is_alive
         elif runner in self._known:  # its heartbeat has expired
-            is_alive = self._store is not None and self._store.now_ms() < self._doubts_expiry_until_ms
+            is_alive = self._store is not None and self._store.now_ms() < self._ignores_expiry_until_ms
         else:
             is_alive = self._may_be_unwritten() or self._may_be_legacy(message)
         if is_alive:
@@ -275,18 +221,14 @@ class Liveness:
         return RunnerStatus.WITHDRAWN if runner in self._stopping else RunnerStatus.LOST
 
     def _may_be_unwritten(self) -> bool:
-        """Return True during the grace period after a store outage.
-
-        In that period, a live process may not have been able to write its first heartbeat yet.
-        """
+        """Return whether a recent store outage may have kept a live process from writing its first heartbeat."""
         return self._store is not None and self._store.now_ms() < self._outage_noticed_ms
 
     def _may_be_legacy(self, message: DurableMessage) -> bool:
-        """Return True if a live process of zmqagents 0.2.0 may be running the message.
+        """Guess whether a live process of release 0.2.0, which writes no heartbeats, is running the message.
 
-        That version writes no heartbeats, so this method guesses. If the stored message wrongly lists this process as
-        crashed, another process must have taken the message over during a network split. The other process is assumed
-        to be alive for a limited time.
+        If the message lists this process as crashed, another took it over during a split, and counts as alive for a
+        while.
         """
         if self._view.own not in message.lost_runners:
             return False
@@ -294,12 +236,7 @@ class Liveness:
         return self._now_s() < until_s
 
     def try_reserve(self, agent: AgentKey) -> bool:
-        """Try to reserve the agent for a durable message, without accessing the store.
-
-        A reservation tells processes across a network split to leave the agent alone. Return True on success; the
-        caller must call ``release`` when the work ends. Return False if a split makes store access necessary; the
-        caller should then use ``reserve``.
-        """
+        """Reserve the agent without accessing the store, or return False if a split makes ``reserve`` necessary."""
         may_be_contested = self._non_members and self._is_split and agent not in self._reserved
         if may_be_contested and not self._view.is_keyless(agent):
             return False
@@ -307,12 +244,9 @@ class Liveness:
         return True
 
     async def reserve(self, agent: AgentKey) -> bool:
-        """Reserve the agent before running one of its durable messages.
+        """Reserve the agent until ``release``, so that the other side of a split leaves it alone.
 
-        During a network split, processes on the other side leave a reserved agent alone.
-
-        Return True on success; the caller must call ``release`` when the work ends. Return False if a process across
-        the split is already working on the agent. Raises StoreError.
+        Returns False if that side is already working on it. Raises StoreError.
         """
         if self.try_reserve(agent):
             return True
@@ -333,21 +267,15 @@ class Liveness:
         return is_reserved
 
     def release(self, agent: AgentKey) -> None:
-        """Undo one successful ``reserve`` or ``try_reserve`` of the agent.
-
-        Call this when the work on the durable message has ended.
-        """
+        """Undo one successful ``reserve`` or ``try_reserve`` of the agent."""
         self._busy[agent] -= 1
         if not self._busy[agent]:
             self._busy.pop(agent)
 
     async def wait_until_free(self, agent: AgentKey) -> None:
-        """Wait until no process on the other side of a network split is working on the agent.
+        """Wait until the other side of a split is done with the agent, since an activation would fail its commit.
 
-        Activating the agent earlier would make the other process's commit fail.
-
-        Raises StateError after ``CALL_WAIT_S`` seconds, unless this process has a durable message in progress for the
-        agent. Raises StoreError if the store fails.
+        Raises StoreError, or StateError after ``CALL_WAIT_S`` unless the agent has durable work in progress here.
         """
         until_s = self._now_s() + CALL_WAIT_S
         while self._is_split and (rival := await self._rival(agent)) is not None:
@@ -365,19 +293,15 @@ class Liveness:
         return any(other.is_alive and not is_member(node_id) for node_id, other in self._non_members.items())
 
     async def _rival(self, agent: AgentKey) -> StoreHeartbeat | None:
-        """Find a live process on the other side of a network split that is working on the agent.
-
-        Return that process's heartbeat, or None if there is no such process.
-        """
+        """Return the heartbeat of a process beyond a split that is working on the agent, if any."""
         await self._scan(max_age_s=0)
         others = (other for _, other in sorted(self._non_members.items()) if other.is_alive)
-        return next((one.heartbeat for one in others if agent in one.heartbeat.agents or agent in one.running), None)
+        return next(
+            (other.heartbeat for other in others if agent in other.heartbeat.agents or agent in other.running), None
+        )
 
     def member_changed(self, change: MemberChange) -> None:
-        """Check again for a network split, because a cluster member has joined, changed or left.
-
-        A member that was declared dead may be alive but unreachable, and a member that joins may end a split.
-        """
+        """Check for a split: a member declared dead may only be unreachable, and one that joins may end a split."""
         record = change.record
         if change.change is MemberEvent.DIED and has_store(record) and self._store is not None:
             self._unverified.add(record.node_id)
@@ -389,13 +313,12 @@ class Liveness:
             await self._scan(max_age_s=0)
 
     def _publish_split(self) -> None:
-        """Update ``ClusterView.is_split``, which says whether the network is split.
-
-        If the value changes, call the ``on_change`` callback that was passed to ``start``.
-        """
+        """Update ``ClusterView.is_split``, and report a change."""
         view = self._view
         cluster = self._cluster
-        alive = (key for key, one in self._non_members.items() if one.is_alive and one.heartbeat.cluster == cluster)
+        alive = (
+            key for key, other in self._non_members.items() if other.is_alive and other.heartbeat.cluster == cluster
+        )
         is_split = not all(map(view.is_member, (*self._unverified, *alive)))
         if is_split != view.is_split:
             view.is_split = is_split
@@ -404,10 +327,7 @@ class Liveness:
     # -- other clusters ----------------------------------------------------------------------------------------
 
     async def require_own(self) -> None:
-        """Raise StateError if another cluster owns the store.
-
-        Call this before changing a durable message in the store.
-        """
+        """Raise StateError if another cluster owns the store. Call this before changing a durable message."""
         if self._view.is_store_foreign:
             await self._scan(max_age_s=0)  # the claim may just have been moved here
         if self._view.is_store_foreign:
@@ -415,11 +335,7 @@ class Liveness:
             raise mark_unavailable(StateError(self.ownership.refusal, executed=False), THE_STORE)
 
     def hosts_changed(self) -> None:
-        """Refresh the set of agent types that this cluster hosts.
-
-        If a type is new, write a heartbeat at once. Other clusters on the same store learn of the type from that
-        heartbeat.
-        """
+        """Refresh the hosted agent types, and announce new ones to other clusters with an immediate heartbeat."""
         if self._store is None or self._hosts_version == self._view.version:
             return
         self._hosts_version = self._view.version
@@ -429,28 +345,18 @@ class Liveness:
             self._tasks.spawn(self._exchange(), self._tasks.context)
 
     def _is_rival_live(self, other: _NonMember) -> bool:
-        """Return True if ``other``, a process of another cluster, counts as alive.
-
-        The process's heartbeat has not expired. So the process counts as dead only if it ran on this machine and its
-        port refuses connections. A refusal from another machine proves nothing, because it may come from a firewall.
-        """
+        """Return whether another cluster's process counts as alive. A remote refusal may come from a firewall."""
         return other.is_alive or other.heartbeat.machine != self._machine
 
     # -- this process's heartbeat ------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Write this process's first heartbeat, and read the other processes' heartbeats.
-
-        Call this before joining the cluster, because a member can be given work at once.
-        """
+        """Exchange the first heartbeats. Call this before joining, since a member can be given work at once."""
         self.ownership.hosts_changed()
         await self._exchange()
 
     async def _exchange(self) -> None:
-        """Write this process's heartbeat, then read all other heartbeats, ignoring store errors.
-
-        Writing before reading ensures that if two clusters start at the same time, at least one sees the other.
-        """
+        """Write our heartbeat and then read the others, so that of two starting clusters one sees the other."""
         await self._renew()
         await self._try_scan()
 
@@ -459,15 +365,10 @@ class Liveness:
             await self._write(max_age_s=0)
 
     def start(self, on_change: Callable[[], None], on_lapse: _OnLapse) -> None:
-        """Start the background task that writes and reads heartbeats.
+        """Start writing and reading heartbeats, after joining the cluster.
 
-        Call this after joining the cluster.
-
-        ``on_change`` is called when a network split starts or ends. It is also called when another cluster gains or
-        loses ownership of the store.
-
-        ``on_lapse`` is called a few times after this process has failed to renew its heartbeat on time. That callback
-        should check whether other processes have taken over this process's jobs.
+        ``on_change`` is called when ``is_split`` or ``is_store_foreign`` changes. ``on_lapse`` is called a few times
+        after a late renewal, to check whether others have taken over this process's jobs.
         """
         self._on_change = on_change
         self._scanned_s = -math.inf  # a scan before the join can't show a split
@@ -493,27 +394,16 @@ class Liveness:
 
     @property
     def _is_unsettled(self) -> bool:
-        """True if there are signs of a network split.
-
-        The sign is an unexpired heartbeat that carries this cluster's name but belongs to no known member.
-        """
-        return any(one.heartbeat.cluster == self._cluster for one in self._non_members.values())
+        """Whether a non-member has an unexpired heartbeat with this cluster's name, which suggests a split."""
+        return any(other.heartbeat.cluster == self._cluster for other in self._non_members.values())
 
     def announce_stop(self) -> None:
-        """Start writing a heartbeat that says that this process is shutting down.
-
-        Supervisors often end a shutdown with SIGKILL. This heartbeat keeps the kill from counting as a crash of the
-        running jobs. Nothing is written if no durable message is in progress.
-        """
+        """Mark the heartbeat as stopping, so that a supervisor's SIGKILL doesn't count as a crash of running jobs."""
         if self._store is not None and self._busy:
             self._tasks.spawn(self._renew(), self._tasks.context)
 
     def close(self) -> None:
-        """Start a store write that marks this process as stopped.
-
-        The write expires or deletes this process's heartbeat. This method returns at once, but the store finishes the
-        write before it closes. If the write fails, the heartbeat times out as usual.
-        """
+        """Submit a write that ends this process's heartbeat. The store finishes it before closing."""
         if self._store is None:
             return
         now_ms = self._store.now_ms()
@@ -542,10 +432,7 @@ class Liveness:
         )
 
     async def _write(self, *, max_age_s: float) -> None:
-        """Write this process's heartbeat to the store.
-
-        Skip the write if the last successful write started less than ``max_age_s`` seconds ago.
-        """
+        """Write this process's heartbeat, unless the last write is younger than ``max_age_s``."""
         asked_s = self._now_s()
         async with self._writing:
             if (store := self._store) is None or self._written_s > asked_s - max_age_s:
@@ -561,19 +448,15 @@ class Liveness:
             except StoreError:
                 # This process started during an outage, so it can't tell whether that is why other heartbeats expired.
                 if self._written_s == -math.inf:
-                    self._doubts_expiry_until_ms = math.inf
+                    self._ignores_expiry_until_ms = math.inf
                 raise
-            self._doubts_expiry_until_ms = min(self._doubts_expiry_until_ms, store.now_ms() + LEASE_S * 1_000)
+            self._ignores_expiry_until_ms = min(self._ignores_expiry_until_ms, store.now_ms() + LEASE_S * 1_000)
             self._detect_outage(store.now_ms())
             self._written_s = started_s
             self._written_ms = now_ms
 
     def _detect_outage(self, now_ms: int) -> None:
-        """Assume a store outage if this process has written no heartbeat for two intervals.
-
-        An outage may have kept the other processes from writing too. So this method starts a grace period, in which
-        heartbeats that expired during the outage still count as valid.
-        """
+        """Start a grace period after two missed heartbeats, since an outage may have stopped the others' too."""
         if self._written_ms and now_ms - self._written_ms > 2_000 * BEAT_S:
             self._outage_started_ms = self._written_ms
             self._outage_noticed_ms = now_ms + int(LEASE_S * 1_000)
@@ -581,11 +464,7 @@ class Liveness:
     # -- the others' heartbeats --------------------------------------------------------------------------------
 
     async def _scan(self, *, max_age_s: float) -> None:
-        """Read all heartbeats from the store, and update which processes count as alive.
-
-        Skip the read if the last successful read started less than ``max_age_s`` seconds ago. Concurrent callers can
-        thus share one read.
-        """
+        """Read all heartbeats and update who is alive. Callers share a read that is younger than ``max_age_s``."""
         asked_s = self._now_s()
         async with self._scanning:
             if (store := self._store) is None or self._scanned_s > asked_s - max_age_s:
@@ -607,10 +486,10 @@ class Liveness:
             await self._delete_obsolete(store, records, now_ms)
 
     def _observe_clusters(self, records: list[StoredRecord]) -> None:
-        others = (one for one in self._non_members.values() if one.heartbeat.cluster != self._cluster)
-        rivals = [one.heartbeat for one in others if self._is_rival_live(one)]
+        others = (other for other in self._non_members.values() if other.heartbeat.cluster != self._cluster)
+        rivals = [other.heartbeat for other in others if self._is_rival_live(other)]
         was_foreign = self._view.is_store_foreign
-        self.ownership.observe(owner_in(records), {name: one.cluster for one in rivals for name in one.types})
+        self.ownership.observe(owner_in(records), {name: rival.cluster for rival in rivals for name in rival.types})
         if self._view.is_store_foreign != was_foreign:
             self._on_change()
 
@@ -621,14 +500,10 @@ class Liveness:
             for record in records
             if record.due_ms < now_ms - (STOPPING_RETENTION_MS if record.key in stopping else RETENTION_MS)
         ]
-        await store.transact([Transaction([Write(one.key, one.version, None)]) for one in obsolete])
+        await store.transact([Transaction([Write(record.key, record.version, None)]) for record in obsolete])
 
     async def _update(self, store: GroupCommit, records: list[StoredRecord], expired_ms: int) -> None:
-        """Update the in-memory view of the other processes from their heartbeat ``records``.
-
-        A heartbeat counts as expired if its expiry time is before ``expired_ms``. This method also tries to connect to
-        each newly seen process that is not a cluster member. A refused connection indicates that the process is dead.
-        """
+        """Track the non-members whose heartbeats last until ``expired_ms`` or later, and probe their ports."""
         heartbeats = list(_heartbeats_in(records))
         non_members = {}
         first_probes = []
@@ -654,24 +529,17 @@ class Liveness:
         self._non_members = non_members
 
     async def _probe(self, other: _NonMember, store: GroupCommit) -> None:
-        """Check the port of the process ``other`` for signs that the process is dead.
-
-        There are two signs: the port refuses connections, or a cluster member now uses the same address. In either
-        case, set ``other.refused_ms`` to the store's current time.
-        """
+        """Set ``other.refused_ms`` if its port refuses connections, or a member now uses its address."""
         is_local = other.heartbeat.machine == self._machine
         # Another machine's loopback address would lead to this machine, and a refusal here would prove nothing.
-        endpoint = next((one for one in other.heartbeat.endpoints if is_local or _is_routable(one)), None)
+        endpoint = next((address for address in other.heartbeat.endpoints if is_local or _is_routable(address)), None)
         is_reused = any(endpoint in record.endpoints for record in self._view.members())  # by its successor
         if endpoint is not None and (is_reused or await self._refuses(endpoint)):
             other.refused_ms = store.now_ms()
         other.probe_at_s = self._now_s() + POLL_S
 
     def _report(self) -> None:
-        """Log the start or end of a network split.
-
-        Also update ``split_from``, the list of live processes that this process can't reach.
-        """
+        """Update ``split_from``, and log the start or end of a split."""
         before = self.split_from
         # Only a renewal proves that a non-member is alive, and gossip about a new member needs time to arrive.
         self.split_from = sorted(
@@ -698,10 +566,9 @@ async def live_clusters(store: GroupCommit) -> list[str]:
 
 
 async def announce_stop_of(store: GroupCommit, cluster: str, instance_id: str) -> None:
-    """Set the ``stopping`` flag in a killed worker's stored heartbeat.
+    """Mark a killed worker's heartbeat as stopping, so that the kill doesn't count as a crash of its jobs.
 
-    With that flag, the kill doesn't count as a crash of the worker's jobs. A worker normally sets the flag itself. Its
-    supervisor calls this function if the worker's event loop was blocked.
+    The supervisor does this for a worker whose event loop was blocked.
     """
     for record, heartbeat in _heartbeats_in(await _read_records(store)):
         has_ended = heartbeat.stopping or record.due_ms < heartbeat.written_ms
@@ -711,11 +578,7 @@ async def announce_stop_of(store: GroupCommit, cluster: str, instance_id: str) -
 
 
 async def may_have_unindexed_writers(store: GroupCommit) -> bool:
-    """Return True if a process older than zmqagents 0.5.0 may still be running.
-
-    Such a process writes data without updating the per-user indexes. A process whose heartbeat expired recently may
-    only be frozen, so it counts as running unless it shut down cleanly.
-    """
+    """Return whether a process before release 0.5.0, which skips the per-user indexes, may be running or frozen."""
     for record, heartbeat in _heartbeats_in(await _read_records(store)):
         has_ended = record.due_ms < heartbeat.written_ms or record.due_ms < store.now_ms() - RETENTION_MS
         if not heartbeat.has_user_indexes and not has_ended:
@@ -724,16 +587,13 @@ async def may_have_unindexed_writers(store: GroupCommit) -> bool:
 
 
 async def _read_records(store: GroupCommit) -> list[StoredRecord]:
-    """Read all heartbeat records from the store.
-
-    The result also includes the record that names the store's owner, if there is one. Raises StoreError.
-    """
+    """Read all heartbeat records, and the ownership claim among them. Raises StoreError."""
     pages = by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE, ends_at_short_page=True)
     return [record async for page in pages for record in page]
 
 
 def _heartbeats_in(records: list[StoredRecord]) -> Iterator[tuple[StoredRecord, StoreHeartbeat]]:
-    """Yield each record that holds a readable heartbeat, together with the decoded heartbeat."""
+    """Yield each readable record with its decoded heartbeat."""
     for record in records:
         with suppress(msgspec.DecodeError):  # the ownership claim, or a record of a later release
             yield record, msgspec.msgpack.decode(record.header, type=StoreHeartbeat)

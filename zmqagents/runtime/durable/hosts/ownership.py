@@ -34,28 +34,22 @@ CLAIM_KEY = HEARTBEAT.prefix + "owner"
 
 
 def owner_in(records: Iterable[StoredRecord | None]) -> str | None:
-    """Return the name of the cluster that owns the store.
-
-    Return None if ``records`` doesn't include the ownership record.
-    """
+    """Return the cluster that owns the store, or None if ``records`` includes no claim."""
     claim = next((record for record in records if record is not None and record.key == CLAIM_KEY), None)
     return None if claim is None else msgspec.msgpack.decode(claim.header, type=str)
 
 
 async def set_owner(store: RecordStore, cluster: str | None) -> None:
-    """Write to the store that ``cluster`` is the store's owner.
-
-    Pass None to leave the store without an owner.
-    """
+    """Make ``cluster`` the store's owner, or remove the owner if it is None."""
     # The claim is stored among the heartbeats. The maximal due time keeps every version from deleting it as expired.
     claim = StoredRecord(CLAIM_KEY, 1, HEARTBEATS.name, MAX_NUMBER, msgspec.msgpack.encode(cluster))
     await store.transact([Transaction([Write(CLAIM_KEY, None, None if cluster is None else claim)])])
 
 
 async def require_unclaimed(store: RecordStore, cluster: str) -> None:
-    """Raise ConfigError if a cluster other than ``cluster`` owns the store.
+    """Raise ConfigError if another cluster owns the store.
 
-    Call this before a runtime's first write. Raises StoreError if the store can't be read.
+    Call this before a runtime's first write. Also raises StoreError.
     """
     owner = owner_in(await store.get_records([CLAIM_KEY]))
     if owner not in (None, cluster):
@@ -82,15 +76,9 @@ class StoreOwnership:
         self._owner: str | None = None
         self._others: Mapping[str, str] = {}
         self.hosted: frozenset[str] = frozenset()
-        """The agent types that this cluster hosts.
-
-        Types with a UUID in their name are omitted, because no other cluster can host the same type.
-        """
+        """The agent types that this cluster hosts, except those named with a UUID, which no other can share."""
         self.shares_with: dict[str, str] = {}
-        """The agent types that another live cluster also hosts on this store, mapped to that cluster's name.
-
-        The dictionary is empty if the store has an owner, because only the owner then runs durable messages.
-        """
+        """The other live cluster that also hosts each shared agent type; empty if the store has an owner."""
 
     @property
     def is_owner(self) -> bool:
@@ -99,29 +87,16 @@ class StoreOwnership:
 
     @property
     def yields_to(self) -> dict[str, str]:
-        """The agent types whose durable messages this cluster leaves to another cluster.
-
-        If another cluster owns the store, every type that this cluster hosts maps to the owner's name. Otherwise the
-        dictionary is empty.
-        """
+        """The store's owner for each hosted agent type; empty unless another cluster owns the store."""
         return dict.fromkeys(sorted(self.hosted), self._owner) if self._owner and self._view.is_store_foreign else {}
 
     @property
     def refusal(self) -> str:
-        """The error text to show when another cluster owns the store.
-
-        The text names the owner and suggests a fix.
-        """
+        """The error text to show when another cluster owns the store."""
         return _refusal(self._owner, self._cluster)
 
     def observe(self, owner: str | None, others: Mapping[str, str]) -> None:
-        """Update this object with the ownership information just read from the store.
-
-        ``owner`` is the name of the cluster that owns the store, or None. ``others`` maps each agent type of another
-        live cluster to that cluster's name.
-
-        A log message reports when this cluster loses or regains the right to run durable messages.
-        """
+        """Record the store's owner, and log a change. ``others`` maps other clusters' agent types to their cluster."""
         was_foreign = self._view.is_store_foreign
         self._owner = owner
         self._others = others
@@ -133,11 +108,7 @@ class StoreOwnership:
         self.hosts_changed()
 
     def hosts_changed(self) -> None:
-        """Recompute which agent types both this cluster and another cluster host on the same store.
-
-        If the store has no owner, such clusters may run each other's jobs. An error is then logged for each newly
-        conflicting cluster.
-        """
+        """Recompute the agent types shared with other clusters, and log an error for each new conflict."""
         self.hosted = frozenset(name for name in self._view.hosted_types() if without_uuids(name) == name)
         self._view.foreign_types = self._others.keys() - self.hosted
         reported = set(self.shares_with.values())

@@ -223,11 +223,7 @@ _NEED_REPLAY = {Operation.RESUME_JOB: "resume()", Operation.JOB_CHILDREN: "cance
 
 
 def until(deadline_s: float | None, waiting: Awaitable[T]) -> Awaitable[T]:
-    """Add a deadline to the awaitable ``waiting``.
-
-    The returned awaitable raises ``asyncio.TimeoutError`` at the event-loop time ``deadline_s``. None means no
-    deadline.
-    """
+    """Make ``waiting`` raise ``asyncio.TimeoutError`` at the event-loop time ``deadline_s``, if there is one."""
     return waiting if deadline_s is None else _until(deadline_s, waiting)
 
 
@@ -255,9 +251,7 @@ async def _ready(value: T) -> T:
 class JobClient:
     """Submits, queries and controls jobs.
 
-    Each request goes to the home of the job's agent. ``has_store`` says whether this process can access the store. If
-    so, this process can serve a request itself when the home is missing, is unresponsive or runs an older zmqagents
-    version.
+    With ``has_store``, this process serves a request itself if the home is missing, unresponsive or too old.
     """
 
     def __init__(
@@ -301,11 +295,7 @@ class JobClient:
         options: JobOptions,
         user: User | None,
     ) -> str:
-        """Submit a job, and return its id once the job is stored.
-
-        If ``job_id`` is None, an id is generated. If the caller is itself a job, the new job is entered in the caller's
-        journal as a child.
-        """
+        """Submit a job, as a child if the caller is a job too, and return its id once it is stored."""
         steps = current_steps()
         if steps is None:
             job_id = job_id or new_id()
@@ -324,10 +314,7 @@ class JobClient:
         return await JobOperations(steps).submit(str(recipient), job_id, digest, request)
 
     def digest_of(self, message: Any) -> bytes:
-        """Return a hash of the message's content.
-
-        Equal messages have the same hash in every process.
-        """
+        """Return a hash of the message's content, which is the same in every process."""
         try:
             return digest_of_message(message, self.codec.encode)
         except (SerializationError, MessageTooLargeError):  # the request reports it, unless an intervention replaces it
@@ -361,22 +348,14 @@ class JobClient:
             self._latest.accepted(agent, job_id, await self.ask(SUBMIT_JOB, submission))
 
     def _may_hold(self) -> bool:
-        """Return True if the agent's home may briefly delay its response to a job submission.
-
-        The delay lets the home include a fast job's result in the response. Return False if the caller's deadline is
-        too near, or if this process's message size limit is too small for a result.
-        """
+        """Return whether the deadline and size limit let the home delay its response to include a quick result."""
         now_s = self._now_s()
         deadline_s = current_deadline_s(None, self._timeout_s, now_s)
         has_time = deadline_s is None or deadline_s - now_s >= MIN_TIMEOUT_S
         return has_time and self.codec.max_bytes >= MIN_PAYLOAD_BYTES
 
     def _check_hosts(self, agent: AgentKey, options: JobOptions) -> None:
-        """Check that every host of the agent's type can run a job with these options.
-
-        Raise an error if a host's zmqagents version is too old. If the type has no host, only log a warning, once per
-        type.
-        """
+        """Raise if a host of the agent's type is too old for these options, and warn once if it has no host."""
         agent_type = agent_type_of(agent)
         hosts = self.view.hosts(agent_type)
         # During a rolling upgrade the agent may move to any host, so checking only its home is not enough.
@@ -391,10 +370,7 @@ class JobClient:
             logger.warning("no process hosts agent type %r: its jobs wait in the store until one does", agent_type)
 
     async def ask(self, operation: OperationSpec[JobRequestT, T], request: JobRequestT) -> T:
-        """Send a request to the home of the job's agent, and return the response.
-
-        Raises StateError if the store fails.
-        """
+        """Ask the home of the job's agent. Raises StateError if the store fails."""
         try:
             return await self.at_home(request.agent, operation, request)
         except StoreError as error:
@@ -407,20 +383,15 @@ class JobClient:
             ) from error
 
     async def ask_any_store(self, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
-        """Send a request to any process with store access, and return the response.
-
-        This method is used to list and decide approvals. If this process has store access, it serves the request
-        itself. The operation must be idempotent, because the request is resent to another process if the first is
-        unreachable.
-        """
+        """Ask this or any other process with the store. The operation must be idempotent, since it may be resent."""
         view = self.view
         if self._has_store:
             candidates = [view.own]
         else:
             candidates = [
-                one.node_id
-                for one in view.members()
-                if not view.lacks_replay(one.node_id) and any(name.startswith(REACHES_STORE) for name in one.features)
+                peer.node_id
+                for peer in view.members()
+                if not view.lacks_replay(peer.node_id) and any(name.startswith(REACHES_STORE) for name in peer.features)
             ]
         failure: BaseException = StateError("no process of zmqagents 0.4.0 or later has the store of the approvals")
         for node_id in candidates[:MAX_LOST_HOMES]:
@@ -433,12 +404,9 @@ class JobClient:
         raise failure
 
     def follow(self, request: JobRequest) -> Awaitable[JobReport]:
-        """Fetch one status report of a job, retrying through outages.
+        """Fetch a job's status report, retrying while its type has no host or the store is down.
 
-        The request is retried while the job's agent type has no host or the store is down.
-
-        Raises UndeliverableException if the agent's home has been unreachable for ``send_timeout_s``, and no other
-        process can read the job from the store.
+        Raises UndeliverableException if the home is unreachable for ``send_timeout_s``, and nobody can stand in.
         """
         if request.wants_outcome and (report := self._latest.result_of(request.agent, request.id)) is not None:
             return _ready(report)
@@ -462,21 +430,14 @@ class JobClient:
         return self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
 
     async def _ask_stand_in_first(self, stand_in: NodeId, request: JobRequest) -> JobReport:
-        """Fetch a job's status report, asking ``stand_in`` before the agent's home.
-
-        ``stand_in`` is a process with store access that substitutes for the unresponsive home. Its report is used only
-        if the job has finished. For an unfinished job, the request goes to the home after all.
-        """
+        """Fetch a finished job's report from ``stand_in``, or an unfinished job's from its unresponsive home."""
         report = await self.operations.ask(stand_in, JOB_STATUS, replace(request, wait=False))
         if not report.job.is_pending:
             return await self.operations.ask(stand_in, JOB_STATUS, request)
         return await self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
 
     def _check_connection(self, home: NodeId, request: JobRequest, began_s: float) -> None:
-        """Raise UndeliverableException if the request has waited too long for a connection to ``home``.
-
-        ``began_s`` is the event-loop time at which the wait began.
-        """
+        """Raise UndeliverableException if the request has waited too long for a connection to ``home``."""
         node = self._node
         if node.is_out_of_patience(home, began_s, self._now_s()):
             outcome = f"Job {request.id!r} is not affected, and may be running"
@@ -485,8 +446,7 @@ class JobClient:
     async def locate(self, request: JobRequest, seen: DurableMessage | None) -> tuple[DurableMessage, NodeId]:
         """Return the job's current header and the id of the process that buffers its streamed parts.
 
-        ``seen`` is the header that the previous call returned, or None. The call long-polls until the header differs
-        from ``seen`` or the job is dispatched to a host.
+        The call long-polls until the header differs from ``seen``, or the job is dispatched.
         """
         home = self.view.known_home(request.agent)
         if home is not None and self.view.lacks_long_polls(home):
@@ -497,20 +457,15 @@ class JobClient:
         return report.job, report.host if is_queued else report.job.runner
 
     def at_home(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> Awaitable[T]:
-        """Send a request to the agent's home, and return the response.
-
-        The request has the same default timeout as a call to an agent. An enclosing deadline applies if it is earlier.
-        """
+        """Ask the agent's home, within the default call timeout and any enclosing deadline."""
         deadline_s = current_deadline_s(None, self._timeout_s, self._now_s())
         asking = (self._ask_anyone if operation.code in _WITHOUT_HOME else self._ask)(agent, operation, request)
         return asking if deadline_s is None else _within_deadline(deadline_s, agent, asking)
 
     async def _ask_anyone(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
-        """Send a request to the agent's home, falling back to another process with store access.
+        """Ask the agent's home, or a stand-in if it is unresponsive, as when its event loop is blocked.
 
-        The fallback is used if the home is unresponsive. A job can thus be inspected and cancelled even if the home's
-        event loop is blocked forever. Don't use this method to submit jobs, because bypassing the home could reorder
-        them.
+        Don't submit jobs this way, because bypassing the home could reorder them.
         """
         asking = create_task(self._ask(agent, operation, request))
         try:
@@ -523,11 +478,7 @@ class JobClient:
                 asking.exception()  # else asyncio would report it as never retrieved
 
     def _stand_in(self, agent: AgentKey) -> NodeId | None:
-        """Choose a process to answer job requests in place of the agent's unresponsive home.
-
-        The chosen process has access to the store. Return None if no process qualifies. Also return None if the home is
-        responsive, or if the agent has no home.
-        """
+        """Return a process with the store to answer for the agent's home, or None unless that is unresponsive."""
         node, now_s = self._node, self._now_s()
         home = self.view.home(agent)
         has_just_responded = home == self._last_home and now_s - self._last_response_s < JUST_NOW_S
@@ -550,11 +501,7 @@ class JobClient:
         *,
         awaits_connection: bool = True,
     ) -> T:
-        """Send a request to the agent's home, and return the response.
-
-        If the home is lost, resend the request to the new home. If the home is only disconnected, wait for it to
-        reconnect. Pass ``awaits_connection=False`` to raise the connection error instead of waiting.
-        """
+        """Ask the agent's home, or its successor. A disconnected home is waited for only with ``awaits_connection``."""
         began_s, rerouting = self._now_s(), None
         while True:
             current = self._current_home(agent)
@@ -585,12 +532,7 @@ class JobClient:
                 await rerouting.failed(home, error)
 
     def _newer_host(self, home: NodeId, agent: AgentKey, wanted: str, feature: str, release: str) -> NodeId:
-        """Choose a process that supports ``feature``, because the agent's ``home`` is too old.
-
-        Raises StateError if there is no such process. Two arguments appear only in that error's text. ``wanted`` names
-        the caller's action, such as ``"resume()"``. ``release`` is the first zmqagents version that supports the
-        action.
-        """
+        """Choose a process with the ``feature`` that ``home`` lacks, or raise StateError about ``wanted``."""
         hosts = (host for host in self.view.hosts(agent_type_of(agent)) if not self.view.lacks(host, feature))
         newer = self._node.node_id if self._has_store else next(hosts, None)
         if newer is None:
@@ -600,11 +542,7 @@ class JobClient:
     async def _ask_older_home(
         self, home: NodeId, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT
     ) -> T:
-        """Send a request about an agent whose home runs zmqagents 0.2.0.
-
-        That version lacks some operations, and can't read a job that has steps. In those cases, the request goes to a
-        newer process instead of the home. Return the response.
-        """
+        """Ask a home of release 0.2.0, or a newer process if it lacks the operation or the job has steps."""
         hosts = self.view.hosts(agent_type_of(agent))
         own = self._node.node_id if self._has_store else None
         newer = next(
@@ -646,19 +584,12 @@ class JobClient:
         )
 
     def _current_home(self, agent: AgentKey) -> NodeId | None:
-        """Return the agent's home, provided that the home runs zmqagents 0.4.0 or later.
-
-        Return None if the home is unknown or runs an older version.
-        """
+        """Return the agent's home if it is known and runs release 0.4.0 or later."""
         home = self.view.known_home(agent)
         return None if home is None or self.view.lacks_replay(home) else home
 
     async def _home_of(self, agent: AgentKey) -> NodeId:
-        """Return the process that should serve requests about the agent's jobs.
-
-        That is normally the agent's home. If no home is known and this process has store access, return this process's
-        id.
-        """
+        """Return the agent's home, or this process if no home is known and it has the store."""
         home = self.view.known_home(agent)
         if home is None and self._has_store:
             return self._node.node_id

@@ -19,29 +19,16 @@ MAX_TYPES = 10_000  # then the one that was first used is forgotten; AgentChat's
 
 
 class _Accepted(Struct, eq=False):
-    """What this process remembers from submitting jobs to one agent type.
-
-    ``Continuity`` uses this to decide whether a home must reread the store to find those jobs.
-    """
+    """What this process remembers from submitting jobs to one agent type."""
 
     placement: Hashable
-    """A fingerprint of the agent type's hosts, taken when the latest job was stored.
-
-    It is None if the hosts changed while that job was being submitted.
-    """
+    """A fingerprint of the type's hosts at the latest submission; None if they changed during it."""
     informed: set[NodeId] | None = None
-    """The homes that have reread the store since the agent type's hosts last changed.
-
-    These homes know about all jobs that this process submitted earlier. None means that no home needs to reread the
-    store while the hosts still match ``placement``.
-    """
+    """The homes that have reread the store since the hosts changed; None if none needs to."""
 
 
 class SubmissionMark(Struct, frozen=True, gc=False):
-    """A snapshot of an agent's home and its type's hosts, taken before submitting a job.
-
-    ``Continuity.accepted`` uses the snapshot to detect whether the hosts changed during the submission.
-    """
+    """A snapshot from before a submission, which shows whether the hosts changed during it."""
 
     agent: AgentKey
     home: NodeId
@@ -51,22 +38,14 @@ class SubmissionMark(Struct, frozen=True, gc=False):
 
 
 class Continuity:
-    """Preserves the order of this process's job submissions when an agent's home changes.
-
-    A new home may not know about jobs that went to the previous home. This class detects when a submission must tell
-    the new home to reread the jobs in the store.
-    """
+    """Detects when a submission must tell a new home to reread the store."""
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
         self._by_type: dict[str, _Accepted] = {}
 
     def begin(self, agent: AgentKey, home: NodeId) -> SubmissionMark:
-        """Return a snapshot of the agent type's hosts, before submitting a job to ``home``.
-
-        The snapshot's ``must_rescan`` is True if ``home`` may not know about this process's earlier jobs. The home must
-        then reread the store. Pass the snapshot to ``accepted`` once the job is stored.
-        """
+        """Decide whether a submission to ``home`` needs a rescan. Pass the mark to ``accepted`` once it is stored."""
         placement = self._placement_of(agent)
         earlier = self._by_type.get(agent_type_of(agent))
         is_informed = earlier is None or (
@@ -75,11 +54,7 @@ class Continuity:
         return SubmissionMark(agent, home, placement, earlier, not is_informed and self._view.home(agent) is not None)
 
     def accepted(self, mark: SubmissionMark) -> None:
-        """Note in memory that a home has stored a submitted job.
-
-        ``mark`` is what ``begin`` returned for that submission. Later calls of ``begin`` use the note to decide whether
-        a home must reread the store.
-        """
+        """Note that the marked submission is stored."""
         agent_type = agent_type_of(mark.agent)
         latest = self._by_type.get(agent_type)
         # The hosts changed during the request, so the new home may have read the queue before the job was stored.
@@ -98,10 +73,6 @@ class Continuity:
                 latest.informed.add(mark.home)
 
     def _placement_of(self, agent: AgentKey) -> Hashable:
-        """Return a fingerprint of where the agent can run.
-
-        The fingerprint changes when the hosts of the agent's type change. It also changes when the agent gains or loses
-        a home.
-        """
+        """Return a fingerprint of the type's hosts, and of whether the agent has a home."""
         # The hosts alone don't suffice: an agent registered as an instance has a home although its type has no hosts.
         return self._view.hosts_digest(agent_type_of(agent)), self._view.home(agent) is None

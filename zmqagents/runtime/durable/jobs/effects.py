@@ -16,22 +16,16 @@ from zmqagents.runtime.durable.replay.scopes import CallInStep
 
 
 def refuse_while_suspending() -> None:
-    """Raise CancelledError if the current job is being suspended.
+    """Raise CancelledError if the current job is being suspended, handed over or stopped.
 
-    Also raise if the job is being interrupted for a hand-over or a shutdown. In all three cases the handler is
-    cancelled, but the job continues later. Call this before a side effect, to stop clean-up code from acting as if the
-    job itself had been cancelled.
+    Call this before a side effect, so that clean-up code can't act as if the job itself had been cancelled.
     """
     if (attempt := current_attempt.get()) is not None and attempt.will_continue():
         raise asyncio.CancelledError
 
 
 def warn_if_repeated(what: str) -> None:
-    """Add a warning to the current job if a replay is repeating a side effect.
-
-    Call this for effects that the journal doesn't store. ``what`` describes the effect in the warning. Even without a
-    warning, the job's ``StepRunner`` is told about the effect. Outside a job, this function does nothing.
-    """
+    """Note the current job's unjournaled side effect ``what``, and warn if a replay is repeating it."""
     attempt = current_attempt.get()
     if attempt is None or attempt.steps is None or not attempt.runs_this_code():
         return
@@ -41,12 +35,9 @@ def warn_if_repeated(what: str) -> None:
 
 
 def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool) -> Coroutine[Any, Any, Any]:
-    """Register an outgoing agent call with the current job, if there is one.
+    """Register an agent call with the current job, if any, and return the coroutine to await instead of ``work``.
 
-    ``work`` is the coroutine that sends the call. Await the returned coroutine in its place.
-
-    If ``needs_id`` is True, a call inside a step gets a reproducible message id. The recipient can then deduplicate the
-    call if the step runs again; see ``replay/scopes.py``.
+    With ``needs_id``, a call inside a step gets a reproducible id, for deduplication; see ``replay/scopes.py``.
     """
     attempt = current_attempt.get()
     if attempt is None or attempt.steps is None or not attempt.runs_this_code():
@@ -79,11 +70,7 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
 
 
 async def _tracked(call: Call, work: Coroutine[Any, Any, Any], step_call: CallInStep, now_ms: int) -> Any:
-    """Await the response to an agent call that a step has made, and return the response.
-
-    ``work`` is the coroutine that sends ``call``. The in-memory object ``step_call`` is updated with the send time
-    (``now_ms``) and with how the call ended.
-    """
+    """Await a step's agent call, and note in ``step_call`` when it was sent and how it ended."""
     earlier = step_call.round
     step_call.round = replace(earlier, sent_ms=earlier.sent_ms or now_ms)
     try:

@@ -71,10 +71,7 @@ _Update: TypeAlias = tuple[int, PartsBatch, bool]
 """One item on a feed: a subscription's id, a batch of parts, and whether this is the subscription's last batch."""
 
 PARTS_FEED = OperationSpec[str, list[_Update]](Operation.PARTS_FEED, str, list[_Update], background=True, detached=True)
-"""The operation that opens a feed.
-
-The request is the feed's name. The response streams batches of job parts until the caller cancels the request.
-"""
+"""The operation that opens the named feed, and streams batches of parts until it is cancelled."""
 SUBSCRIBE_PARTS = OperationSpec[SubscribeRequest, None](
     Operation.SUBSCRIBE_PARTS, SubscribeRequest, NoneType, background=True
 )
@@ -116,11 +113,7 @@ class _OutgoingFeed:
             subscriber.buffer.forget_reader(subscriber.wake)
 
     def take(self, max_bytes: int) -> list[_Update]:
-        """Take the batches of parts that are ready to send to the peer.
-
-        The next call continues after the returned parts. A subscription is removed once its last batch has been taken.
-        The batches' total size exceeds ``max_bytes`` by at most one part.
-        """
+        """Take the ready batches, exceeding ``max_bytes`` by at most one part, and drop ended subscriptions."""
         updates: list[_Update] = []
         while self.due and max_bytes > 0:
             subscriber = next(iter(self.due))
@@ -161,10 +154,7 @@ class FeedServer:
         return [PARTS_FEED.streamed_by(self._stream), SUBSCRIBE_PARTS.started_by(self._subscribe)]
 
     async def _stream(self, name: str, sender: PartSender) -> list[_Update]:
-        """Serve the feed ``name`` by sending batches of job parts to the subscribing peer.
-
-        This coroutine never returns a value. It is cancelled when the peer closes the feed or is lost.
-        """
+        """Send a feed's batches until the peer closes it or is lost."""
         feed = self._feeds[name] = _OutgoingFeed()
         try:
             while True:
@@ -194,10 +184,7 @@ class FeedServer:
 
 
 class Subscription:
-    """One reader's subscription to a job's streamed parts.
-
-    It queues the batches that arrive over a feed until the reader takes them.
-    """
+    """One reader's queue of the batches that a feed delivers for a job."""
 
     def __init__(self, operations: Operations) -> None:
         self._operations = operations
@@ -218,10 +205,7 @@ class Subscription:
         return self._batches.popleft() if self._batches else None
 
     def add(self, batch: PartsBatch) -> None:
-        """Queue a batch of parts for the reader.
-
-        If the new parts directly follow the last unread batch, they are appended to that batch.
-        """
+        """Queue a batch for the reader, merging it into an adjacent unread one."""
         unread = self._batches[-1] if self._batches else None
         if unread is not None and batch.first == unread.first + len(unread.parts):
             unread.parts += batch.parts
@@ -237,11 +221,7 @@ class Subscription:
 
 
 class _IncomingFeed(PartQueue):
-    """The receiving side of a feed from one peer.
-
-    It passes each arriving batch of parts to the matching ``Subscription``. It subclasses ``PartQueue`` only for that
-    class's interface, and queues nothing itself.
-    """
+    """Passes one peer's batches to their subscriptions. It has ``PartQueue``'s interface, but queues nothing."""
 
     def __init__(self, peer: Record, operations: Operations, tasks: Tasks) -> None:
         super().__init__()
@@ -273,10 +253,7 @@ class _IncomingFeed(PartQueue):
 
 
 class Feeds:
-    """Subscribes to the streamed parts of jobs that run in other processes.
-
-    All subscriptions at one peer share a single feed.
-    """
+    """Subscribes to the parts of jobs in other processes, with one feed per peer."""
 
     def __init__(self, view: ClusterView, operations: Operations, long_polls: LongPolls, tasks: Tasks) -> None:
         self._view = view
@@ -290,10 +267,7 @@ class Feeds:
     def subscription(self, node_id: NodeId, wanted: PartsRequest) -> Iterator[Subscription]:
         """Subscribe to a job's parts for the duration of the ``with`` block.
 
-        ``node_id`` is the process that runs the job. ``wanted`` names the job and the last part already received.
-
-        If ``node_id`` is this process or doesn't support feeds, the yielded subscription has already ended. The caller
-        must then poll for parts.
+        If ``node_id`` is this process or lacks feeds, the subscription has already ended, and the caller must poll.
         """
         subscription = Subscription(self._operations)
         peer = None if node_id == self._view.own else self._view.member(node_id)
@@ -315,7 +289,7 @@ class Feeds:
     def _feed_at(self, peer: Record) -> _IncomingFeed:
         feed = self._feeds.get(peer.node_id)
         if feed is None or not feed.subscriptions:
-            self._feeds = {node_id: one for node_id, one in self._feeds.items() if one.subscriptions}
+            self._feeds = {node_id: other for node_id, other in self._feeds.items() if other.subscriptions}
             feed = self._feeds[peer.node_id] = _IncomingFeed(peer, self._operations, self._tasks)
         return feed
 

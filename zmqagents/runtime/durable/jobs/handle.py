@@ -205,7 +205,7 @@ def status_of(job: DurableMessage) -> JobStatus:
         updated=updated,
         host=job.host or None,
         waiting_for=tuple(map(_wait_of, job.waits)),
-        warnings=tuple(one.text for one in job.warnings),
+        warnings=tuple(warning.text for warning in job.warnings),
     )
 
 
@@ -216,10 +216,7 @@ def _wait_of(wait: Wait) -> JobWait:
 
 
 def time_of(stored_ms: int) -> datetime:
-    """Convert Unix milliseconds to a UTC datetime.
-
-    This avoids ``fromtimestamp``, which fails for distant years on Windows.
-    """
+    """Convert Unix milliseconds to a UTC datetime. ``fromtimestamp`` fails for distant years on Windows."""
     return EPOCH + timedelta(milliseconds=stored_ms)
 
 
@@ -385,11 +382,7 @@ class Job:
         return is_cancelled
 
     async def _cancel_as_child(self) -> list[Job]:
-        """Cancel this job as part of cancelling an ancestor job.
-
-        Return this job's own children, which the caller cancels next. Return an empty list if this job no longer
-        exists.
-        """
+        """Cancel this descendant of a cancelled job, and return its own children."""
         try:
             await self._ask(CANCEL_JOB)
             return await self._children()
@@ -456,7 +449,7 @@ class Job:
         if (
             isinstance(names, str)
             or not isinstance(names, Collection)
-            or not all(isinstance(one, str) for one in names)
+            or not all(isinstance(name, str) for name in names)
         ):
             raise validation.wrong("rerun", rerun, "a list of the names of steps, such as ['ship']")
         return await (await self._connect()).ask(RESUME_JOB, JobRequest(self._key, self.id, rerun=tuple(rerun)))
@@ -494,11 +487,7 @@ class Job:
         )
 
     async def _fetch(self, client: JobClient, deadline_s: float | None = None, *, is_poll: bool = False) -> Payload:
-        """Wait for the job to finish, and return its serialized result.
-
-        ``deadline_s`` is the event-loop time at which the wait times out. If ``is_poll`` is True, the job is checked
-        once even if the deadline has passed. Raises the same exceptions as ``Job.result``.
-        """
+        """Wait for the job's serialized result, raising as ``result`` does. A poll checks once despite the deadline."""
         try:
             report = await self._poll(client) if is_poll else None
             if report is None or report.job.is_pending:
@@ -509,10 +498,7 @@ class Job:
         return self._result_in(client, report)
 
     async def _poll(self, client: JobClient) -> JobReport:
-        """Fetch the job's status report without waiting for the job to finish.
-
-        If the job has finished, the report includes the job's result or exception.
-        """
+        """Fetch the job's report without waiting, with its outcome if it has finished."""
         now_s = asyncio.get_running_loop().time()
         request = JobRequest(self._key, self.id, nested=running_handler() is not None)
         # LOOKUP_S limits only the status check, or a slow download would make a finished job look unfinished.
@@ -522,11 +508,7 @@ class Job:
         return await until(current_deadline_s(None, None, now_s), client.follow(replace(request, wait=True)))
 
     async def _outcome(self) -> tuple[JobStatus, Any]:
-        """Return the job's ``(status, outcome)`` without waiting for the job to finish.
-
-        The outcome is the job's result or exception, or None if the job is unfinished. The job's own exception is never
-        raised. The lookup itself can raise the same errors as ``status()``.
-        """
+        """Return the job's status and its result or exception, or None if it is unfinished, without waiting."""
         client = await self._connect()
         report = await client.ask(JOB_STATUS, JobRequest(self._key, self.id))
         if not report.job.is_pending:
@@ -540,10 +522,7 @@ class Job:
             return status, error
 
     def _result_in(self, client: JobClient, report: JobReport) -> Payload:
-        """Extract the serialized result from a finished job's report.
-
-        If the job failed or was cancelled, raise the corresponding exception instead.
-        """
+        """Return a finished job's serialized result, or raise if it failed or was cancelled."""
         if (steps := current_steps()) is not None:
             JobOperations(steps).child_finished(self._record_key, has_failed=report.job.phase is not JobPhase.SUCCEEDED)
         if report.job.phase is JobPhase.CANCELLED:
@@ -555,11 +534,7 @@ class Job:
         raise JobFailedError(f"{report.job.label} is a dead letter: {report.job.error}")
 
     async def _wait_suspended(self, timeout_s: float | None) -> Any:
-        """Wait for this job to finish, and return its result.
-
-        This method implements ``wait_for_job``. If the caller is another job, the calling job is suspended during the
-        wait.
-        """
+        """Implement ``wait_for_job`` for this job."""
         client = await self._connect()
         timeout = TimeoutError(f"job {self.id!r} of {self._key!r} did not finish within timeout_s={timeout_s}")
 
@@ -613,11 +588,7 @@ class Job:
                     yield item
 
     async def _batches(self, after: int, *, with_status: bool) -> AsyncGenerator[Iterator[JobPart] | JobStatus, None]:
-        """Yield the job's streamed parts in batches.
-
-        The stream starts after part number ``after``. If ``with_status`` is True, also yield a ``JobStatus`` whenever
-        the job starts to wait or is queued for a retry.
-        """
+        """Yield the items of ``parts``, with the parts in batches."""
         validation.check("after", after, int, "the number of the last part that you have, or 0")
         if after < 0:
             raise ValueError(f"after={after}: write the number of the last part that you have, or 0")
@@ -652,12 +623,7 @@ class Job:
                     has_attempt_ended = pushed.ended and pushed.first + len(pushed.parts) == after + 1
 
     def _as_reader(self, client: JobClient, read: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        """Wrap ``read()`` so that the runtime knows that the caller is waiting for this job.
-
-        ``read`` is a function that waits for this job's next streamed parts. If the caller is a handler, the handler
-        frees its concurrency slot during the wait. If the caller is a job, that job is also marked as waiting for this
-        job.
-        """
+        """Await ``read()`` as a wait for this job, which frees a handler's slot and marks a calling job as waiting."""
         steps = current_steps()
         return self._as_child(client, read) if steps is None else self._read_in_job(client, steps, read)
 
@@ -721,10 +687,7 @@ class Job:
         return report
 
     def _as_child(self, client: JobClient, wait: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        """Return an awaitable for ``wait()``, a function that waits for this job.
-
-        If the caller is a handler, it frees its concurrency slot meanwhile, since this job may need that slot to start.
-        """
+        """Await ``wait()``, freeing a calling handler's slot meanwhile, since this job may need it to start."""
         return wait() if running_handler() is None else self._wait_in_handler(client, wait)
 
     async def _wait_in_handler(self, client: JobClient, wait: Callable[[], Awaitable[T]]) -> T:
@@ -769,12 +732,7 @@ async def list_jobs(
     prefix: bool,
     first_page: int = FIRST_LISTED,
 ) -> AsyncIterator[Job]:
-    """Yield handles to an agent's jobs, newest first. Implements ``ZmqAgentRuntime.jobs``.
-
-    ``state`` filters the jobs by state. ``after`` is the ``Job.cursor`` of the last job already seen. If ``prefix`` is
-    True, the listing covers all agents of the type whose keys start with this agent's key. ``first_page`` is the
-    number of jobs that the first request reads.
-    """
+    """Implement ``ZmqAgentRuntime.jobs``. The first request reads ``first_page`` jobs."""
     key = check_text("the agent id", agent_key(agent))
     request = JobsRequest(key, first_page, _states_of(state), None if after is None else _rank_of(after), prefix)
     client = await connect()
@@ -799,7 +757,7 @@ def _from_step_of(given: object) -> FromStep:
 
 def _states_of(state: Any) -> tuple[JobState, ...] | None:
     states = tuple(state) if isinstance(state, (tuple, list, set, frozenset)) else (state,)
-    if state is not None and not all(one in get_args(JobState) for one in states):
+    if state is not None and not all(name in get_args(JobState) for name in states):
         raise ValueError(f"state={state!r:.80}: write one or several of {', '.join(get_args(JobState))}")
     return None if state is None else states
 

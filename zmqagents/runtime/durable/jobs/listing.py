@@ -101,10 +101,7 @@ class JobFinder:
         return heapq.nlargest(count, found, key=rank_of)
 
     async def _unfinished(self, request: JobsRequest) -> list[DurableMessage] | None:
-        """Return the agent's unfinished jobs that match the request, using the scheduler's cache of their keys.
-
-        Return None if this process is not the agent's home, the cache is incomplete, or the jobs exceed one page.
-        """
+        """Return the matching unfinished jobs from the home's cache, or None if it can't serve them in one page."""
         scheduler, agent = self._scheduler, request.agent
         if not scheduler.is_home(agent):
             return None
@@ -116,10 +113,7 @@ class JobFinder:
         return request.select([*filter(None, known.values()), *stored])
 
     async def _from_index(self, request: JobsRequest, count: int) -> list[DurableMessage] | None:
-        """Return the newest jobs that match the request, using the agent's index of jobs by submission time.
-
-        Return None if the index is incomplete, or if so few jobs match that scanning all headers is faster.
-        """
+        """Return the newest matching jobs from the index, or None if it is incomplete or a scan would be faster."""
         unindexed_until_us = await self._unindexed_until_ms() * 1_000
         prefix = POSITION.of(request.agent)
         after = "" if request.before is None else position_of(request.agent, request.before[0], "")
@@ -146,26 +140,19 @@ class JobFinder:
         return None
 
     async def _unindexed_until_ms(self) -> int:
-        """Return the Unix time in milliseconds after which all submitted jobs are in the index.
-
-        Return ``MAX_NUMBER`` if even new jobs may be missing from the index.
-        """
+        """Return the time after which all submitted jobs are indexed; ``MAX_NUMBER`` if even new ones may not be."""
         store, view = self._records.store, self._view
         if not isinstance(store, GroupCommit):
             return MAX_NUMBER
         is_upgraded = not any(
-            view.lacks_replay(one.node_id) and not view.lacks_jobs(one.node_id) for one in view.members()
+            view.lacks_replay(member.node_id) and not view.lacks_jobs(member.node_id) for member in view.members()
         )
         until_ms = await store.unindexed_until_ms(view.node.record.cluster, is_upgraded=is_upgraded)
         self._has_seen_upgrade = until_ms < MAX_NUMBER or not self._records.has_index
         return until_ms
 
     def on_submission(self) -> None:
-        """Start a background check of whether every member's release supports the job index.
-
-        Call this on every job submission. Does nothing if a check has already succeeded, or if the cluster's membership
-        is unchanged since the last check.
-        """
+        """Start checking whether all members maintain the index, once per membership change until they do."""
         # Listings can use the index only for jobs submitted after a successful check. So check soon after a rolling
         # upgrade, rather than at the first listing.
         if not self._has_seen_upgrade and self._members_version != self._view.members_version:
@@ -181,11 +168,7 @@ class JobFinder:
         return await self._queued(request) if jobs is None else request.select(jobs)
 
     async def _queued(self, request: JobsRequest) -> list[DurableMessage] | None:
-        """Find the unfinished jobs that match the request by reading the agent type's stored queues.
-
-        ``request.agent`` is treated as a prefix of agent ids. Returns None if the queues are too long to read. Also
-        returns None if a matching agent has a backlog, since a backlog is stored in a separate queue.
-        """
+        """Find a prefix's unfinished jobs in the type's queues. Return None for long queues or a matching backlog."""
         store = self._records.store
         agent_type = agent_type_of(request.agent)
         read_markers = partial(store.list_records, MARKER.prefix + request.agent, "", 1)
@@ -201,10 +184,7 @@ class JobFinder:
         return request.select(messages_in(list(records.values())))
 
     async def _search(self, request: JobsRequest, count: int) -> list[DurableMessage]:
-        """Find the newest jobs that match the request by scanning all job headers of the requested agents.
-
-        The returned list is unsorted. It contains the newest ``count`` matches, and possibly some older matches too.
-        """
+        """Scan all the agents' job headers, and return at least the newest ``count`` matches, unsorted."""
         found: list[DurableMessage] = []
         start = MESSAGE.of_agents(request.agent) if request.prefix else key_of(request.agent, Kind.JOB, "")
         async for page in self._records.with_prefix(start):

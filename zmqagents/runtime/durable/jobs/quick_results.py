@@ -23,10 +23,7 @@ from zmqagents.runtime.operations.requests import Responder
 
 T = TypeVar("T")
 _Held: TypeAlias = dict[Responder[Any], Watcher]
-"""The job submissions whose responses are being delayed.
-
-Each key is the responder of one submission. Its value is the watcher that waits for the submitted job's result.
-"""
+"""The watcher of each submission whose response is being delayed."""
 
 HOLD_S = 0.25  # the job is stored, so its submitter must not wait for a store that has stalled since
 MIN_TIMEOUT_S = 10 * HOLD_S  # a submission that has less time is not held
@@ -35,10 +32,7 @@ MIN_PAYLOAD_BYTES = 256 << 10  # under a lower limit, the report might not fit, 
 
 
 class HeldResponses(Generic[T]):
-    """Briefly delays the response to a job submission, in order to include the job's result.
-
-    The callback ``report_of`` builds the response for a job that has succeeded.
-    """
+    """Briefly delays the response to a job submission, in order to include the job's result."""
 
     def __init__(self, watchers: Watchers, report_of: Callable[[DurableMessage], T]) -> None:
         self._watchers = watchers
@@ -48,11 +42,7 @@ class HeldResponses(Generic[T]):
         self._inserted: list[tuple[Insertion, Responder[T | None]]] = []
 
     def add(self, insertion: Insertion, responder: Responder[T | None]) -> None:
-        """Arrange the response to a job submission, once the job is stored.
-
-        If the job's handler returns immediately, the response waits up to ``HOLD_S`` seconds for the committed result.
-        Otherwise ``responder`` sends None, which acknowledges the submission without a result.
-        """
+        """Respond to a stored job's submission, waiting up to ``HOLD_S`` for its result if the job is quick."""
         if not self._inserted:  # the attempts resume in this iteration of the event loop
             self._loop.call_soon(self._hold_quick_jobs, context=self._context)
         self._inserted.append((insertion, responder))
@@ -87,8 +77,7 @@ def _has_small_result(job: DurableMessage) -> bool:
 class LatestSubmission(Generic[T]):
     """Remembers the last job that this process submitted, and any result that came with the response.
 
-    Both are forgotten in the next iteration of the event loop. A longer-lived cache could return the result of a job
-    that has been deleted.
+    Both last for one loop iteration, since a longer-lived cache could return a deleted job's result.
     """
 
     def __init__(self) -> None:
@@ -99,18 +88,11 @@ class LatestSubmission(Generic[T]):
         self._awaited_type = ""
 
     def wants_result(self, agent: AgentKey) -> bool:
-        """Predict whether the caller will immediately await the result of a job that it submits to this agent.
-
-        Returns True if the previous job went to the same agent type and its result was awaited immediately.
-        """
+        """Predict that the result is awaited at once, if that of the previous job was and it went to the same type."""
         return agent_type_of(agent) == self._awaited_type
 
     def accepted(self, agent: AgentKey, job_id: str, report: T | None) -> None:
-        """Remember a job whose submission has just been accepted.
-
-        ``report`` holds the job's result, or is None if the response had no result. The job and the report are
-        forgotten in the next iteration of the event loop.
-        """
+        """Remember a submitted job and its result, if any, until the next loop iteration."""
         if self._job is None:
             self._loop.call_soon(self._expire, context=self._context)
         self._job = agent, job_id
@@ -118,10 +100,7 @@ class LatestSubmission(Generic[T]):
         self._awaited_type = ""
 
     def result_of(self, agent: AgentKey, job_id: str) -> T | None:
-        """Return the job's result if it came with the response to the latest submission, and otherwise None.
-
-        As a side effect, a call for the latest submitted job makes ``wants_result`` return True for that agent type.
-        """
+        """Return the job's result if it came with the latest submission, and note that it was awaited at once."""
         if self._job != (agent, job_id):
             return None
         self._awaited_type = agent_type_of(agent)

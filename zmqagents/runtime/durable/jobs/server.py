@@ -98,10 +98,7 @@ class InboxRequest(Struct):
 
 
 class InboxPage(Struct):
-    """One page of open approval requests.
-
-    ``next`` is the cursor of the next page. On the last page, ``next`` is None.
-    """
+    """One page of open approval requests, with the cursor of the next page, if any."""
 
     requests: list[OpenRequest]
     next: str | None
@@ -161,10 +158,7 @@ class Submission(Struct, omit_defaults=True):
     attempt_timeout_ms: int = 0
     parent: JobReference | None = None
     rescan: bool = False
-    """Whether the receiving host must reread the agent type's queue from the store.
-
-    The submitter sets this flag if that host may not know of the submitter's earlier jobs.
-    """
+    """Whether the home must reread the type's queue, since it may not know the submitter's earlier jobs."""
     wants_result: bool = False
     """Whether the response should carry the job's result if the job finishes at once.
 
@@ -180,23 +174,16 @@ class JobRequest(Struct, omit_defaults=True):
     wait: bool = False
     """Whether to long-poll for the job's outcome, and include the outcome in the response."""
     nested: bool = False
-    """Whether the request comes from a handler that is waiting for the job.
-
-    If True, the scheduler gives the awaited job priority.
-    """
+    """Whether a handler is waiting for the job, which gives the job priority."""
     seen: int | None = None
-    """The version of the job's record that the caller last saw.
-
-    Only readers of streamed parts set this field. If ``wait`` is also set, the server responds as soon as the version
-    differs or the job is dispatched to a host.
-    """
+    """The record version that a reader of parts last saw. A wait ends when it changes, or the job is dispatched."""
     rerun: tuple[str, ...] = ()
     """The names of the failed steps that RESUME_JOB should run again."""
     from_step: FromStep | None = None
     """The step from which RETRY_JOB should redo the job."""
     force: bool = False
     planned_ms: int = 0
-    """With ``from_step``, the job's ``planned_ms`` as the caller last saw it. A resent request then changes nothing."""
+    """The job's ``planned_ms`` as the caller last saw it, so that a resent ``from_step`` request changes nothing."""
 
     @property
     def key(self) -> str:
@@ -216,10 +203,7 @@ class JobReport(Struct, omit_defaults=True):
     result: Payload | None = None
     exception: tuple[str, str, bytes] | None = None
     host: NodeId = b""
-    """The process that the scheduler has asked to run the job.
-
-    This field is set only if the request came from a reader of streamed parts (see ``JobRequest.seen``).
-    """
+    """The process that was asked to run the job; set only for a reader of parts."""
 
 
 SUBMIT_JOB = OperationSpec[Submission, JobReport | None](
@@ -260,7 +244,7 @@ class JobServer:
         self._finder = JobFinder(scheduler)
 
     def handlers(self) -> list[Handler]:
-        """Return this server's request handlers, one for each operation, such as SUBMIT_JOB."""
+        """Return this server's request handlers."""
         return [
             SUBMIT_JOB.started_by(self._submit),
             JOB_STATUS.started_by(self._status),
@@ -297,11 +281,7 @@ class JobServer:
         await SUBMIT_JOB.started_by(self._insert).perform(given)
 
     async def _check_expected(self, given: Submission, unreadable: SerializationError) -> None:
-        """Reject a submitted job that this process can't decode, unless another host expects the job.
-
-        The job is expected if its message class has a handler on another current or recent host, but not in this
-        process. Otherwise this method raises ``unreadable``, the error from decoding the message.
-        """
+        """Raise ``unreadable``, unless only another current or recent host has a handler for the message."""
         announcements = self._announcements
         agent, type_name = given.agent, given.body.message[0]
         if not (announcements.is_unhandled(agent, type_name) and await announcements.is_expected(agent, type_name)):
@@ -342,10 +322,7 @@ class JobServer:
             responder.respond(None)
 
     async def _announce(self, given: Submission, insertion: Insertion) -> None:
-        """Tell the scheduler about a submitted job, whether the job is new or was already stored.
-
-        Raises JobConflictError if a job with the same id but a different message exists.
-        """
+        """Announce a new or already stored job. Raises JobConflictError if its id has another message."""
         job = insertion.job
         stored = job if insertion.is_applied else await self._records.get(job.key)
         if stored is None:
@@ -386,11 +363,7 @@ class JobServer:
             responder.defer(partial(self._wait if request.wait else self._read_report, request))
 
     def _changed(self, request: JobRequest, responder: Responder[JobReport], job: DurableMessage | None) -> None:
-        """Respond to a status request with the job's latest status.
-
-        This is also the callback for a request that waits for the job to change. ``job`` is the scheduler's in-memory
-        copy of the job. If that copy is None or lacks a requested result, the job is read from the store.
-        """
+        """Respond with the in-memory ``job``, or from the store if that is None or lacks the requested result."""
         if job is None or (request.wants_outcome and job.body is None):
             responder.defer(partial(self._read_report, request))
             return
@@ -438,10 +411,9 @@ class JobServer:
         return job.status == "cancelled"
 
     async def _interrupt(self, job: DurableMessage) -> None:
-        """Ask the process that is running the job, if any, to cancel the job's handler.
+        """Ask a running job's process to cancel its handler, or leave a notice if it doesn't respond.
 
-        If that process doesn't respond, this method leaves a notice for it in the store. The handler may therefore
-        still be running on return. To keep the handler from committing, change or delete the job's record.
+        The handler may still be running afterwards. Change or delete the record to keep it from committing.
         """
         if not job.is_running:
             return
@@ -498,11 +470,7 @@ class JobServer:
             await (self._scheduler.announce(job) if job.is_idle else self._wake(job))
 
     async def _wake(self, job: DurableMessage) -> None:
-        """Wake a job that has a new signal.
-
-        For a running job, this notifies the process that runs the job. For a queued job that has steps or was
-        suspended, this notifies the scheduler.
-        """
+        """Tell a job's process or its scheduler that the job has a new signal."""
         if job.is_running:
             # A wait also polls, in case this is lost.
             await self._operations.try_ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
@@ -524,7 +492,7 @@ class JobServer:
             for entry, result in history.entries
             if entry.kind == "step" and entry.outcome == "done" and not entry.released and result is not None
         ]
-        steps.sort(key=lambda one: one.ended_ms)  # so that steps which finish between two requests come last
+        steps.sort(key=lambda step: step.ended_ms)  # so that steps which finish between two requests come last
         return self._fitting(steps[request.skip :], MAX_LISTED)
 
     async def journal_of(self, agent: AgentKey, job_id: str) -> StoredJournal:
@@ -541,10 +509,7 @@ class JobServer:
         return self._fitting(sorted(keys)[request.skip :], MAX_LISTED)
 
     async def _is_submitting(self, job: DurableMessage) -> bool:
-        """Return whether a cancelled job may still be submitting a child job.
-
-        A submission can outlast the cancellation, for example if the child's home is slow to respond.
-        """
+        """Return whether a cancelled job may still be submitting a child, as when the child's home is slow."""
         if not await lacks_a_child(self._records.store, job):
             return False
         response = await self._operations.try_ask(job.runner, IS_SUBMITTING, job.key, timeout_s=NOTIFY_S)
@@ -581,8 +546,5 @@ def refuse_jobs(instance_id: str) -> list[Handler]:
 
 
 def _is_resubmitted(first: JobReference | None, parent: JobReference | None) -> bool:
-    """Return whether a child job is being submitted again by a later attempt of the same parent job.
-
-    ``first`` is the parent attempt that stored the child, and ``parent`` is the attempt that is submitting now.
-    """
+    """Return whether ``parent`` is a later attempt of the job that ``first`` submitted a child."""
     return first is not None and parent is not None and first.matches(parent) and first.starts < parent.starts

@@ -195,10 +195,7 @@ async def wait_for_signal(
 
 
 def _asked(group: str, name: str, text: str, arguments: Any) -> ApprovalAsked:
-    """Build the request that asks ``group`` for approval, from the arguments of ``wait_for_signal``.
-
-    Raises UnsupportedError if a host is too old to check who approves.
-    """
+    """Build the approval request of a ``wait_for_signal``. Raises UnsupportedError if a host is too old for it."""
     validation.check("text", text, str, "a string; pass data as arguments=")
     attempt, handler = current_attempt.get(), running_handler()
     shown = given = to_json(arguments)
@@ -289,7 +286,7 @@ async def patched(name: str, *, replaces: Collection[str] = ()) -> bool:
     """
     check_name(name)
     given = cast("object", replaces)
-    if isinstance(given, str) or not isinstance(given, Collection) or not all(isinstance(one, str) for one in given):
+    if isinstance(given, str) or not isinstance(given, Collection) or not all(isinstance(item, str) for item in given):
         raise validation.wrong("replaces", replaces, "a list of step names, such as ['charge']")
     steps = current_steps()
     return steps is None or decide_patch(steps, name, replaces)
@@ -312,8 +309,7 @@ def is_replaying() -> bool:
 def deadline_after(timeout_s: float | None) -> Callable[[int], int]:
     """Return a function that computes a wait's deadline from its start time, both in milliseconds.
 
-    The returned function validates ``timeout_s``. A replay that finds a stored deadline doesn't call the function,
-    and so skips the validation.
+    Only that function validates ``timeout_s``, so a replay with a stored deadline skips the validation.
     """
     return (lambda _: NEVER_MS) if timeout_s is None else partial(_deadline_after, "timeout_s", timeout_s)
 

@@ -45,20 +45,12 @@ class JobTally:
         self._backfiller = Backfiller(view, store, tasks)
 
     async def unfinished(self, scope: str) -> list[DurableMessage] | None:
-        """Return a user's unfinished jobs, according to the per-user index.
-
-        ``scope`` is the id prefix of the user's agents. The index is cleaned up lazily, so the list may also include a
-        few finished jobs. Returns None if the index is incomplete or doesn't cover ``scope``.
-        """
+        """Return a user's unfinished jobs, and perhaps a few finished ones, or None if the index can't tell."""
         epoch = await self._epoch(scope)
         return None if epoch is None else await self._tallied(scope, epoch)
 
     async def size_bytes(self, scope: str, *, is_exact: bool) -> int | None:
-        """Return the total size of a user's stored jobs.
-
-        ``scope`` is the id prefix of the user's agents. With ``is_exact=False``, the result may be an upper bound,
-        which is cheaper to compute. Returns None if the per-user index is incomplete or doesn't cover ``scope``.
-        """
+        """Return the size of a user's stored jobs, or a cheaper upper bound, or None if the index can't tell."""
         epoch = await self._epoch(scope)
         if epoch is None:
             return None
@@ -70,30 +62,22 @@ class JobTally:
         return await self._recount(scope, total)
 
     async def _epoch(self, scope: str) -> str | None:
-        """Return the id of the per-user job index's current generation.
-
-        A new generation begins whenever the index has to be rebuilt. Returns None if the index is incomplete. Also
-        returns None if ``scope`` is not the id prefix of one user's agents.
-        """
+        """Return the index's epoch, or None if it is incomplete or ``scope`` is not one user's prefix."""
         if user_scope_of(scope) != scope:
             return None
         agent_type = agent_type_of(scope)
         return await self._backfiller.complete_epoch(_INDEX + agent_type, [partial(self._backfill, agent_type)])
 
     async def _tallied(self, scope: str, epoch: str) -> list[DurableMessage]:
-        """Return the jobs that the per-user index lists for one user.
-
-        ``scope`` is the id prefix of the user's agents. ``epoch`` is the index's current generation.
-
-        If at least ``MIN_FINISHED`` of the jobs have finished, this method removes the finished jobs from the index.
-        Their sizes are added to the user's stored total. Removed jobs are not returned.
-        """
+        """Return a user's tallied jobs, moving the finished ones into the total once there are ``MIN_FINISHED``."""
         remaining: list[DurableMessage] = []
         async for page in by_prefix(self._store.list_records, TALLY.of_agents(scope), ends_at_short_page=True):
             jobs = await self._records.headers([job_key_of_tally(tally.key) for tally in page])
             pending = {job.key: job for job in jobs if job.is_pending}
             # A retry rewrites its job's tally, and so makes this deletion fail.
-            deletions = [Write(one.key, one.version, None) for one in page if job_key_of_tally(one.key) not in pending]
+            deletions = [
+                Write(tally.key, tally.version, None) for tally in page if job_key_of_tally(tally.key) not in pending
+            ]
             if len(deletions) >= MIN_FINISHED:
                 total = await Total.read(self._store, _INDEX, epoch, scope)
                 if await total.add(self._store, sum(job.size_bytes for job in jobs if not job.is_pending), deletions):
@@ -102,13 +86,9 @@ class JobTally:
         return remaining
 
     async def _recount(self, scope: str, total: Total) -> int:
-        """Compute the exact size of a user's jobs, in bytes, by reading all their headers.
-
-        ``scope`` is the id prefix of the user's agents. ``total`` is the user's running total, as read from the store.
-        This method also corrects the stored total, unless another writer has changed it since that read.
-        """
+        """Return the exact size of a user's jobs from all their headers, and try to correct the stored ``total``."""
         tallies = {
-            one.key async for page in by_prefix(self._store.list_records, TALLY.of_agents(scope)) for one in page
+            tally.key async for page in by_prefix(self._store.list_records, TALLY.of_agents(scope)) for tally in page
         }
         size_bytes = untallied_bytes = 0
         async for page in self._records.with_prefix(MESSAGE.of_agents(scope)):
@@ -121,10 +101,7 @@ class JobTally:
         return size_bytes
 
     async def _backfill(self, agent_type: str, after: Position) -> Position | None:
-        """Add one page of an agent type's unfinished jobs to the per-user index.
-
-        The page starts after the cursor ``after``. Returns the cursor for the next page, or None after the last page.
-        """
+        """Index one page of a type's unfinished jobs, and return the next cursor, or None after the last page."""
         # Scan by key, because jobs may move within their queues.
         page = await self._store.list_records(MESSAGE.of_agents(f"{agent_type}/"), after[1], PAGE)
         writes = [write for message in messages_in(page) if message.is_pending for write in tally_writes(message)]

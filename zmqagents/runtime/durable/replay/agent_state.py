@@ -38,27 +38,17 @@ MAX_KEYS = 4  # that a warning names
 
 
 class _Snapshots:
-    """Takes snapshots of an agent's state during one attempt, reusing the last encoding if nothing has changed.
-
-    Most steps leave the state alone, and comparing it is much cheaper than encoding it.
-    """
+    """Takes snapshots of an agent's state, reusing the last encoding if it is unchanged, which is much cheaper."""
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
         self._encoded: bytes | None = None
         self._decoded: dict[str, Any] | None = None
         self.is_observable = True
-        """Whether snapshots of the agent's state can be taken.
-
-        Becomes False once the agent's ``save_state`` raises or has to wait. Either can happen while a handler is
-        running.
-        """
+        """Whether snapshots are possible: False once ``save_state`` has raised or had to wait."""
 
     def take(self) -> bytes | None:
-        """Return an encoded snapshot of the agent's state.
-
-        Returns None if the agent's ``save_state`` raises or has to wait. All later calls then return None too.
-        """
+        """Return the agent's encoded state, or None unless it ``is_observable``."""
         if not self.is_observable:
             return None
         with suppress(Exception):  # comparing arrays has no truth value
@@ -74,10 +64,9 @@ class _Snapshots:
 
 
 class ChangeWatch:
-    """Compares snapshots of an agent's state to find out which keys the watched code changes.
+    """Finds which keys of an agent's state a step or a replaying handler changes.
 
-    The watched code is a step or a replaying handler. The callback ``is_undisturbed`` must return False if another
-    asyncio task of the same job may have changed the state too.
+    ``is_undisturbed`` must return False if another task of the job may have changed the state too.
     """
 
     def __init__(self, activation: Activation, snapshots: _Snapshots, is_undisturbed: Callable[[], bool]) -> None:
@@ -89,27 +78,18 @@ class ChangeWatch:
         self._resumptions = 0
         self._is_running = False
         self._changes: dict[Any, tuple[bytes | None, bytes | None]] = {}
-        """Maps each state key that the watched code has changed to (original value, latest value).
-
-        The values are encoded. None means that the key was absent.
-        """
+        """The encoded (original, latest) values of each changed key; None if the key was absent."""
 
     @property
     def is_alone(self) -> bool:
-        """Whether the watched code has had the agent's state to itself since the last snapshot.
-
-        False if another handler, or another task of the same job, may have changed the state.
-        """
+        """Whether the watched code has had the agent's state to itself since the last snapshot."""
         is_only_handler = self._solitude is not None and self._solitude == self._activation.solitude
         return is_only_handler and self._is_undisturbed()
 
     def begin_resumption(self) -> EndStep:
-        """Start attributing state changes to the watched coroutine, which is about to resume.
+        """Attribute changes to the resuming coroutine, and return the callback to call when it next yields.
 
-        Returns a callback that ends the attribution. Call the callback when the coroutine next yields to the event
-        loop.
-
-        Snapshots are costly, so only the first ``MAX_RESUMPTIONS`` calls have an effect. Later calls return None.
+        Snapshots are costly, so this returns None after ``MAX_RESUMPTIONS`` calls.
         """
         if self._resumptions >= MAX_RESUMPTIONS:
             return None
@@ -125,10 +105,7 @@ class ChangeWatch:
         self._is_running = False
 
     def compare(self) -> None:
-        """Take a new snapshot, and remember which state keys differ from the previous snapshot.
-
-        The differences are ignored if another handler or task may have caused them.
-        """
+        """Take a snapshot and note the changed keys, unless other code may have changed them."""
         before, is_own = self._last, self._is_running or self.is_alone
         self.skip()
         # A difference that another handler may have made is dropped, so that it can't cause a false warning.
@@ -165,10 +142,7 @@ def _set_at_next_yield() -> asyncio.Event:
 
 
 class AgentState:
-    """Tracks and commits the changes that one job attempt makes to a persisted agent's state.
-
-    Create this object just before the job's handler runs.
-    """
+    """Tracks and commits the changes that one job attempt makes to a persisted agent's state."""
 
     def __init__(
         self, states: StateManager, activation: Activation, *, is_exclusive: bool, is_interleaved: bool
@@ -178,11 +152,7 @@ class AgentState:
         self._snapshots = _Snapshots(activation.agent)
         self.is_exclusive = is_exclusive
         self.may_commit = not is_interleaved
-        """Whether steps may commit the agent's state.
-
-        False if the job runs while another handler holds the agent's lock. A commit would then include the other
-        handler's unfinished changes.
-        """
+        """Whether steps may commit. They may not while another handler holds the lock, and has unfinished changes."""
         self._watches: list[ChangeWatch] = []
         self.replay_watch: ChangeWatch | None = None
         self._base = activation.digest
@@ -198,47 +168,30 @@ class AgentState:
     # -- changes ---------------------------------------------------------------------------------------------------
 
     def may_have_changed(self) -> bool:
-        """Return whether the agent's state may have changed.
-
-        Returns True if the state differs from the baseline. Also returns True if the state can't be read. The baseline
-        is the committed state at the handler's start, plus the changes of its ``commit=True`` steps.
-        """
+        """Return whether the state is unreadable, or has changed other than through ``commit=True`` steps."""
         state = self._snapshots.take()
         return state is None or hash(state) != self._base
 
     def is_unchanged(self) -> bool:
-        """Return whether the agent's state is known to equal its committed state.
-
-        If True, neither a rollback nor a commit would have any effect.
-        """
+        """Return whether the agent's state is known to equal its committed state."""
         others = self._activation.other_changes if self.is_exclusive else None
         if others is None or others.base is None:
             return not self.may_have_changed()
         return others.state is None and self._snapshots.take() == others.base
 
     def has_changed(self) -> bool:
-        """Return whether the job's handler is known to have changed the agent's state.
-
-        Returns False if another handler could have made the change. Call this after the job's handler has ended.
-        """
+        """Return whether the ended handler, rather than another one, is known to have changed the state."""
         was_alone = self._solitude is not None and self._solitude == self._activation.handlers_begun
         return was_alone and self.may_have_changed() and self._snapshots.is_observable
 
     def mark(self) -> None:
-        """Take a snapshot of the agent's state as the baseline for ``changes_since_mark``.
-
-        Does nothing if the job's handler holds the agent's lock.
-        """
+        """Take the baseline for ``changes_since_mark``, unless the handler holds the agent's lock."""
         # The changes of a handler that holds the lock are rolled back before a replay, so they can't be repeated.
         if not self.is_exclusive:
             self._mark = _Mark(self._snapshots.take(), self._activation.solitude, _set_at_next_yield())
 
     def changes_since_mark(self) -> str:
-        """Return the state keys that the handler has changed since the call to ``mark``.
-
-        The keys are separated by commas. The string is empty if another handler may have run in the meantime. Call this
-        as soon as the handler has ended.
-        """
+        """Return the comma-separated keys that the handler has changed since ``mark``. Call this as it ends."""
         mark, self._mark = self._mark, None
         # If another handler may have run since the mark, the changes can't be attributed to this one.
         if mark is None or (mark.has_yielded.is_set() and mark.solitude != self._activation.handlers_begun):
@@ -248,11 +201,7 @@ class AgentState:
 
     @contextmanager
     def still_running(self) -> Iterator[None]:
-        """Count the job's handler as still running during the ``with`` block.
-
-        Use this when the handler has ended but some of its steps are unfinished. Otherwise the state changes of those
-        steps could be attributed to another handler of the agent.
-        """
+        """Count an ended handler as running, so that its unfinished steps' changes aren't attributed to another."""
         self._activation.handlers_running += 1
         try:
             yield
@@ -260,26 +209,17 @@ class AgentState:
             self._activation.handlers_running -= 1
 
     def watch_replay(self, handler: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        """Start tracking the changes that a replaying handler makes to the agent's state.
-
-        Returns a wrapper, which the caller must await in place of ``handler``. Call ``end_replay`` to stop tracking.
-        """
+        """Wrap a replaying handler to track its state changes until ``end_replay``."""
         watch = self.replay_watch = self.begin_watch(lambda: True)
         return Stepwise(handler, watch.begin_resumption)
 
     def end_replay(self) -> str:
-        """Stop the tracking that ``watch_replay`` started, once the replay has caught up with the journal.
-
-        Returns the keys of the agent's state that the handler changed during the replay, separated by commas.
-        """
+        """Stop watching the replay, and return the comma-separated state keys that it changed."""
         watch, self.replay_watch = self.replay_watch, None
         return "" if watch is None else self.end_watch(watch)
 
     def begin_watch(self, is_undisturbed: Callable[[], bool]) -> ChangeWatch:
-        """Start tracking changes to the agent's state, and return a watch to pass to ``end_watch``.
-
-        The callback ``is_undisturbed`` must return False if another asyncio task of the job may have changed the state.
-        """
+        """Start tracking changes to the agent's state, and return a watch to pass to ``end_watch``."""
         self._watches.append(ChangeWatch(self._activation, self._snapshots, is_undisturbed))
         return self._watches[-1]
 
@@ -291,11 +231,7 @@ class AgentState:
     # -- steps that commit -----------------------------------------------------------------------------------------
 
     async def uncommitted_keys(self) -> list[str]:
-        """Return the keys of the agent's state that this handler has changed and not yet committed.
-
-        The list is empty unless the handler holds the agent's lock. Waits first for any save in progress. Raises
-        StateError if the current or the committed state can't be read.
-        """
+        """Return the state keys with uncommitted changes, if this handler holds the lock. Raises StateError."""
         activation = self._activation
         await self._until_no_snapshot()
         others = activation.other_changes
@@ -318,11 +254,7 @@ class AgentState:
             await self._states.wait_for_snapshot(self._activation)
 
     async def without_snapshots(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Run ``work``, and block all commits of the agent's state until ``work`` ends.
-
-        Returns the result of ``work``. This is used after a job's handler returns: the handler's changes must not be
-        committed until the job is known to succeed.
-        """
+        """Run ``work`` with commits blocked, so that a handler's changes wait until its job is known to succeed."""
         await self._until_no_snapshot()
         with self._states.snapshots_held(self._activation):
             return await work()
@@ -334,13 +266,10 @@ class AgentState:
             raise StateError(f"save_state() of {self._activation.key} failed: {error!r}") from error
 
     async def change(self, function: Callable[[], Any], encode: Callable[[Any], T]) -> tuple[Any, T, bytes]:
-        """Call ``function`` to change the agent's state in memory.
+        """Call ``function`` to change the state, and return (its result, ``encode(result)``, the encoded state).
 
-        Returns (the function's result, ``encode(result)``, the encoded new state). The caller must pass the new state
-        to ``commit`` before yielding to the event loop.
-
-        If the function raises, the previous state is restored. The same happens if the result or the new state is
-        unserializable or too large.
+        Pass the state to ``commit`` before yielding to the event loop. The old state is restored if the function
+        raises, or if its result or the new state can't be stored.
         """
         activation = self._activation
         solitude, has_waited = activation.solitude, _set_at_next_yield()
@@ -383,19 +312,13 @@ class AgentState:
             raise
 
     async def commit_change(self, function: Callable[[], None]) -> None:
-        """Call ``function`` to change the agent's state, and commit the new state.
-
-        Nothing is added to the job's journal. Raises StateError if the commit fails.
-        """
+        """Change the state with ``function`` and commit it, without a journal entry. Raises StateError."""
         await self._until_no_snapshot()
         _, _, state = await self.change(function, lambda _: None)
         await self.commit(state, ())
 
     def commit(self, state: bytes, writes: Sequence[Write]) -> asyncio.Future[None]:
-        """Start storing the agent's state and ``writes`` in one transaction.
-
-        If the transaction fails, the agent is deactivated and the returned future raises StateError.
-        """
+        """Start storing the state and ``writes`` atomically. A failure deactivates the agent and raises StateError."""
         return self._states.commit_state(self._activation, state, writes)
 
 

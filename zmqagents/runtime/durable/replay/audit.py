@@ -25,8 +25,7 @@ T = TypeVar("T")
 class ReplayAudit:
     """Checks one attempt for signs of a wrong replay, such as skipped steps or lost state changes, and adds warnings.
 
-    Jobs that run conversation turns are exempt from several checks, since they skip steps and change state by design.
-    Conversations have their own checks.
+    Conversation turns skip steps and change state by design, so they have their own checks instead of several here.
     """
 
     def __init__(self, attempt: AttemptView, journal: Journal, control: Control) -> None:
@@ -38,31 +37,19 @@ class ReplayAudit:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the replay has yet to catch up with the earlier attempts.
-
-        True if the handler hasn't received all stored outcomes. Also True if the handler hasn't reached a wait that an
-        earlier attempt left unfinished.
-        """
+        """Whether the replay has yet to reach a stored outcome or an unfinished wait."""
         return self._control.order.is_replaying or self._control.unreached_wait() is not None
 
     # -- the agent's state -----------------------------------------------------------------------------------------
 
     def check_caught_up(self) -> None:
-        """Warn if the handler changed the agent's state during the replay.
-
-        Such a change may have been applied twice. This method does nothing until the replay has caught up with the end
-        of the journal.
-        """
+        """Warn, once the replay has caught up, if it changed the agent's state, and so may have repeated a change."""
         state = self._attempt.state
         if state is not None and state.replay_watch is not None and not self.is_behind and (keys := state.end_replay()):
             self._attempt.warn(WarningKind.REPEATED_CHANGE, keys)
 
     async def watch_step(self, step: Entry, call: Coroutine[Any, Any, T]) -> T:
-        """Run a top-level step, and detect its changes to the agent's state.
-
-        ``call`` is the step's coroutine, and its result is returned. The changed state keys are assigned to
-        ``step.changed``.
-        """
+        """Run a top-level step, and record the state keys that it changes in ``step.changed``."""
         state, order = self._attempt.state, self._control.order
         if state is None or self._attempt.is_turn:
             return await call
@@ -76,11 +63,7 @@ class ReplayAudit:
                 step.changed, self.changing_step = keys, step
 
     def check_not_lost(self, replayed: Entry) -> None:
-        """Warn if a replayed step's change to the agent's state may have been lost.
-
-        The step made the change in an earlier attempt, and doesn't run again. A rollback, a crash or a failed commit
-        may have discarded the change since then.
-        """
+        """Warn if a rollback, a crash or a failed commit may have lost a replayed step's state change."""
         state = self._attempt.state
         if state is not None and (state.is_exclusive or self._journal.job.was_lost_since(replayed.ended_ms)):
             self.warn_of_loss(replayed)
@@ -96,65 +79,54 @@ class ReplayAudit:
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def check_skipped(self, scope: Path, order: Order, identities: Identities) -> None:
-        """Warn if a replay has skipped stored steps, job submissions or sent signals.
-
-        Call this when the handler or a step has returned. ``scope`` is the step's path in the journal, or empty for the
-        handler. ``order`` and ``identities`` tell which of that scope's entries the replay has reached.
-        """
+        """Warn if the step at ``scope``, or else the handler, has returned but skipped stored steps or operations."""
         if (displaced := next(iter(identities.displaced.values()), None)) is not None:
             self._attempt.warn(WarningKind.SHIFTED_ITEMS, label_of(displaced), _site_in(displaced))
         if self._attempt.is_turn or not (scope or self._journal.loaded_count):
             return
         entries = list(self._journal.entries.directly_in(scope))
-        operations = (one for one in entries if one.is_operation and one.arguments and one.outcome != "failed")
-        cut_off = (one for one in entries if one.calls and not one.outcome)  # their calls may have been applied
-        unclaimed = (one for one in (*operations, *cut_off) if not identities.is_claimed(one))
+        operations = (
+            entry for entry in entries if entry.is_operation and entry.arguments and entry.outcome != "failed"
+        )
+        cut_off = (entry for entry in entries if entry.calls and not entry.outcome)  # their calls may have been applied
+        unclaimed = (entry for entry in (*operations, *cut_off) if not identities.is_claimed(entry))
         skipped = [*order.undelivered_steps(), *unclaimed]
-        undone = {one.replaces for one in entries if one.replaces is not None}
-        if repeated := [one for one in skipped if identities.was_passed_over(one)]:
+        undone = {entry.replaces for entry in entries if entry.replaces is not None}
+        if repeated := [entry for entry in skipped if identities.was_passed_over(entry)]:
             self._attempt.warn(WarningKind.PASSED_OVER, label_of(repeated[0]), _site_in(repeated[0]))
-        reported: set[WarningKind] = (
-            set()
-        )  # the first of each kind, or a loop's steps would crowd out all other warnings
+        # Report only the first of each kind, or a loop's steps would crowd out all other warnings.
+        reported: set[WarningKind] = set()
         for entry in skipped:
             # If the entry came after a failure that a retry has since undone, it may have compensated for that.
             followed = {index for index in undone if entry.seen and index <= entry.seen[-1]}
-            doubt = WarningKind.SKIPPED_COMPENSATION if followed else WarningKind.SKIPPED
+            kind = WarningKind.SKIPPED_COMPENSATION if followed else WarningKind.SKIPPED
             # An operator may skip a compensation on purpose, but may not expect another message in place of one.
             is_replaced = entry.is_set_aside and not entry.is_in_except
             is_intended = not followed.isdisjoint(self._journal.job.rerun) and not is_replaced
-            if not is_intended and doubt not in reported:
-                reported.add(doubt)
-                self._attempt.warn(doubt, label_of(entry), _site_in(entry))
+            if not is_intended and kind not in reported:
+                reported.add(kind)
+                self._attempt.warn(kind, label_of(entry), _site_in(entry))
 
     def check_retries(self) -> None:
-        """Warn of failed steps that the job's retries never ran again, because the handler caught their exceptions.
+        """Warn of failed steps that no retry ran again, because the handler caught their exceptions.
 
-        Call this when the job has used up its retries, and its final exception was raised outside any step.
+        Call this when the last attempt has failed outside any step.
         """
-        standing = (one for one in self._journal.entries.within(()) if one.outcome == "failed" and not one.released)
-        names = [repr(rerun_name_of(one)) for one in standing if len(one.path) == 1]
+        standing = (
+            entry for entry in self._journal.entries.within(()) if entry.outcome == "failed" and not entry.released
+        )
+        names = [repr(rerun_name_of(entry)) for entry in standing if len(entry.path) == 1]
         if names and not self._attempt.is_turn:
             self._attempt.warn(WarningKind.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
 
     def check_child_not_rejected(self, scope: Scope, step: Entry, error: BaseException | None) -> None:
-        """Warn if a step keeps failing with the same result from a child job.
-
-        Once a child job has succeeded, every retry of the step reuses the child's result. If the step rejects that
-        result, retrying can't help.
-
-        Call this after the step's last try. ``error`` is the exception of that try, or None if the try succeeded.
-        """
+        """Warn if a step's last try has failed with a reused child's result, which no retry can change."""
         is_retry = step.tries > 0 or step.is_rerun
         if scope.has_reused_child and is_retry and error is not None and unavailable_in(error) is None:
             self._attempt.warn(WarningKind.SAME_CHILD, label_of(step))
 
     def record_call(self, scope: Scope, step: Entry, call: CallInStep, message_class: type) -> None:
-        """Store in the journal that ``step`` has called an agent.
-
-        Only the step's first call with each ``message_class`` is stored. ``scope`` tracks the classes that the step has
-        already sent. If the step runs again and doesn't repeat a stored call, the job gets a warning.
-        """
+        """Journal a step's first agent call with each message class, to warn if a rerun doesn't repeat it."""
         if message_class in scope.called_with or self._attempt.is_turn or not self._control.is_recording:
             return
         scope.called_with.add(message_class)
@@ -162,11 +134,7 @@ class ReplayAudit:
         self._store_calls(step, {call.name: replace(call.round, sent_ms=call.round.sent_ms or self._journal.now_ms())})
 
     def record_stale_calls(self, step: Entry) -> None:
-        """Mark in the journal that rerunning ``step`` would give its agent calls stale responses.
-
-        The called agents would treat the calls as duplicates, and return their stored responses. That is wrong for a
-        step that polls, for example. If a marked step runs again, the job gets a warning.
-        """
+        """Journal that a rerun of the step would get stale responses to its calls, and so needs a warning."""
         if not step.has_stale_calls:
             step.has_stale_calls = True
             self._store_calls(step, {})
@@ -184,10 +152,7 @@ class ReplayAudit:
             journal.write_soon(at_once=True)
 
     def check_calls_repeated(self, scope: Scope, step: Entry) -> None:
-        """Warn if a retried step has succeeded without repeating an agent call that an earlier try made.
-
-        The callee may already have acted on the earlier call.
-        """
+        """Warn if a retried step has succeeded without repeating an earlier call, which may have had its effect."""
         repeated = {call.name for call in scope.calls}
         if any(sent.sent_ms and name not in repeated for name, sent in (step.calls or {}).items()):
             self._attempt.warn(WarningKind.OTHER_CALL, label_of(step))

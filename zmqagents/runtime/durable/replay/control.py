@@ -55,23 +55,13 @@ class DormancyView(Protocol):
     """The interface for suspending a job while its handler stays in memory, implemented by ``Dormancy``."""
 
     def is_possible(self) -> bool:
-        """Return whether the handler may stay in memory while its job is suspended.
-
-        Keeping the handler must be safe, must avoid a costly replay, and must not delay other work.
-        """
+        """Return whether keeping the handler in memory is safe, saves a costly replay, and delays no other work."""
 
     def begin(self) -> None:
-        """Suspend the job, and keep its handler paused in memory.
-
-        If the job wakes soon enough, ``Control.resume`` continues the handler. Otherwise the handler is cancelled.
-        """
+        """Suspend the job, and keep its handler in memory until ``Control.resume`` or its eviction."""
 
     async def end(self) -> DurableMessage | None:
-        """Finish discarding a dormant handler that has been cancelled.
-
-        Waits for any write of the job's record that is in progress, and stores any new warnings. Returns the job's last
-        known record.
-        """
+        """Finish the writes of an evicted handler, and return the job's last known record."""
 
 
 class AttemptView(Protocol):
@@ -83,75 +73,47 @@ class AttemptView(Protocol):
     replays_always: bool
     view: ClusterView
     dormancy: DormancyView | None
-    """The object that can keep the handler in memory while its job is suspended, to save a replay.
-
-    None unless the job's previous attempt ended in a suspension.
-    """
+    """The means of keeping the handler dormant; None unless the previous attempt ended in a suspension."""
     phase: HandlerPhase
 
     def advance(self, event: HandlerEvent) -> None:
         """Move the handler to the phase that follows ``event``."""
 
     def evict_if_dormant(self) -> None:
-        """Cancel the handler if it is dormant, that is, still in memory while its job is suspended."""
+        """Cancel the handler if it is dormant."""
 
     def is_interrupted(self) -> bool:
         """Return whether the attempt has been asked to end at once."""
 
     def suspend(self) -> bool:
-        """Suspend the job by cancelling its handler, and return True.
-
-        Suspending can roll back the job's changes to the agent's state. If that would also undo another handler's
-        changes, this method does nothing and returns False.
-        """
+        """Suspend the job by cancelling its handler. Return False if that would undo another handler's changes."""
 
     def should_hand_over(self) -> bool:
         """Return whether this process is stopping, and another host can continue the job."""
 
     def reason_to_halt(self) -> str | None:
-        """Return the text of a fatal replay warning, or None if the job may continue.
-
-        A job with a fatal warning must stop and become a dead letter.
-        """
+        """Return the text of a warning that makes the job a dead letter, or None if it may continue."""
 
     def can_roll_back_alone(self) -> bool:
         """Return whether the job's state changes can be undone without undoing those of other handlers."""
 
     def interrupt(self, reason: Interruption) -> None:
-        """Cancel the handler in order to end the attempt early.
-
-        ``reason`` decides what happens to the job next. With ``HAND_OVER``, a new attempt continues the job, usually on
-        another host. However, a job with a fatal replay warning becomes a dead letter instead of being handed over.
-        """
+        """End the attempt early by cancelling the handler. ``reason`` decides what happens to the job."""
 
     def abandon(self) -> None:
-        """Stop the handler and give up this attempt, unless the attempt is already interrupted.
-
-        Called when the attempt can no longer write the job's record, or when the job would block this process's
-        shutdown.
-        """
+        """Give up an attempt that can't write its job's record or would block a shutdown, unless it is interrupted."""
 
     def cancel_handler(self) -> None:
         """Cancel the handler's task and cancellation token. The handler may keep running to clean up."""
 
     def report_idle(self) -> None:
-        """Notify the scheduler that the job's handler is blocked in a wait.
+        """Tell the scheduler to reread the job's record, which now says that the handler is waiting."""
 
-        Call this after writing the wait to the job's record, because the scheduler rereads that record.
-        """
-
-    def warn(self, doubt: WarningKind, name: str, site: Site | None = None) -> None:
-        """Add a replay warning to the job.
-
-        ``doubt`` is the kind of warning. ``name`` says what the warning is about, such as a step. ``site`` is the
-        source line to report, by default the application line that led to this call.
-        """
+    def warn(self, kind: WarningKind, name: str, site: Site | None = None) -> None:
+        """Add a warning about ``name``, such as a step, to the job. ``site`` defaults to the application's line."""
 
     def site(self) -> Site | None:
-        """Return the file and line of the application code that led to this call, for use in warnings.
-
-        Falls back to the line at which the handler is waiting, and then to None.
-        """
+        """Return the application line that led to this call, or else the one at which the handler is waiting."""
 
     def timers(self) -> list[Timer]:
         """Return the pending asyncio timers that the handler has set outside steps."""
@@ -175,7 +137,7 @@ class Control:
         self.asking: dict[object, asyncio.Task[Any] | None] = {}
         """The top-level steps and waits in progress, each mapped to the task that awaits it."""
         self.suspended_on: list[Wait] = []
-        self.unasked_patches = {one.path: one for one in journal.entries.directly_in(()) if one.is_patched}
+        self.unasked_patches = {entry.path: entry for entry in journal.entries.directly_in(()) if entry.is_patched}
         """The stored ``patched`` notes with the result True, as long as this attempt has not made their calls."""
         self.wanted_steps: set[str] = set()
         """The names of the steps that the handler was about to run while ``unasked_patches`` had items."""
@@ -191,8 +153,7 @@ class Control:
         self._bystanders: Collection[asyncio.Task[Any]] = ()
         """The handler's background tasks that were not in a step or wait when the job was cancelled.
 
-        These asyncio tasks may be unaware of the cancellation, and must not continue the job's work. Such a task is
-        allowed to begin steps only to clean up, after the task itself has been cancelled.
+        They may be unaware of that, so they may begin steps only to clean up after their own cancellation.
         """
         if journal.job.is_closing:  # senders must not wait for a slow replay
             asyncio.get_running_loop().call_later(MAX_CLOSING_S / 2, self._reopen_mailbox)
@@ -201,10 +162,7 @@ class Control:
 
     @cached_property
     def has_begun_cleanup(self) -> asyncio.Event:
-        """An asyncio event that is set when a cancelled job begins its clean-up.
-
-        Running a step, submitting a job and sending a signal all count as clean-up.
-        """
+        """An event that is set when a cancelled job runs a step, submits a job or sends a signal."""
         return asyncio.Event()
 
     @cached_property
@@ -228,10 +186,7 @@ class Control:
 
     @property
     def is_recording(self) -> bool:
-        """Whether the handler's steps and waits are still written to the journal.
-
-        False once the attempt has ended or been interrupted.
-        """
+        """Whether steps and waits are still journaled: the attempt has neither ended nor been interrupted."""
         return self._attempt.phase not in CLOSED and not self._attempt.is_interrupted()
 
     @property
@@ -245,7 +200,7 @@ class Control:
     def check_running(self) -> None:
         """Raise CancelledError if the attempt has ended, was interrupted or can no longer write its journal.
 
-        This stops code that is still running by then: a handler that caught CancelledError, or a background task.
+        This stops background tasks, and handlers that caught their cancellation.
         """
         if self._journal.is_lost:
             self.on_lost()
@@ -253,10 +208,7 @@ class Control:
             raise asyncio.CancelledError
 
     def on_lost(self) -> None:
-        """Mark the journal as unusable, and abandon the attempt.
-
-        This is called when a read or write of the journal has failed and won't be retried.
-        """
+        """Abandon the attempt, because a journal read or write has failed for good."""
         self._journal.is_lost = True
         if self.phase not in CLOSED:
             self._attempt.abandon()
@@ -264,8 +216,7 @@ class Control:
     def check_may_begin(self, task: asyncio.Task[Any] | None) -> None:
         """Raise CancelledError if ``task`` is no longer allowed to begin a top-level step or wait.
 
-        If the handler has failed, every task is refused. If the job is cancelled, its tasks may still run clean-up
-        steps. In that case, only background tasks that haven't received the cancellation are refused.
+        After the handler has failed, none may. After a cancellation, all but the uncancelled ``_bystanders`` may.
         """
         if self.phase not in CANCEL_DELIVERED:
             may_begin = self.phase not in WINDING_DOWN
@@ -275,14 +226,10 @@ class Control:
             raise asyncio.CancelledError
 
     async def admit(self, *, is_between_steps: bool = False) -> None:
-        """Block the calling task if the job must not begin new work.
+        """Block the calling task until it is cancelled, if the job must not begin new work.
 
-        A blocked task never continues: it waits until it is cancelled. New work is forbidden while the job's
-        cancellation is on its way to the handler, and after a fatal replay warning. While there is a
-        ``replaced_step``, the task is blocked too, but continues if the handler makes the missing ``patched`` call.
-
-        Pass ``is_between_steps=True`` at a point where the job can safely be handed over. The task then also blocks if
-        this process is stopping and another host can continue the job.
+        That applies during a pending cancellation, after a fatal warning, and between steps if the job should be handed
+        over. A ``replaced_step`` blocks only until the missing ``patched`` call is made.
         """
         # This comes first, since code without the patch would also clean up the wrong steps.
         if self.wanted_steps and self.replaced_step:
@@ -313,43 +260,28 @@ class Control:
         self.check_running()
 
     async def force_replay(self) -> None:
-        """End the attempt so that the job is replayed. The ``always_replay`` test mode calls this after each step.
-
-        Does nothing if ending the attempt would interrupt other steps or a cancelled job's clean-up, or roll back
-        another handler's state changes.
-        """
+        """End the attempt for ``always_replay``, unless that would disturb steps, a clean-up or other handlers."""
         is_busy = self.running_steps or self.submitting or self.phase in WINDING_DOWN
         if self.phase not in CANCELLED and not is_busy and self._attempt.can_roll_back_alone():
             self._attempt.interrupt(Interruption.HAND_OVER)
             await self._park()
 
     def begin_effect(self) -> None:
-        """Prepare the job to run a step, submit another job or send a signal.
-
-        A job that was about to finish may have closed its mailbox to new signals, so this method reopens the mailbox.
-        If the job is cancelled, this method also sets ``has_begun_cleanup``.
-        """
+        """Prepare for a step, submission or signal: reopen the mailbox, and note if it is part of a clean-up."""
         self._journal.reopen_mailbox()
         if self.phase in CANCEL_DELIVERED:
             self._journal.has_cleaned_up = True
             self.has_begun_cleanup.set()
 
     async def check_not_cut_off(self, ended: Entry) -> None:
-        """Raise CancelledError if the job was cancelled in the middle of the given step or wait.
-
-        ``ended`` is the journal entry of that step or wait, which has since finished. Raising hides the late outcome
-        from the handler, both in the first attempt and in a replay.
-        """
+        """Raise CancelledError if the job was cancelled during this step or wait, so no attempt sees its outcome."""
         cancellation = self._cancellation
         if cancellation is not None and ended.seen and ended.seen[0] < cancellation.index < ended.index:
             await self.admit()
             raise asyncio.CancelledError
 
     async def _park(self) -> NoReturn:
-        """Block the calling task until the task is cancelled.
-
-        The blocked task doesn't count as work in progress, so the job can still be suspended or handed over.
-        """
+        """Block the calling task until it is cancelled, without preventing a suspension or a hand-over."""
         never: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._parked.add(never)
         self._has_parked.set()
@@ -363,11 +295,7 @@ class Control:
     # -- cancellation ------------------------------------------------------------------------------------------
 
     def cancel(self, *, is_replay: bool) -> None:
-        """Start cancelling the job's handler in the background.
-
-        The handler first receives all outcomes that were stored before the cancellation. Pass ``is_replay=True`` if
-        this attempt replays a job that is already cancelled.
-        """
+        """Start cancelling the handler. ``is_replay`` means that the job was cancelled before this attempt."""
         self._attempt.advance(HandlerEvent.CANCEL)
         is_replay = is_replay or self.is_behind()
         self._journal.is_cancelled = True
@@ -375,11 +303,7 @@ class Control:
         self._cancelling = create_task(self._deliver_cancellation(is_replay=is_replay))
 
     async def _deliver_cancellation(self, *, is_replay: bool) -> None:
-        """Cancel the handler and its steps, once the handler has received all earlier outcomes.
-
-        The cancellation is first added to the journal, unless an earlier attempt has stored it. With ``is_replay``,
-        this method begins by waiting for the replay to catch up.
-        """
+        """Journal or replay the cancellation, and cancel the handler and its steps after all earlier outcomes."""
         if is_replay:
             # The handler must first re-enter the ``try`` blocks whose clean-up is due.
             await self._until_first_unfinished()
@@ -406,8 +330,7 @@ class Control:
     async def _until_first_unfinished(self) -> None:
         """Wait for a cancelled job's replay to reach its first unfinished step or wait.
 
-        Unfinished means that the journal has no outcome for it. The handler may never reach such a point, so this
-        method gives up about ``PAUSE_S`` seconds after the replay has caught up.
+        It may never get there, so this gives up about ``PAUSE_S`` after the replay has caught up.
         """
         is_behind = True
         while is_behind and not self._has_parked.is_set():
@@ -416,28 +339,17 @@ class Control:
                 await asyncio.wait_for(self._has_parked.wait(), PAUSE_S)
 
     def is_behind(self) -> bool:
-        """Return whether the replay has yet to catch up with the earlier attempts.
-
-        Returns True if the handler hasn't received all stored outcomes. Also returns True if the handler hasn't reached
-        a wait that an earlier attempt left unfinished. Outcomes that were stored after the job's cancellation don't
-        count.
-        """
+        """Return whether the replay has yet to reach an unfinished wait, or an outcome from before any cancellation."""
         return self.order.is_before(self._cancellation) or self.unreached_wait() is not None
 
     def unreached_wait(self) -> Entry | None:
-        """Return the journal entry of an unfinished wait that the replay has yet to reach.
-
-        Such a wait was begun by an earlier attempt. Returns None if there is no such wait.
-        """
+        """Return the journal entry of an unfinished wait that the replay has yet to reach."""
         begun = (entry for entry in self._journal.entries.directly_in(()) if not entry.outcome)
-        waits = (one for one in begun if one.kind not in ("step", "job", "note"))
-        return next((one for one in waits if not self.identities.is_claimed(one)), None)
+        waits = (entry for entry in begun if entry.kind not in ("step", "job", "note"))
+        return next((entry for entry in waits if not self.identities.is_claimed(entry)), None)
 
     def missed_entry(self) -> Entry | None:
-        """Return a journal entry of an earlier attempt that this attempt has not reached.
-
-        Only successful steps and unfinished waits count. Returns None if there is no such entry.
-        """
+        """Return an earlier attempt's successful step or unfinished wait that this attempt has not reached."""
         # A step that was requested, but whose result the job's cancellation withholds, counts as reached.
         unreached = (step for step in self.order.undelivered_steps() if not self.identities.is_claimed(step))
         return next(unreached, None) or self.unreached_wait()
@@ -446,11 +358,7 @@ class Control:
 
     @contextmanager
     def activity(self, count: int = 1) -> Iterator[None]:
-        """Keep the job from being suspended during the ``with`` block.
-
-        The block adds ``count`` to the job's number of activities in progress. Suspension is possible only while that
-        number is 0. Code that merely waits inside an activity passes -1, to allow suspension again.
-        """
+        """Keep the job from suspending during the block. A wait inside an activity passes -1 to allow it again."""
         self.add_active(count)
         try:
             yield
@@ -464,10 +372,7 @@ class Control:
 
     @contextmanager
     def awaiting_child(self, key: str) -> Iterator[None]:
-        """Mark the handler as waiting for the child job ``key`` during the ``with`` block.
-
-        The handler's own job is not suspended during the block.
-        """
+        """Mark the handler as waiting in memory for a child job, which prevents a suspension."""
         wait = Wait("job", key, self._journal.now_ms())
         self._children.append(wait)
         self._on_change()
@@ -478,18 +383,14 @@ class Control:
             self._on_change()
 
     def position(self) -> int | None:
-        """Return a marker of the handler's progress: the journal index of the latest outcome that it has received.
+        """Return the index of the latest outcome that the handler has received, or -1, as a marker of progress.
 
-        Returns -1 before the first outcome. Returns None if no step or wait is in progress, since the handler can then
-        advance without receiving an outcome.
+        Returns None if no step or wait is in progress, since the handler can then advance without an outcome.
         """
         return self.order.seen if self.asking else None
 
     def awaited_children(self) -> list[str]:
-        """Return the keys of the jobs that the handler is waiting for.
-
-        The list is empty while the handler is also busy with a step or a store request.
-        """
+        """Return the keys of the jobs that the handler is waiting for, unless it is also busy."""
         return [] if self._active else [wait.name for wait in self._children]
 
     def _on_change(self) -> None:
@@ -510,11 +411,7 @@ class Control:
             self._timer = asyncio.get_running_loop().call_later(SUSPEND_AFTER_S, self._on_idle)
 
     def _on_idle(self) -> None:
-        """Try to suspend a job that has been idle for ``SUSPEND_AFTER_S`` seconds.
-
-        There are two special cases. If a hand-over is pending, the job is handed over instead. If the handler has
-        already ended, this method only lets ``drain`` return, provided that no step is running.
-        """
+        """Suspend or hand over a job that has become idle, or end its ``drain``."""
         if not self.is_recording:
             return
         if self.phase in WINDING_DOWN:
@@ -543,7 +440,8 @@ class Control:
                 self._on_change()
             return True
         # An asyncio timeout can't expire while the job is suspended, so wait a short one out instead.
-        if any(one.is_timeout and one.remaining_s <= MAX_PAUSE_S for one in timers) or not self._attempt.suspend():
+        has_short_timeout = any(timer.is_timeout and timer.remaining_s <= MAX_PAUSE_S for timer in timers)
+        if has_short_timeout or not self._attempt.suspend():
             return False
         if timers and self.suspended_on:
             frames = (frame for task in reversed(tasks) for frame in suspended_frames(task))
@@ -553,19 +451,12 @@ class Control:
         return True
 
     def resume(self) -> None:
-        """Let a dormant handler continue, by restarting its paused waits.
-
-        This also restarts the timer that suspends an idle job.
-        """
+        """Restart a dormant handler's waits and its idle timer."""
         self.waits.resume()
         self._on_change()
 
     def _record_idleness(self) -> None:
-        """Write the job's current waits to its header in the store.
-
-        This is called for an idle job that could not be suspended. Unless the job awaits a child job, this method then
-        tries again to suspend the job.
-        """
+        """Write the waits of an idle job that could not suspend to its header, and try again to suspend it."""
         if not self._journal.waits:
             self._journal.waits = (*self._children, *self.waits.open)[:MAX_LISTED_WAITS]
             self._journal.write_soon(self._attempt.report_idle)
@@ -575,11 +466,7 @@ class Control:
     # -- the end of the attempt --------------------------------------------------------------------------------
 
     async def drain(self) -> None:
-        """Wait for the job's running steps to finish.
-
-        Call this after the handler has raised or been cancelled. Waiting lets the steps store their outcomes, so a
-        retry doesn't run them again.
-        """
+        """Let an ended handler's running steps finish and store their outcomes, so that a retry doesn't repeat them."""
         self._attempt.advance(HandlerEvent.DRAIN)
         self.waits.close()
         if self.phase not in CANCEL_DELIVERED:  # nothing new will begin, so the order no longer matters

@@ -47,10 +47,7 @@ _run_contexts: list[type] = []
 
 
 def add_run_contexts(*classes: type) -> None:
-    """Register classes whose instances are ignored when a step's arguments are hashed.
-
-    This is for the context objects of agent frameworks, which hold ids that differ in every attempt.
-    """
+    """Exclude frameworks' context classes from digests, since they hold ids that differ in every attempt."""
     _run_contexts.extend(classes)
 
 
@@ -66,11 +63,7 @@ def digest_of_value(value: Any) -> bytes:
 
 
 def digest_of_message(message: Any, encode: Callable[[Any], Payload]) -> bytes:
-    """Return a hash of a message's content. A replay uses the hash to recognize the message.
-
-    Plain data, such as strings, lists and dataclasses, is hashed directly. A message that contains other objects is
-    serialized with ``encode`` first.
-    """
+    """Return a hash by which a replay recognizes a message. ``encode`` is used if it contains opaque objects."""
     digester = _Digester(None, covers_closures=False)
     digest = digester.digest((type(message).__name__, message))
     # ``encode`` is only the fallback, because it writes the members of a set in arbitrary order.
@@ -78,10 +71,7 @@ def digest_of_message(message: Any, encode: Callable[[Any], Payload]) -> bytes:
 
 
 def is_self_contained(call: Callable[[], Any]) -> bool:
-    """Return True if ``call`` has only scalar arguments and its function captures no objects.
-
-    Such a call has no access to its caller's objects, such as the agent's state.
-    """
+    """Return whether ``call`` has only scalar arguments and no closure, and so can't reach the agent's state."""
     if not isinstance(call, partial):
         return False
     function = call.func
@@ -93,11 +83,7 @@ def is_self_contained(call: Callable[[], Any]) -> bool:
 
 
 class Arguments:
-    """Hashes one step's arguments.
-
-    A replay uses the hash to recognize the step and to detect changed arguments. ``owner`` is the asyncio task that
-    runs the enclosing step or the handler.
-    """
+    """Hashes one step's arguments. ``owner`` is the task that runs the enclosing step or the handler."""
 
     __slots__ = ("_owner", "call", "opaque")
 
@@ -108,11 +94,7 @@ class Arguments:
         """The step's inputs that could not be hashed, such as clients. They are collected only for concurrent steps."""
 
     def describe(self, entry: Entry, *, is_concurrent: bool) -> None:
-        """Set ``entry.arguments`` to the hash of the step's arguments.
-
-        If ``is_concurrent`` is true, also set ``entry.closure`` and ``entry.digest``. These extra hashes help a replay
-        to distinguish concurrent steps with the same name.
-        """
+        """Set ``entry.arguments``, and also the hashes that tell concurrent steps with one name apart if needed."""
         call = self.call
         has_arguments = bool(call.args or call.keywords)
         if not entry.arguments:  # else the step has begun, and may have changed them
@@ -133,11 +115,11 @@ class Arguments:
         return digester.digest(members) if members else _NOTHING
 
 
-def are_identical(ones: list[Any], others: list[Any]) -> bool:
+def are_identical(values: list[Any], others: list[Any]) -> bool:
     """Return whether two lists hold the same objects, comparing scalars by value and all else by identity."""
-    return len(ones) == len(others) and all(
-        one is other or (type(one) in _PLAIN and type(other) is type(one) and one == other)
-        for one, other in zip(ones, others, strict=True)
+    return len(values) == len(others) and all(
+        value is other or (type(value) in _PLAIN and type(other) is type(value) and value == other)
+        for value, other in zip(values, others, strict=True)
     )
 
 
@@ -156,10 +138,7 @@ def _with_integers(value: Any) -> Any:
 
 
 def _plain_digest(call: partial[Any], digest: Callable[[bytes], bytes] = _digest_of_encoded) -> bytes:
-    """Hash a call's arguments if they are all positional scalars. Returns empty bytes for any other call.
-
-    This is the fast path for the usual case, five times as fast as ``_Digester``.
-    """
+    """Hash positional scalar arguments, five times as fast as ``_Digester``. Return ``b""`` for any other call."""
     if call.args and not call.keywords and _PLAIN.issuperset(map(type, call.args)):
         try:
             return digest(_encode(call.args))
@@ -169,10 +148,7 @@ def _plain_digest(call: partial[Any], digest: Callable[[bytes], bytes] = _digest
 
 
 def _identity_of(function: Any) -> list[Any]:
-    """Return a list of objects to compare in place of ``function``, such as its code and captured values.
-
-    Callables can't be compared directly, since Python creates a new bound method or closure for each use.
-    """
+    """Return objects to compare in place of ``function``, since each use creates a new bound method or closure."""
     if isinstance(function, FunctionType):
         return [function.__code__, *(function.__defaults__ or ()), *(value for _, value in closure_of(function))]
     if inspect.isroutine(function) and hasattr(function, "__self__"):
@@ -181,12 +157,9 @@ def _identity_of(function: Any) -> list[Any]:
 
 
 class _Digester:
-    """Hashes the plain data in a value, such as strings, lists and dataclasses.
+    """Hashes the plain data in a value, and collects all other objects in ``opaque``.
 
-    Other objects, such as clients, are not hashed but collected in the list ``opaque``.
-
-    For a function, the hash normally includes only variables captured from the job's own code. ``covers_closures`` adds
-    the closures of functions defined elsewhere, and the ``__self__`` of bound methods.
+    ``covers_closures`` includes the closures of functions defined outside the job, and the ``self`` of bound methods.
     """
 
     def __init__(self, owner: asyncio.Task[Any] | None, *, covers_closures: bool) -> None:
@@ -204,20 +177,14 @@ class _Digester:
             return self._walk(value, set())
 
     def unless_context(self, value: Any) -> Any:
-        """Return None if ``value`` is an agent framework's context object, and ``value`` itself otherwise.
-
-        Context objects differ in every attempt, so they are added to ``opaque`` instead of being hashed.
-        """
+        """Return ``value``, or None for a framework's context object, which is added to ``opaque``."""
         if _run_contexts and isinstance(value, tuple(_run_contexts)):
             self.opaque.append(value)
             return None
         return value
 
     def _walk(self, value: Any, enclosing: set[int]) -> bytes:
-        """Hash a value by recursing into its members. This is the slow fallback when msgspec can't encode the value.
-
-        ``enclosing`` holds the ``id()`` of each container being visited, to detect cycles.
-        """
+        """Hash a value that msgspec can't encode, recursively. ``enclosing`` holds ids, to detect cycles."""
         if isinstance(value, _TEXTUAL):
             text = hex(value) if type(value) is int else repr(value)  # ``repr`` refuses very long integers
             return digest_of(text.encode(errors="surrogatepass"))
@@ -227,7 +194,7 @@ class _Digester:
         enclosing.add(id(value))
         try:
             members = _items_of(value)
-            digests = [self._walk(one, enclosing) for one in members or [self.members_of(value)]]
+            digests = [self._walk(member, enclosing) for member in members or [self.members_of(value)]]
             return digest_of(b"".join(sorted(digests) if isinstance(value, (dict, set, frozenset)) else digests))
         except Exception:  # noqa: BLE001 - an application's object may raise anything, or be nested too deeply
             self.opaque.append(value)
@@ -236,10 +203,7 @@ class _Digester:
             enclosing.remove(id(value))
 
     def members_of(self, value: Any) -> Any:
-        """Convert a value to plain data for hashing. This is msgspec's hook for types that it can't encode.
-
-        Returns None for an object that has no such conversion, such as a client, and adds the object to ``opaque``.
-        """
+        """Convert a value to plain data for msgspec, or add it to ``opaque`` and return None."""
         if isinstance(value, _TEXTUAL):
             return str(value)
         # Leave out cached properties, which the same model lacks when it comes from a replayed step.
@@ -281,7 +245,7 @@ class _Digester:
 def _items_of(value: Any) -> list[Any] | None:
     """Return the members of a container, struct or dataclass, or None for any other value.
 
-    The list starts with an extra number (the container's length, or 0), so that it is never empty.
+    A leading number keeps the list from being empty.
     """
     if isinstance(value, (dict, list, tuple, set, frozenset, bytearray)):
         return [len(value), *(value.items() if isinstance(value, dict) else value)]
@@ -299,11 +263,7 @@ _MAX_VALUES_0_4_0 = 256
 
 
 def digest_of_0_4_0(call: partial[Any]) -> bytes:
-    """Hash a step's call in the format of zmqagents 0.4.0.
-
-    The hash covers the first 256 values found in the arguments. If the call has no arguments, the values come from the
-    function's closure.
-    """
+    """Hash a call as release 0.4.0 did: the first 256 values of its arguments, or else of its closure."""
     if plain := _plain_digest(call, digest_of):
         return plain
     digest = hashlib.blake2b(digest_size=8)

@@ -32,39 +32,22 @@ class _Name(NameUse):
     """The asyncio task that most recently began a step with this name."""
     is_shared: bool = False
     is_of_0_4_0: bool = False
-    """Whether the journal has steps with this name that zmqagents 0.4.0 wrote.
-
-    If so, a replay follows that version's rule, and matches these steps by their arguments.
-    """
+    """Whether release 0.4.0 stored steps with this name, so that they are matched by their arguments."""
     has_waited: bool = False
     unreserved: list[Entry] = field(default_factory=list)
-    """The concurrent steps with this name that may still need a placeholder in the journal.
-
-    ``Identities.reserve_running`` adds the placeholders and empties this list.
-    """
+    """The concurrent steps with this name that may still need a placeholder in the journal."""
     replayed: dict[bytes, tuple[asyncio.Task[Any] | None, list[Any]]] = field(default_factory=dict)
-    """Maps the argument hash of each replayed concurrent step to (its asyncio task, its unhashable inputs).
-
-    Used to detect two different steps with the same hash. A replay could swap the outcomes of such steps.
-    """
+    """The task and opaque inputs of each replayed concurrent step, by digest, for ``_check_distinct``."""
     set_aside: dict[bytes, list[Entry]] = field(default_factory=dict)
-    """Maps message hashes to the stored submissions and signals that were set aside.
-
-    An entry is set aside when a replay sends a different message in its place. The entry still matches if the replay
-    sends the original message later.
-    """
+    """The stored operations in whose place a replay sent another message, by digest. They may match later."""
     unfinished: dict[bytes, Entry] = field(default_factory=dict)
-    """Maps argument hashes to the stored steps that still have to run.
-
-    A step is removed when the handler reaches it in this attempt.
-    """
+    """The stored steps that have yet to be reached and run, by digest."""
 
 
 class Identities:
     """Matches steps, waits, submissions and signals to their journal entries.
 
-    Each instance serves the code directly inside one step, or the handler's top-level code. ``scope`` is that step's
-    journal path, and is empty for the handler. ``owner`` is the asyncio task that runs the step or handler.
+    It serves the code directly inside the step at ``scope``, or the handler if that is empty, which ``owner`` runs.
     """
 
     def __init__(
@@ -76,36 +59,26 @@ class Identities:
         self._names: dict[tuple[EntryKind, str], _Name] = {}
         self._owner = owner
         self._tasks: MutableMapping[asyncio.Task[Any], Round | None] = {}
-        """Maps each spawned asyncio task to the key of its first journal entry, or to None until it has an entry.
-
-        The key serves as the task's id, since asyncio tasks have no id that lasts across attempts.
-        """
+        """The key of each spawned task's first entry, if any, which identifies the task across attempts."""
         self._origins: dict[Round, Round] = {}
-        """Maps each journal entry's key to the id of the spawned asyncio task that made the entry.
-
-        A key is (kind, name, occurrence number). A task's id is the key of the task's first entry.
-        """
+        """The identifying key of the spawned task that made each entry, by the entry's (kind, name, count)."""
         self._rounds: Rounds | None = None
         """The tracker of loop iterations; None until a step fails or runs again."""
         self.displaced: dict[Path, Entry] = {}
         """The unfinished steps that this replay is at risk of skipping, keyed by journal path.
 
-        For example, a loop over [A, B] fails at B, and the retry loops over only [B]. Steps are matched by call order,
-        so B wrongly gets A's stored result. B's own unfinished entry stays in this dict until the handler reaches it.
+        For example, a loop over [A, B] fails at B and is retried over [B], so that B gets A's stored result.
         """
 
     def tasks(self) -> list[asyncio.Task[Any]]:
-        """Return the asyncio tasks that have begun a step, wait, submission or signal through this object.
-
-        The main task of the handler or enclosing step is not included.
-        """
+        """Return the tasks, other than the owner, that have begun a step, wait or operation in this scope."""
         return list(self._tasks)
 
     def clear(self) -> None:
         """Drop references to asyncio tasks and to the ended attempt, so that they can be garbage-collected."""
         self._names.clear()
         self._owner = self._rounds = None
-        self._warn = lambda _doubt, _name: None
+        self._warn = lambda _kind, _name: None
 
     def is_claimed(self, entry: Entry) -> bool:
         """Return whether the handler has reached the stored step, wait or operation ``entry`` in this attempt."""
@@ -114,14 +87,13 @@ class Identities:
         return use is not None and use.is_claimed(count) and not entry.is_set_aside
 
     def was_passed_over(self, entry: Entry) -> bool:
-        """Return True if a retried loop iteration skipped ``entry`` because the entry belongs to a later iteration."""
+        """Return whether a retried loop iteration skipped ``entry`` as belonging to a later one."""
         return self._rounds is not None and entry.index in self._rounds.passed_over
 
     async def claim(self, entry: Entry, name: str, arguments: Arguments | None, *, is_sequential: bool) -> Entry | None:
-        """Match a starting step or wait (``entry``) to a stored journal entry, and set ``entry.path``.
+        """Set the path of a starting step or wait, and claim and return its stored entry, if any.
 
-        Returns the stored entry, or None if the step or wait is new. No other step can then match that stored entry.
-        ``is_sequential`` is true if only one asyncio task has run steps in the enclosing step or handler.
+        ``is_sequential`` means that only one task has run steps in this scope.
         """
         use, stored = self._use_of(entry.kind, name)
         # Waits and the steps of adapters have no digest, and are matched by name and count alone.
@@ -152,11 +124,7 @@ class Identities:
         return found
 
     def _check_arguments(self, use: _Name, entry: Entry, found: Entry, *, has_changed: bool) -> None:
-        """Add a warning to the job if a replayed step's arguments have changed.
-
-        ``has_changed`` says whether the arguments of the step (``entry``) differ from those of its stored entry
-        (``found``). If the change would make a loop skip an item, the warning turns the job into a dead letter.
-        """
+        """Warn if a replayed step's arguments have changed. The warning is fatal if a loop would skip an item."""
         # For example, a loop over [A, B] fails at B and is retried over [B, C]. B gets A's stored result, and is never
         # processed.
         if not found.has_ended:
@@ -171,13 +139,9 @@ class Identities:
                 self.displaced[own.path] = own
 
     async def claim_operation(self, entry: Entry, name: str) -> Entry | None:
-        """Match an outgoing job submission or signal (``entry``) to a stored entry, and set ``entry.path``.
+        """Set the path of an operation whose digest is in ``entry.arguments``, and return its stored entry, if any.
 
-        Returns the stored entry, or None if the message is new. The caller must first put the message's hash in
-        ``entry.arguments``.
-
-        Normally the hashes must be equal. But if later steps or waits may depend on the next stored entry, that entry
-        matches even with a different hash.
+        The digests must be equal, unless later steps or waits may depend on the next stored entry.
         """
         use, stored = self._use_of(entry.kind, name)
         use.is_shared |= self._is_of_another_task(stored.get(use.next_count))
@@ -198,11 +162,7 @@ class Identities:
         return self._take(use, stored, entry, name, count)
 
     def _move(self, operation: Entry, place: Entry) -> Entry:
-        """Move the stored entry of a submission or signal (``operation``) to the journal path ``place.path``.
-
-        Appends a copy with that path, and returns the copy. The original stays in the journal but no longer matches any
-        message.
-        """
+        """Append and return a copy of a stored operation at ``place.path``. The original no longer matches."""
         # The handler now sends its messages in a new order. Later replays must find the entries in that order.
         moved = replace(operation, path=place.path, round=place.round, is_set_aside=False)
         self._journal.append(moved, self._journal.body_of(operation) if operation.has_output else b"")
@@ -211,71 +171,53 @@ class Identities:
         return moved
 
     def _set_aside_others(self, use: _Name, stored: Mapping[int, Entry], entry: Entry) -> None:
-        """Set aside the unmatched submissions or signals in ``stored``, because the handler sends a different message.
-
-        ``entry`` describes that new message. Once set aside, a stored entry matches only an equal message, wherever the
-        handler sends it. An entry is not set aside if later stored steps may depend on it.
-        """
+        """Make unclaimed operations match only equal messages from now on, unless stored steps may depend on them."""
         followed_until = self._last_unclaimed_step_or_wait()
         rounds = self._rounds
-        for count, one in sorted(stored.items()):
-            if use.is_claimed(count) or (rounds is not None and rounds.is_of_later_item(one)):
+        for count, operation in sorted(stored.items()):
+            if use.is_claimed(count) or (rounds is not None and rounds.is_of_later_item(operation)):
                 continue
             # An alert sent from an ``except`` block must not stand in for the message that follows a success.
-            has_handled_failure = one.is_in_except and not entry.is_in_except
-            has_followed_failure = rounds is not None and rounds.precedes_rerun(one)
+            has_handled_failure = operation.is_in_except and not entry.is_in_except
+            has_followed_failure = rounds is not None and rounds.precedes_rerun(operation)
             # If no step or wait follows the entry, the handler may rightly send a different message in each attempt.
             # The same holds for an entry that followed a failure which a retry has since undone.
-            if one.index > followed_until or has_handled_failure or has_followed_failure:
-                one.is_set_aside = True
-                self._journal.amend(one)
+            if operation.index > followed_until or has_handled_failure or has_followed_failure:
+                operation.is_set_aside = True
+                self._journal.amend(operation)
                 use.claim(count)
-                use.set_aside.setdefault(one.arguments, []).append(one)
+                use.set_aside.setdefault(operation.arguments, []).append(operation)
 
     def _last_unclaimed_step_or_wait(self) -> int:
-        """Return the highest journal index among the stored steps and waits that this attempt has not reached.
-
-        Returns -1 if this attempt has reached them all.
-        """
-        entries = (one for one in self._journal.entries.directly_in(self._scope) if one.kind not in _NO_STEPS)
+        """Return the highest index of a stored step or wait that this attempt has not reached, or -1."""
+        entries = (entry for entry in self._journal.entries.directly_in(self._scope) if entry.kind not in _NO_STEPS)
         # An entry that this attempt has reached comes earlier in the code, even if a retry gave it a higher index.
-        return max((one.index for one in entries if not self.is_claimed(one)), default=-1)
+        return max((entry.index for entry in entries if not self.is_claimed(entry)), default=-1)
 
     def _use_of(self, kind: EntryKind, name: str) -> tuple[_Name, Mapping[int, Entry]]:
-        """Return the ``_Name`` tracker for a step name, and the journal entries with that name.
-
-        The entries are keyed by occurrence number (0 for the first). Also registers the current asyncio task as a user
-        of the name.
-        """
+        """Register the current task as a user of a name, and return its tracker and its stored entries by count."""
         stored = self._journal.entries.names_in(self._scope).get((kind, name), {})
         use = self._names.get((kind, name))
         if use is None:
             use = self._names[kind, name] = _Name()
-            use.unfinished = {one.arguments: one for one in stored.values() if not one.has_ended}
-            for count, one in stored.items():
-                use.is_shared |= one.is_shared
-                use.is_of_0_4_0 |= bool(one.digest) and not one.arguments
+            use.unfinished = {entry.arguments: entry for entry in stored.values() if not entry.has_ended}
+            for count, entry in stored.items():
+                use.is_shared |= entry.is_shared
+                use.is_of_0_4_0 |= bool(entry.digest) and not entry.arguments
                 # An operation that an earlier attempt has set aside must not be matched by its position again.
-                if one.is_set_aside:
+                if entry.is_set_aside:
                     use.claim(count)
-                    use.set_aside.setdefault(one.arguments, []).append(one)
+                    use.set_aside.setdefault(entry.arguments, []).append(entry)
         if use.task is None or use.task is not asyncio.current_task():
             self._note_task(use)
         return use, stored
 
     def _next_count(self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str) -> int:
-        """Return the occurrence number for the starting step ``entry``. Steps with the same name are numbered from 0.
-
-        A step normally gets the next unused number. A retried loop iteration skips the numbers of later iterations.
-        """
+        """Return a starting step's number among those with its name, skipping later iterations' in a retried loop."""
         return use.next_count if self._rounds is None else self._rounds.count_for(entry, name, stored)
 
     def _take(self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str, count: int) -> Entry | None:
-        """Assign the occurrence number ``count`` to the starting step or wait ``entry``.
-
-        Marks the number as taken in ``use``, and sets ``entry.path``. Returns the entry that ``stored`` holds for that
-        number, or None.
-        """
+        """Give a starting step or wait the number ``count``, and return the stored entry with that number, if any."""
         use.claim(count)
         # The path stays claimed even if the step raises. Otherwise a loop's next iteration would get the same path.
         entry.path = (*self._scope, (name, count))
@@ -298,19 +240,12 @@ class Identities:
         return task is not None and self._origins[stored.origin] != self._tasks.get(task)
 
     def rounds(self) -> Rounds:
-        """Return the ``Rounds`` object that tracks loop iterations.
-
-        The first call creates it and starts the tracking.
-        """
+        """Return the tracker of loop iterations, which starts tracking at the first call."""
         self._rounds = self._rounds or Rounds(self._journal, self._owner, self._names, self._warn)
         return self._rounds
 
     def reserve_running(self, ending: Entry) -> None:
-        """Add placeholder journal entries for all running steps that share the name of ``ending``.
-
-        ``ending`` is a step whose outcome is about to be stored. Without the placeholders, a replay after a crash could
-        give that outcome to one of the other steps.
-        """
+        """Add placeholders for running steps named like ``ending``, so that a replay can't give them its outcome."""
         use = self._names.get((ending.kind, ending.path[-1][0]))
         while use is not None and use.unreserved:
             other = use.unreserved.pop()
@@ -318,10 +253,7 @@ class Identities:
                 self._journal.append(replace(other))
 
     def _note_task(self, use: _Name) -> None:
-        """Register the current asyncio task as a user of the step name that ``use`` tracks.
-
-        Sets ``use.is_shared`` if a different task has used the name before.
-        """
+        """Register the current task as a user of a name, which is shared if another task has used it."""
         task = asyncio.current_task()
         if task is not self._owner and task is not None:
             self._tasks = self._tasks or WeakKeyDictionary()
@@ -351,23 +283,17 @@ class Identities:
         return match
 
     def _match_now(self, use: _Name, stored: Mapping[int, Entry], digests: list[bytes]) -> Match:
-        """Match a step to a journal entry in ``stored``. Unlike ``_match``, never wait for other asyncio tasks.
-
-        ``digests`` holds the hashes of the step's arguments. If no entry has such a hash, the step gets the next
-        unmatched entry that doesn't belong to another task.
-        """
+        """Match a step without waiting: by digest, or else to the next entry that isn't another task's."""
         match = match_step(use, stored, digests, is_shared=use.is_shared or use.is_of_0_4_0)
         if match.kind is not MatchKind.AMBIGUOUS or not self._is_of_another_task(stored[match.count]):
             return match
-        left = [count for count, one in stored.items() if not (use.is_claimed(count) or self._is_of_another_task(one))]
+        left = [
+            count for count, entry in stored.items() if not (use.is_claimed(count) or self._is_of_another_task(entry))
+        ]
         return Match(MatchKind.AMBIGUOUS, min(left)) if left else Match(MatchKind.NEW, use.unused_count(stored))
 
     def _check_distinct(self, use: _Name, entry: Entry, arguments: Arguments, found: Entry | None) -> None:
-        """Add a warning to the job if a replay can't distinguish the step ``entry`` from a concurrent step.
-
-        That happens if the two steps differ only in inputs that can't be hashed, such as clients. A replay could swap
-        their outcomes. ``found`` is the stored entry that ``entry`` has matched, if any.
-        """
+        """Warn if two concurrent steps differ only in opaque inputs, so that a replay could swap their outcomes."""
         task = asyncio.current_task()
         twin = use.replayed.get(entry.fingerprint)
         if twin is not None and twin[0] is not task and not are_identical(twin[1], arguments.opaque):

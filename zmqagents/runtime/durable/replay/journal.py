@@ -121,10 +121,7 @@ class Journal:
         self.mailbox: Mailbox | None = None
         self.mailbox_read_ms = 0
         self.guarded: set[Path] = set()
-        """The journal paths of the guarded waits that this attempt has reached.
-
-        A wait is guarded if its ``approvers`` option restricts who may answer.
-        """
+        """The paths of the waits with ``approvers`` that this attempt has reached."""
         self._requests: dict[str, Write] = {}
         self._writer: asyncio.Future[Any] | None = None
         self._after_next_write: _Callbacks = []
@@ -141,10 +138,7 @@ class Journal:
             await skipped.pause(self.job.key, self.now_ms() + duration_ms, self.now_ms)
 
     async def load(self) -> None:
-        """Load the job's journal entries and signals from the store.
-
-        Raises StoreError if the journal is damaged, or if this process gives up the job during a store outage.
-        """
+        """Load the job's entries and signals. Raises StoreError as ``retrying`` does, or if the journal is damaged."""
         self.mailbox_read_ms = self.now_ms()
         try:
             entries, self.mailbox = await self.retrying(lambda: read_journal(self._records.store, self.job))
@@ -157,20 +151,16 @@ class Journal:
         except DecodeError as error:
             raise StoreError(f"its journal is damaged: {error}", is_permanent=True) from error
         if self.job.planned_ms:  # ``retry()`` undoes the failures that the rest of the journal doesn't depend on
-            self.release(one for one in unused_failures(self.entries.within(())) if one.epoch != self.job.planned_ms)
+            self.release(
+                failure for failure in unused_failures(self.entries.within(())) if failure.epoch != self.job.planned_ms
+            )
 
     def body_of(self, entry: Entry) -> bytes:
-        """Return a journal entry's body: its encoded result, exception or note.
-
-        Bodies are available for entries loaded from the store, entries nested in a step, and operations.
-        """
+        """Return the encoded result, exception or note of an entry that is loaded, nested or an operation."""
         return self._bodies[entry.index]
 
     async def read_mailbox(self) -> Mailbox:
-        """Reload the job's signals from the store.
-
-        Raises StoreError if this process gives up the job during a store outage.
-        """
+        """Reload the job's signals. Raises StoreError as ``retrying`` does."""
         now_ms = self.now_ms()
         [record] = await self.retrying(lambda: self._records.store.get_records([self._prefix + MAILBOX]))
         self.mailbox = mailbox_of(self.job, record)
@@ -178,17 +168,11 @@ class Journal:
         return self.mailbox
 
     async def read_jobs(self, keys: list[str]) -> list[DurableMessage | None]:
-        """Read the jobs with the given keys from the store. The result holds None for each missing job.
-
-        Raises StoreError if this process gives up the job during a store outage.
-        """
+        """Read jobs by key, with None for a missing one. Raises StoreError as ``retrying`` does."""
         return await self.retrying(lambda: read_jobs(self._records.store, keys))
 
     def next_signal(self, wait: Wait) -> tuple[int, Signal] | None:
-        """Find the first unconsumed signal in the loaded mailbox that would end ``wait``.
-
-        Returns (position in the mailbox, signal), or None if there is no such signal.
-        """
+        """Return the first unconsumed signal in the loaded mailbox that would end ``wait``, with its position."""
         for position, signal in enumerate(self.mailbox.signals if self.mailbox is not None else ()):
             if ends_wait(signal, wait) and position not in self.entries.consumed:
                 return position, signal
@@ -198,13 +182,14 @@ class Journal:
         """Read the mailbox, and return the name of each signal that no wait has consumed. Raises StoreError."""
         [record] = await self._records.store.get_records([self._prefix + MAILBOX])
         signals = enumerate(mailbox_of(self.job, record).signals)
-        return [one.name for position, one in signals if position not in self.entries.consumed and one.name != GO_AHEAD]
+        return [
+            signal.name
+            for position, signal in signals
+            if position not in self.entries.consumed and signal.name != GO_AHEAD
+        ]
 
     async def read_request(self, key: str) -> OpenRequest | None:
-        """Read the approval request ``key`` from the store. Returns None if there is no such request.
-
-        Raises StoreError if this process gives up the job during a store outage.
-        """
+        """Read an approval request, if it exists. Raises StoreError as ``retrying`` does."""
         [request] = await self.retrying(lambda: read_requests(self._records.store, [key]))
         return request
 
@@ -220,10 +205,7 @@ class Journal:
             self._bodies[entry.index] = body
 
     def change_request(self, write: Write) -> None:
-        """Schedule a journal write that also stores or deletes an approval request.
-
-        ``write`` is the change to the request's record. It must not depend on that record's version.
-        """
+        """Schedule a journal write that includes this unconditional change of an approval request."""
         self._requests[write.key] = write
         self.write_soon()
 
@@ -233,21 +215,15 @@ class Journal:
         self._amended[entry.index] = entry, body
 
     def overwrite(self, earlier: Entry, entry: Entry, body: bytes) -> None:
-        """Replace the journal entry ``earlier`` with ``entry``, which must have the same ``path``.
-
-        ``entry`` takes over the index of ``earlier``. The next journal write stores the change.
-        """
+        """Put ``entry`` at the index of ``earlier``, which must have the same path. The next write stores it."""
         entry.index = earlier.index
         entry.epoch = earlier.epoch
         self.entries.add(entry, 0)
         self._amended[entry.index] = entry, body
 
     def release(self, entries: Iterable[Entry]) -> None:
-        """Mark the outcomes in ``entries`` as undone, which makes their steps run again.
-
-        The next journal write stores the marks.
-        """
-        for entry in [one for one in entries if not one.released]:
+        """Undo these outcomes, so that their steps run again. The next write stores that."""
+        for entry in [candidate for candidate in entries if not candidate.released]:
             entry.released = self.job.entries + len(self._unwritten)
             self.amend(entry)
             child = self.entries.find("job", ((entry.path[-1][0], 0),)) if entry.kind == "result" else None
@@ -259,8 +235,8 @@ class Journal:
     def write_soon(self, then: Callable[[], object] | None = None, *, at_once: bool = False) -> None:
         """Schedule a background write of all pending changes. Cancelling the caller doesn't interrupt the write.
 
-        ``then`` is called after the write, even after a failure, so it should check ``is_lost``. By default, the write
-        waits one event loop iteration to include other tasks' changes. ``at_once`` skips that delay.
+        ``then`` is called even after a failure, so it should check ``is_lost``. Unless ``at_once``, the write waits one
+        loop iteration to include other tasks' changes.
         """
         self._after_next_write.append(then or bool)
         if self._writer is None and at_once:
@@ -277,10 +253,7 @@ class Journal:
         await written.wait()
 
     async def hold(self) -> None:
-        """Wait for the journal writes in progress, then block new writes.
-
-        Call ``unhold`` or ``write_with_state`` to allow writes again.
-        """
+        """Wait for the writes in progress, and block new ones until ``unhold`` or ``write_with_state``."""
         await self.settle()
         self._writer = asyncio.get_running_loop().create_future()
 
@@ -290,11 +263,7 @@ class Journal:
         self._end_write([])
 
     def write_with_state(self, step: Entry, commit: Callable[[list[Write]], asyncio.Future[None]]) -> None:
-        """Start writing the pending journal changes and the agent's state in one transaction.
-
-        ``step`` is the entry of the step that changed the state. The callback ``commit`` takes the journal's writes and
-        starts the transaction. Call ``hold`` first; other journal writes resume when the transaction ends.
-        """
+        """End a ``hold`` by having ``commit`` store the pending changes with the state that ``step`` has changed."""
         callbacks, self._after_next_write = self._after_next_write, []
         self.writes_begun += 1
         changes = self._changes(self._next_header())
@@ -380,11 +349,7 @@ class Journal:
         return self.job.has_setbacks and any(is_progress(entry) for entry, _ in self._unwritten)
 
     def writes_for(self, after: DurableMessage, *more: Write) -> tuple[list[Write], DurableMessage | None]:
-        """Build the store writes that replace the job's record with ``after``, without applying them.
-
-        Returns ``(writes, record)``. ``writes`` also includes the pending journal changes and ``more``. ``record`` is
-        the job's record as it will be stored.
-        """
+        """Return the writes for ``after``, the pending changes and ``more``, and the job as it will be stored."""
         writes = dict(self._requests)
         for write in more:
             writes.setdefault(write.key, write)
@@ -414,13 +379,7 @@ class Journal:
         return changed.values()
 
     async def write(self, after: DurableMessage, *more: Write) -> Swap:
-        """Replace the job's stored record with ``after``.
-
-        The same transaction includes the pending journal changes and the extra writes in ``more``. The returned
-        ``Swap`` says whether the transaction was applied, and holds the job's latest record.
-
-        Raises StoreError if the store reports a permanent error, or if this process gives up the job during an outage.
-        """
+        """Store ``after``, the pending changes and ``more`` atomically. Raises StoreError as ``retrying`` does."""
         return await self._commit(self._changes(after, *more))
 
     def _changes(self, after: DurableMessage, *more: Write) -> _Changes:
@@ -455,13 +414,9 @@ class Journal:
     async def suspend(
         self, waits: Sequence[Wait], has_finished_job: Callable[[], Awaitable[bool]] | None = None
     ) -> DurableMessage | None:
-        """Mark the job in the store as suspended until one of ``waits`` ends.
+        """Store the job as suspended, or as due if a wait has already ended, and return its latest record, if any.
 
-        If an awaited signal or job outcome has already arrived, the job is marked ready to run instead. Returns the
-        job's latest record, or None if the job was deleted.
-
-        The callback ``has_finished_job`` reports whether an awaited job has finished. Without the callback, this method
-        reads every awaited job from the store.
+        ``has_finished_job`` is a cheaper substitute for reading every awaited job.
         """
         applied, latest = False, None
         while not applied:
@@ -481,18 +436,14 @@ class Journal:
         return latest
 
     async def has_finished_job(self, waits: Sequence[Wait]) -> bool:
-        """Read the jobs named in ``waits``, and return True if any of those jobs has finished.
-
-        Raises StoreError if this process gives up the job during a store outage.
-        """
+        """Return whether a job named in ``waits`` has finished. Raises StoreError as ``retrying`` does."""
         awaited = await self.read_jobs([wait.name for wait in waits if wait.kind == "job"])
         return any(job is not None and job.has_outcome for job in awaited)
 
     async def close_mailbox(self, timeouts: Sequence[Entry]) -> bool:
-        """Stop accepting signals for a job that is about to finish. Returns True if the job may finish.
+        """Stop accepting signals, and return whether the job may finish.
 
-        ``timeouts`` holds the job's signal waits that timed out. If a late signal has arrived for such a wait, this
-        method reopens the wait and returns False. The job must then run again to receive the signal.
+        If a late signal has arrived for one of the ``timeouts``, that wait reopens, and the job must run again.
         """
         if not self.job.is_closing:  # if this fails, the record is no longer this attempt's, as its commit will find
             closing = self._after(self.job, JournalWritten(self.job.waits, is_closing=True))
@@ -513,11 +464,7 @@ class Journal:
             self.write_soon()
 
     def _mailbox_guard(self, version: int | None) -> Write:
-        """Build a write that increments the version of the job's mailbox.
-
-        The new version makes a concurrent sender's write of a signal fail. If ``version`` is given, the returned write
-        itself succeeds only if the mailbox still has that version.
-        """
+        """Build a write that changes the mailbox's version, and so fails a concurrent sender's write."""
         return owned_write(self._prefix + MAILBOX, self.job, self.now_ms(), version)
 
     async def settle(self) -> None:
@@ -533,9 +480,9 @@ class Journal:
             self._writer.cancel()
 
     async def retrying(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Call ``request``, a function that accesses the store, and retry the call while the store is unavailable.
+        """Retry a store request during an outage.
 
-        Raises StoreError if the store reports a permanent error, or if this process gives up the job meanwhile.
+        Raises StoreError for a permanent error, or if this process gives up the job meanwhile.
         """
         essential_for = f"the clean-up of {self.job.label}" if self.is_cancelled else ""  # it can't be resumed
         try:

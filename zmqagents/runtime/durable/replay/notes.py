@@ -19,10 +19,7 @@ from zmqagents.runtime.serialization import json_text
 
 
 class AdapterNotes:
-    """Lets the adapter of an agent framework keep its own data (notes) in a job's journal, and copy or undo steps.
-
-    Adapters call it through ``jobs/steps.py``.
-    """
+    """The journal operations that framework adapters call through ``jobs/steps.py``."""
 
     def __init__(self, journal: Journal, outcomes: OutcomeCodec, control: Control) -> None:
         self._journal = journal
@@ -30,18 +27,14 @@ class AdapterNotes:
         self._control = control
 
     def release_steps(self, paths: Iterable[tuple[str, ...]]) -> None:
-        """Undo the stored outcomes of the given steps, which makes those steps run again.
-
-        Each path identifies one step. It lists the names of the enclosing steps, outermost first, then the step's name.
-        """
+        """Make steps run again. Each path lists a step's enclosing steps' names, outermost first, and then its own."""
         found = (self._journal.entries.find("step", tuple((name, 0) for name in names)) for names in paths)
         self._journal.release(entry for entry in found if entry is not None and entry.has_ended)
 
     def copy(self, entries: Sequence[tuple[Entry, bytes]]) -> None:
-        """Copy another job's steps and notes into this job's empty journal.
+        """Copy another job's steps and notes into this empty journal, to continue where that job stopped.
 
-        This job then continues where the other job stopped. As in a retry, a failed step is marked to run again unless
-        a successful step followed it.
+        As in a retry, a failed step runs again unless a successful step followed it.
         """
         copied = [
             (entry, body)
@@ -58,10 +51,7 @@ class AdapterNotes:
         self._journal.release(unused_failures(self._journal.entries.within(())))
 
     def add(self, note: Any) -> None:
-        """Append the JSON data ``note`` to the journal. Does nothing if the handler has ended.
-
-        Raises MessageTooLargeError if the note is too large.
-        """
+        """Append JSON data to the journal, unless the handler has ended. Raises MessageTooLargeError."""
         if self._control.phase not in CLOSED:
             body = self._outcomes.encode_note(note, MAX_JOURNAL_BYTES - self._journal.entries.size_bytes)
             count = len(self._journal.entries.names_in(()).get(("note", ""), ()))

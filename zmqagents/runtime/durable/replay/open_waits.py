@@ -41,12 +41,9 @@ class WaitEnd(NamedTuple):
     at_ms: int
     is_timeout: bool = False
     signal: int | None = None
-    """The position in the job's mailbox of the signal that ended the wait; None if no signal ended it."""
+    """The mailbox position of the signal that ended the wait, if any."""
     job: DurableMessage | None = None
-    """The record of the finished job that ended the wait.
-
-    None if a signal or the deadline ended the wait. Also None if the awaited job doesn't exist.
-    """
+    """The finished job that ended the wait; None for any other cause, or if the job doesn't exist."""
 
 
 class _OpenWait(Struct, eq=False):
@@ -54,7 +51,7 @@ class _OpenWait(Struct, eq=False):
     entry: Entry | None
     end: asyncio.Future[WaitEnd]
     is_checked: bool = False
-    """Whether the wait has been checked and is still blocked: its signal, job outcome or deadline hasn't arrived."""
+    """Whether the wait has been checked and is still blocked."""
     job_end: WaitEnd | None = None
     must_read: bool = True
     """Whether the next check must read the awaited job from the store, because that job may have finished."""
@@ -91,108 +88,93 @@ class OpenWaits:
         self._partial_reads = 0
         """The number of consecutive checks that have read only some of the awaited jobs from the store."""
         self._hosts_version = view.version
-        """The cluster view's version at the last time that this object reread every awaited job.
-
-        A different version means that a host may have left without reporting its finished child jobs.
-        """
+        """The cluster view's version at the last time that this object reread every awaited job."""
         self._known_until_ms = 0
-        """The time of the latest check for signals and finished jobs.
-
-        A wait may time out only if its deadline is at or before this time. Otherwise a signal or result could have
-        arrived before the deadline without being seen yet.
-        """
+        """The time of the latest check. A later deadline can't end a wait, since an unseen signal may precede it."""
         self._task: asyncio.Task[None] | None = None
 
     @property
     def open(self) -> list[Wait]:
         """The waits that the handler is currently blocked in."""
-        return [one.wait for one in self._open]
+        return [open_wait.wait for open_wait in self._open]
 
     def __bool__(self) -> bool:
         return bool(self._open)
 
     @property
     def are_idle(self) -> bool:
-        """Whether all open waits are known to be blocked: no awaited signal, job outcome or deadline has arrived."""
-        return all(one.is_checked for one in reversed(self._open))
+        """Whether all open waits are known to be blocked."""
+        return all(open_wait.is_checked for open_wait in reversed(self._open))
 
     async def until_end(self, wait: Wait, entry: Entry | None = None) -> WaitEnd:
         """Block until ``wait`` ends, and return the time and cause of its end.
 
-        ``entry`` is the wait's journal entry, if any. The caller must append the outcome to the journal before the
-        caller awaits anything else. Otherwise a second wait could consume the same signal.
+        The caller must journal the outcome before its next await, or another wait could consume the same signal.
         """
-        one = _OpenWait(wait, entry, asyncio.get_running_loop().create_future())
-        self._open[one] = None
+        open_wait = _OpenWait(wait, entry, asyncio.get_running_loop().create_future())
+        self._open[open_wait] = None
         self._changed.set()
         if self._task is None:
             self._task = create_task(self._run())
         self._on_change()
         try:
-            return await one.end
+            return await open_wait.end
         finally:
-            del self._open[one]
+            del self._open[open_wait]
             self._changed.set()
             self._on_change()
 
     def notify(self) -> None:
-        """Schedule a check of all open waits against the store.
-
-        Call this when a signal may have arrived or an awaited job may have finished.
-        """
+        """Schedule a check of all open waits, because a signal may have arrived or a job may have finished."""
         self._is_mailbox_stale = True
-        self._doubt_all_jobs()
+        self._invalidate_all_jobs()
         self._changed.set()
 
     def child_finished(self, key: str) -> None:
         """Schedule a check of the waits for the child job ``key``, which has reported that it finished."""
-        if awaiting := [one for one in self._unfinished_jobs() if one.wait.name == key]:
-            for one in awaiting:
-                one.must_read = True
-            self._doubt_some_jobs()
+        if awaiting := [open_wait for open_wait in self._unfinished_jobs() if open_wait.wait.name == key]:
+            for open_wait in awaiting:
+                open_wait.must_read = True
+            self._invalidate_some_jobs()
             self._changed.set()
 
     def try_pausing(self) -> bool:
-        """Try to stop the background checks of the waits until ``resume`` is called.
-
-        Returns True if the checks have stopped. Returns False and changes nothing if a check is running or due.
-        """
+        """Stop the background checks until ``resume``, or return False if one is running or due."""
         if not self._is_asleep or self._changed.is_set() or self._task is None:
             return False
         self._task.cancel()
         return True
 
     async def has_finished_job(self) -> bool:
-        """Read the store, and return True if any awaited job has finished.
-
-        Use this method after ``try_pausing`` has stopped the background checks. Raises StoreError if the read fails.
-        """
-        self._doubt_some_jobs()
+        """Return whether an awaited job has finished, while the checks are paused. Raises StoreError."""
+        self._invalidate_some_jobs()
         await self._read_jobs()
-        return any(one.job_end is not None for one in self._open)
+        return any(open_wait.job_end is not None for open_wait in self._open)
 
     @property
     def are_all_for_children(self) -> bool:
         """Whether all unfinished jobs that the handler awaits are its own child jobs."""
-        return all(one.is_child for one in self._unfinished_jobs())
+        return all(open_wait.is_child for open_wait in self._unfinished_jobs())
 
     def resume(self) -> None:
-        """Restart the background checks that ``try_pausing`` stopped. Called when the suspended job wakes up."""
-        has_notice = any(one.wait.kind == "job" and (one.must_read or one.job_end) for one in self._open)
+        """Restart the background checks when the suspended job wakes up."""
+        has_notice = any(
+            open_wait.wait.kind == "job" and (open_wait.must_read or open_wait.job_end) for open_wait in self._open
+        )
         # No notice explains the wake-up, so one may have been lost.
         if not has_notice:
-            self._doubt_all_jobs()
+            self._invalidate_all_jobs()
         self._is_mailbox_stale = True
-        for one in self._open:
-            one.is_checked = False
+        for open_wait in self._open:
+            open_wait.is_checked = False
         self._task = create_task(self._run())
 
     def close(self) -> None:
         """Stop checking the waits, and cancel those that are still open after the handler has ended."""
         if self._task is not None:
             self._task.cancel()
-        for one in self._open:
-            one.end.cancel()
+        for open_wait in self._open:
+            open_wait.end.cancel()
 
     def detach(self) -> None:
         """Drop the callbacks, to break reference cycles that would keep the attempt in memory."""
@@ -216,87 +198,90 @@ class OpenWaits:
             self._task = None
 
     async def _refresh(self, waits: list[_OpenWait]) -> None:
-        """Read the signals and awaited jobs that could end ``waits`` from the store.
-
-        Skips a read if the cached data is enough to decide which wait ends first.
-        """
+        """Read the signals and awaited jobs that could end ``waits`` from the store."""
         journal, now_ms = self._journal, self._now_ms()
         if self._is_mailbox_stale:
             self._is_mailbox_stale = False
             journal.mailbox_read_ms = -1
         # A signal or result that came before a deadline beats it, so a timeout needs a read from after the deadline.
-        passed_ms = max((one.wait.deadline_ms for one in waits if one.wait.deadline_ms <= now_ms), default=-1)
-        for_signals = [one.wait for one in waits if one.wait.kind == "signal"]
+        passed_ms = max(
+            (open_wait.wait.deadline_ms for open_wait in waits if open_wait.wait.deadline_ms <= now_ms), default=-1
+        )
+        for_signals = [open_wait.wait for open_wait in waits if open_wait.wait.kind == "signal"]
         is_outdated = journal.mailbox is None or journal.mailbox_read_ms <= passed_ms
         # A cached signal precedes all unread ones, so another read could not change the winner.
         if for_signals and is_outdated and not any(map(journal.next_signal, for_signals)):
             await journal.read_mailbox()
         # A deadline or signal is about to win, but a job whose notice was lost may have finished before it.
         if passed_ms >= 0 or any(map(journal.next_signal, for_signals)):
-            self._doubt_all_jobs()
+            self._invalidate_all_jobs()
         await self._read_jobs()
         self._known_until_ms = now_ms
 
     def _unfinished_jobs(self) -> list[_OpenWait]:
-        return [one for one in self._open if one.wait.kind == "job" and one.job_end is None]
+        return [open_wait for open_wait in self._open if open_wait.wait.kind == "job" and open_wait.job_end is None]
 
-    def _doubt_all_jobs(self) -> None:
-        """Mark the status of every awaited job as outdated. The next check then reads all those jobs from the store."""
+    def _invalidate_all_jobs(self) -> None:
+        """Make the next check read every awaited job."""
         self._partial_reads = 0
         self._hosts_version = self._view.version
-        for one in self._open:
-            one.must_read = True
+        for open_wait in self._open:
+            open_wait.must_read = True
 
-    def _doubt_some_jobs(self) -> None:
+    def _invalidate_some_jobs(self) -> None:
         """Mark for rereading each awaited job that may have finished without notifying this job."""
         self._partial_reads += 1
         is_affordable = len(self._open) <= max(MAX_NARROW, self._partial_reads)
         # A host that has left may have taken its notices with it.
         if is_affordable or self._hosts_version != self._view.version:
-            self._doubt_all_jobs()
-        for one in self._open:
-            one.must_read |= not one.expects_notice
+            self._invalidate_all_jobs()
+        for open_wait in self._open:
+            open_wait.must_read |= not open_wait.expects_notice
 
     async def _read_jobs(self) -> None:
-        waits = [one for one in self._unfinished_jobs() if one.must_read]
+        waits = [open_wait for open_wait in self._unfinished_jobs() if open_wait.must_read]
         # Clear the flags before the read, or a notice that arrives during it would be lost.
-        for one in waits:
-            one.must_read = False
-        for one, job in zip(waits, await self._journal.read_jobs([one.wait.name for one in waits]), strict=True):
+        for open_wait in waits:
+            open_wait.must_read = False
+        jobs = await self._journal.read_jobs([open_wait.wait.name for open_wait in waits])
+        for open_wait, job in zip(waits, jobs, strict=True):
             if job is None or job.has_outcome:
-                one.job_end = WaitEnd(0 if job is None else job.changed_ms, job=job)
+                open_wait.job_end = WaitEnd(0 if job is None else job.changed_ms, job=job)
             else:
                 hosts = self._view.hosts(agent_type_of(job.agent))
-                one.is_child = self._journal.job.reference.matches(job.parent)
+                open_wait.is_child = self._journal.job.reference.matches(job.parent)
                 # Only a parent is notified, and only by hosts whose release sends such notices.
-                one.expects_notice = one.is_child and all(self._view.supports(host, CHILD_NOTICES) for host in hosts)
+                open_wait.expects_notice = open_wait.is_child and all(
+                    self._view.supports(host, CHILD_NOTICES) for host in hosts
+                )
 
     def _end_first(self, waits: list[_OpenWait]) -> bool:
-        """End the one wait whose signal, job outcome or deadline came earliest.
-
-        Returns False if no wait can end yet.
-        """
-        ends = [(end, one) for one in waits if not one.end.done() and (end := self._end_of(one)) is not None]
+        """End the wait whose cause came earliest, or return False if none can end yet."""
+        ends = [
+            (end, open_wait)
+            for open_wait in waits
+            if not open_wait.end.done() and (end := self._end_of(open_wait)) is not None
+        ]
         if ends:
-            end, one = min(ends, key=lambda pair: (pair[0].at_ms, pair[0].is_timeout))
-            one.end.set_result(end)
-            one.is_checked = False
+            end, open_wait = min(ends, key=lambda pair: (pair[0].at_ms, pair[0].is_timeout))
+            open_wait.end.set_result(end)
+            open_wait.is_checked = False
         return bool(ends)
 
-    def _end_of(self, one: _OpenWait) -> WaitEnd | None:
-        wait = one.wait
+    def _end_of(self, open_wait: _OpenWait) -> WaitEnd | None:
+        wait = open_wait.wait
         if wait.kind == "signal" and (found := self._journal.next_signal(wait)) is not None:
             return WaitEnd(found[1].sent_ms, signal=found[0])
-        if one.job_end is not None and one.job_end.at_ms <= wait.deadline_ms:
-            return one.job_end
+        if open_wait.job_end is not None and open_wait.job_end.at_ms <= wait.deadline_ms:
+            return open_wait.job_end
         return WaitEnd(wait.deadline_ms, is_timeout=True) if wait.deadline_ms <= self._known_until_ms else None
 
     async def _sleep(self, waits: list[_OpenWait]) -> None:
-        if not all(one.is_checked for one in waits):
-            for one in waits:
-                one.is_checked = True
+        if not all(open_wait.is_checked for open_wait in waits):
+            for open_wait in waits:
+                open_wait.is_checked = True
             self._on_change()
-        remaining_s = min((one.wait.deadline_ms - self._now_ms() for one in waits), default=0) / 1_000
+        remaining_s = min((open_wait.wait.deadline_ms - self._now_ms() for open_wait in waits), default=0) / 1_000
         timer = asyncio.get_running_loop().call_later(min(remaining_s, POLL_S), self.notify)
         self._is_asleep = True
         try:

@@ -34,7 +34,7 @@ from zmqagents.runtime.schema import key_of
 from zmqagents.runtime.serialization.failures import is_failure
 
 Request: TypeAlias = Callable[[str], Awaitable[None]]
-"""A callback that sends a job submission or a signal. Its argument is the id for that job or signal."""
+"""A callback that sends a job submission or a signal with the given id."""
 
 
 def new_id() -> str:
@@ -51,11 +51,7 @@ class JobOperations:
         self._control = steps.control
 
     async def submit(self, agent: AgentKey, job_id: str | None, digest: bytes, request: Request) -> str:
-        """Submit a child job to ``agent``, and return the child's id.
-
-        If ``job_id`` is None, an id is derived from ``digest``, the message's hash. The callback ``request`` takes the
-        id and sends the submission.
-        """
+        """Submit a child job and return its id, which defaults to one derived from the message's ``digest``."""
 
         async def submit_as(child_id: str) -> None:
             await self._submit(key_of(agent, Kind.JOB, child_id), lambda: request(child_id))
@@ -67,11 +63,7 @@ class JobOperations:
             return await self._once(f"the submit to {agent}", digest, submit_as, child_of=agent)
 
     async def signal(self, subject: str, digest: bytes, request: Request) -> None:
-        """Send a signal with a generated id, unless an earlier attempt has already sent the signal.
-
-        ``subject`` names the signal and its recipient. ``digest`` is the payload's hash. The callback ``request`` takes
-        the id and does the sending.
-        """
+        """Send a signal with a generated id, unless an earlier attempt has. ``subject`` names it and its recipient."""
 
         async def send_as(signal_id: str) -> None:
             if self._control.is_recording:
@@ -83,11 +75,9 @@ class JobOperations:
             await self._once(subject, digest, send_as)
 
     async def _once(self, name: str, digest: bytes, perform: Request, *, child_of: AgentKey = "") -> str:
-        """Send a job submission or a signal with a generated id, and return the id.
+        """Perform an operation with a generated id, unless an earlier attempt has, and return the id.
 
-        The callback ``perform`` does the sending, and is skipped if an earlier attempt has completed it. ``name``
-        labels the journal entry, and ``digest`` is the message's hash. For a submission, ``child_of`` is the agent that
-        will run the child job.
+        For a submission, ``child_of`` is the agent that runs the child.
         """
         steps, journal = self._steps, self._journal
         scope = steps.current_scope()
@@ -141,10 +131,7 @@ class JobOperations:
         return entry, await identities.claim_operation(entry, name)
 
     async def _needs_new_child(self, stored: Entry, agent: AgentKey) -> bool:
-        """Return whether a retried job must submit a new child job to replace a failed child.
-
-        ``stored`` is the journal entry of the original submission to ``agent``.
-        """
+        """Return whether a retry must replace the failed child of the submission ``stored`` with a new one."""
         key = key_of(agent, Kind.JOB, stored.token)
         child = self._journal.entries.find("job", ((key, 0),))
         if child is None or child.outcome or stored.epoch == self._journal.job.planned_ms:
@@ -158,10 +145,7 @@ class JobOperations:
         return False
 
     def _replayed(self, scope: Scope, entry: Entry, stored: Entry) -> str:
-        """Replay a completed submission or signal: return its stored id, or raise its stored exception.
-
-        Adds a warning to the job if this attempt's message (``entry``) differs from the original (``stored``).
-        """
+        """Return a completed operation's stored id or raise its exception, and warn if its message has changed."""
         if stored.arguments != entry.arguments:
             self._steps.attempt.warn(WarningKind.OTHER_MESSAGE, entry.path[-1][0])
         if stored.outcome == "done":
@@ -187,10 +171,7 @@ class JobOperations:
             journal.amend(entry)
 
     async def _submit(self, key: str, request: Callable[[], Awaitable[None]]) -> None:
-        """Add the child job ``key`` to the journal, then submit the child by calling ``request``.
-
-        Skips both if an earlier attempt has already submitted the child.
-        """
+        """Journal and then submit a child job, unless an earlier attempt has."""
         control, journal = self._control, self._journal
         scope = self._steps.current_scope()
         self._steps.reached_children.add(key)
@@ -225,10 +206,7 @@ class JobOperations:
                 journal.amend(entry)
 
     async def _was_submitted_earlier(self, child: Entry) -> bool:
-        """Return True if an earlier attempt has already submitted the child job.
-
-        The caller then skips the submission.
-        """
+        """Return whether an earlier attempt has already submitted the child job."""
         if child.index >= self._journal.loaded_count or not (child.outcome or child.is_accepted):
             return False
         if child.outcome and child.is_accepted:  # its record may be gone by now
@@ -246,7 +224,7 @@ class JobOperations:
         control.begin_effect()
 
     def child_finished(self, key: str, *, has_failed: bool) -> None:
-        """Mark the child job ``key`` as finished in the parent's journal. Does nothing if it is already marked."""
+        """Mark a child job as finished in the journal, once."""
         entry = self._journal.entries.find("job", ((key, 0),))
         if self._control.is_recording and entry is not None and not entry.outcome:
             self._journal.append(replace(entry, ended_ms=self._journal.now_ms(), outcome="done", has_failed=has_failed))

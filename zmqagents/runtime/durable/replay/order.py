@@ -89,27 +89,16 @@ class Order:
         self._stored_count = len(stored)
         self._cursor = 0
         self._overtaken_from: list[int] = []
-        """The positions in the delivery queue where the replay has skipped outcomes, in ascending order.
-
-        An outcome is skipped if the handler doesn't ask for it. If the handler asks later, delivery rewinds to the
-        saved position.
-        """
+        """The ascending positions of skipped outcomes, to rewind to if the handler asks for them later."""
         self._open_write = -1
-        """Identifies the journal write that stores the most recently queued outcome.
-
-        The value is a snapshot of the counter ``Journal.writes_begun``. Outcomes that share a write are delivered
-        together.
-        """
+        """The value of ``Journal.writes_begun`` when the last outcome was queued, which identifies its batch."""
         self._ticks = 0
         self._pause: asyncio.TimerHandle | None = None
         self._pauses = 0
         self._is_pause_over = False
         self.is_sequential = True
         self._has_diverged = False
-        """Whether the handler has received a new outcome from a retried step.
-
-        From then on, the handler may take different code branches than in earlier attempts.
-        """
+        """Whether a retried step has delivered a new outcome, after which the handler may take other branches."""
         self.seen = -1
         """The highest journal index among the outcomes that the handler has received; -1 before the first outcome."""
         self.seen_ms = 0
@@ -126,35 +115,20 @@ class Order:
         return [entry for entry in unasked if entry.kind == "step" and entry.outcome == "done"]
 
     def is_out_of_place(self, stored: Entry) -> bool:
-        """Return whether ``stored`` comes from a code branch that this replay has not taken.
-
-        A handler may take a new branch after a failed step is retried. The sign of a new branch is that the handler has
-        skipped the step or wait that originally preceded ``stored``.
-        """
+        """Return whether ``stored`` is from a branch that a retry has not taken, since its predecessor was skipped."""
         is_owner = asyncio.current_task() is self._owner
         return self._has_diverged and is_owner and bool(stored.seen) and stored.seen[-1] in self._unasked
 
     def timed_wait(self) -> TimedWait | None:
-        """Return the ``asyncio.wait`` or ``wait_for`` call with a timeout that currently blocks the owner task.
-
-        The owner task runs the handler or the enclosing step. Returns None if there is no such call. Also returns None
-        if only the owner task has begun steps or waits.
-        """
+        """Return the timed asyncio wait that blocks the owner task, if other tasks have begun steps or waits."""
         return None if self.is_sequential else TimedWait.of(self._owner)
 
     def is_before(self, entry: Entry | None) -> bool:
-        """Return True if the replay must still deliver a stored outcome that precedes ``entry`` in the journal.
-
-        If ``entry`` is None, any undelivered stored outcome counts.
-        """
+        """Return whether a stored outcome before ``entry``, or any if that is None, is yet to be delivered."""
         return self.is_replaying and (entry is None or self._slots[self._cursor].entry.index < entry.index)
 
     def enter(self) -> None:
-        """Tell this ``Order`` that the current asyncio task is beginning a step or wait.
-
-        A call from a spawned task shows that steps may run concurrently. From then on, the ``Order`` pauses briefly
-        between deliveries of outcomes, to let all tasks react.
-        """
+        """Note that the current task begins a step or wait. Once a spawned task does, deliveries need pauses."""
         if self.is_sequential and asyncio.current_task() is not self._owner:
             self.is_sequential = False
             # Undelivered outcomes now race with this task. A replay must let it get here before delivering them.
@@ -166,10 +140,9 @@ class Order:
             self._settle()
 
     async def replay(self, entry: Entry) -> None:
-        """Wait until the handler may receive the stored outcome ``entry``. Outcomes are delivered in journal order.
+        """Wait until the handler may receive a stored outcome.
 
-        ``entry`` may show that the handler cancelled the step or wait in an earlier attempt. This method then also
-        gives the handler time to repeat that cancellation, and returns normally if none comes.
+        If the handler cancelled it in an earlier attempt, it gets time to do so again before this returns.
         """
         slot = self._unasked.pop(entry.index, None)
         if slot is None:
@@ -190,11 +163,9 @@ class Order:
         await self._await_delivery(slot)
 
     def record(self, entry: Entry, body: bytes = b"", *, must_write: bool = True) -> Awaitable[None]:
-        """Append a new outcome to the journal, and queue the outcome for delivery.
+        """Append a new outcome, and return an awaitable that resolves when the handler may receive it.
 
-        The returned awaitable resolves when the handler may receive the outcome, normally after the journal write. Pass
-        ``must_write=False`` if a replay could recompute the outcome. Delivery then needs no write, provided that only
-        one asyncio task runs steps and waits.
+        Pass ``must_write=False`` if a replay could recompute the outcome. A single task then needn't await a write.
         """
         entry.is_sequential = self.is_sequential
         self._journal.append(entry, body)
@@ -213,10 +184,7 @@ class Order:
         return self._await_delivery(slot)
 
     async def barrier(self, wait: Entry | None) -> None:
-        """Wait until all queued outcomes are delivered and the handler's asyncio tasks have had time to react.
-
-        Called before checking whether a durable wait can end. ``wait`` is that durable wait's journal entry, if any.
-        """
+        """Wait until all queued outcomes are delivered and reacted to, before checking whether ``wait`` can end."""
         slot = self._add(wait or Entry("sleep", (), 0))
         slot.is_barrier = True
         slot.batch = -1 - slot.position
@@ -224,19 +192,13 @@ class Order:
         await self._await_delivery(slot)
 
     def saw(self, entry: Entry) -> None:
-        """Advance ``seen`` and ``seen_ms`` to include the outcome in ``entry``.
-
-        Called when the handler receives an outcome, and when the handler cancels a step or wait.
-        """
+        """Advance ``seen`` and ``seen_ms`` to an entry that the handler has received or cancelled."""
         self.seen = max(self.seen, entry.index)
         self.seen_ms = max(self.seen_ms, entry.ended_ms)
         self._has_diverged |= entry.replaces is not None
 
     def close(self) -> None:
-        """Stop enforcing journal order, and unblock every asyncio task that awaits an outcome.
-
-        Called when the enclosing step or the handler has ended.
-        """
+        """Unblock every task that awaits an outcome, because the enclosing step or the handler has ended."""
         self._end_pause()
         for slot in self._slots[min([self._cursor, *self._overtaken_from]) :]:
             try_set_result(slot.delivery, None)
@@ -274,10 +236,7 @@ class Order:
             self._advance()
 
     def _settle(self) -> None:
-        """Delay the next outcome's delivery by ``SETTLE_TICKS`` event loop iterations.
-
-        The delay gives the handler's asyncio tasks time to react to the previous outcome.
-        """
+        """Delay the next delivery by ``SETTLE_TICKS`` loop iterations, so that the handler's tasks can react."""
         if not self._ticks:
             self._loop.call_soon(self._tick)
         self._ticks = SETTLE_TICKS
@@ -290,11 +249,7 @@ class Order:
             self._advance()
 
     def _advance(self) -> None:
-        """Deliver the next batch of outcomes to the handler, if the batch is ready.
-
-        A batch consists of the outcomes that share one journal write. It is ready when that write has finished and the
-        handler awaits every outcome in the batch.
-        """
+        """Deliver the next batch, if it is written and the handler awaits all of its outcomes."""
         slots = self._slots
         while not self._ticks and self._cursor < len(slots):
             head = slots[self._cursor]
@@ -331,11 +286,7 @@ class Order:
             position += 1
 
     def _overtake(self, head: _Slot) -> bool:
-        """Try to advance the delivery queue past outcomes that the handler has not asked for.
-
-        ``head`` is the front of the queue. Returns True if the queue has advanced to an outcome that the handler
-        awaits. Returns False if the handler awaits none, or if slower asyncio tasks first get time to catch up.
-        """
+        """Skip to an outcome that the handler awaits. Return False if there is none, or slower tasks get time first."""
         later = (self._slots[position] for position in range(self._cursor, len(self._slots)))
         waiter = next((slot for slot in later if slot.delivery is not None and not slot.delivery.done()), None)
         if waiter is None:
@@ -358,15 +309,13 @@ class Order:
         self._cursor = waiter.position
         # If part of the waiter's own batch is unrequested too, the rest goes without it.
         if any(slot.delivery is None for slot in self._batch_at(waiter)):
-            self._deliver([one for one in self._batch_at(waiter) if one.delivery is not None and not one.is_over])
+            self._deliver([slot for slot in self._batch_at(waiter) if slot.delivery is not None and not slot.is_over])
         return True
 
     def _lacks_only_sequels(self, waiter: _Slot) -> bool:
-        """Return whether only sequels of an undone failure block the delivery of ``waiter``.
+        """Return whether a retried step's outcome waits only for entries that followed the step's original failure.
 
-        ``waiter`` holds the new outcome of a retried step; for any other outcome, the result is False. A sequel is a
-        step or wait that began after that step's original failure. The handler may never reach the sequels again, so
-        delivery can skip them.
+        The handler may never reach those again, so they can be skipped.
         """
         replaced = waiter.entry.replaces
         missing = (slot.entry for slot in self._slots[self._cursor : waiter.position] if slot.delivery is None)

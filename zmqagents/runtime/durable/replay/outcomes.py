@@ -29,10 +29,9 @@ class StepPolicy(NamedTuple):
     is_ordered: bool = True
     commits: bool = False
     is_of_adapter: bool = False
-    """Whether the step was started by the adapter of an agent framework, not by application code.
+    """Whether a framework's adapter started the step.
 
-    A replay ignores the arguments of such a step. If the step's result can't be stored, the error is raised to the
-    adapter instead of being stored as the step's failure.
+    A replay then ignores its arguments, and an unstorable result raises without being stored as a failure.
     """
 
     async def call(self, function: Callable[[], Any], name: str) -> Any:
@@ -57,10 +56,7 @@ class StepPolicy(NamedTuple):
         return result_or_exit(task.result())
 
     def pause_ms(self, error: BaseException, earlier_tries: int) -> int | None:
-        """Return the delay before the step's next try, or None if the step must not be retried.
-
-        The delay follows the same back-off rule as a job's retries, and includes jitter.
-        """
+        """Return the back-off before the step's next try, with jitter, or None if it must not be retried."""
         retry = self.retry
         if retry is None or ancestry_of(error, retry.on).isdisjoint(retry.on):
             return None
@@ -83,8 +79,7 @@ class OutcomeCodec:
     def encode(self, entry: Entry, result: Any, error: BaseException | None, parts: Iterable[Payload]) -> bytes:
         """Serialize a step's result or exception, and its streamed parts, into a journal entry's body.
 
-        Raises SerializationError or MessageTooLargeError if ``result`` can't be stored. Serializing ``error`` never
-        fails.
+        Only the result can raise SerializationError or MessageTooLargeError.
         """
         if error is not None:
             return encode(StepOutput((FAILURE, JSON, json_text.encode(dump_failure(error))), "", list(parts)))
@@ -102,10 +97,7 @@ class OutcomeCodec:
             raise
 
     def decode(self, entry: Entry, body: bytes) -> tuple[Any, BaseException | None, list[Payload]]:
-        """Decode a journal entry's body into (result, exception or None, streamed parts).
-
-        Raises SerializationError if the result can't be deserialized.
-        """
+        """Decode an entry's body into (result, exception or None, streamed parts). Raises SerializationError."""
         output = decode_output(body)
         if entry.outcome == "failed":
             return None, self.decode_failure(body), output.parts
@@ -125,11 +117,7 @@ class OutcomeCodec:
         return load_failure(json_text.decode(decode_output(body).result[2]))
 
     def encode_note(self, note: Any, free_bytes: int) -> bytes:
-        """Serialize a framework adapter's note as JSON.
-
-        ``free_bytes`` is the space left in the journal. Raises MessageTooLargeError if the JSON exceeds that space or
-        the codec's size limit.
-        """
+        """Serialize an adapter's note as JSON. Raises MessageTooLargeError if it exceeds either size limit."""
         body = json_text.encode(note)
         max_bytes = min(self._codec.max_bytes, free_bytes)
         check_fits(len(body), max_bytes)
@@ -159,18 +147,15 @@ class StoredJournal:
 
 
 def raised_from(error: BaseException) -> Iterator[BaseException]:
-    """Yield ``error`` and every exception that led to it.
-
-    Recursively follows ``__cause__`` and the members of exception groups.
-    """
+    """Yield ``error`` and, recursively, its causes and the members of exception groups."""
     pending, seen = [error], set[int]()
     while pending:
-        if id(one := pending.pop()) in seen:
+        if id(current := pending.pop()) in seen:
             continue
-        seen.add(id(one))
-        yield one
-        pending += members_of(one)
+        seen.add(id(current))
+        yield current
+        pending += members_of(current)
         # Python 3.10 gives the awaiter of a cancelled task a new exception, with the task's own as its context.
-        origin = one.__context__ if isinstance(one, asyncio.CancelledError) else one.__cause__
+        origin = current.__context__ if isinstance(current, asyncio.CancelledError) else current.__cause__
         if origin is not None:
             pending.append(origin)

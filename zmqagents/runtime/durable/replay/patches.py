@@ -22,10 +22,9 @@ from zmqagents.runtime.durable.replay.steps import StepRunner
 
 
 def decide_patch(steps: StepRunner, name: str, replaces: Collection[str]) -> bool:
-    """Decide ``patched(name)``: return True for the handler's new code, or False for its old code.
+    """Decide and store ``patched(name)``: False if an earlier attempt has run past this point, else True.
 
-    A job runs the old code if an earlier attempt has already run past the place of the ``patched`` call. The decision
-    is stored for later replays, if True together with the step names ``replaces``. Raises RuntimeError inside a step.
+    Raises RuntimeError inside a step.
     """
     if not steps.is_outermost(steps.current_scope()):
         raise RuntimeError(
@@ -54,31 +53,25 @@ def _has_passed(steps: StepRunner) -> bool:
 
 
 def _position_of(steps: StepRunner) -> int:
-    """Return the handler's current position in the replay, as a journal index.
-
-    The handler has certainly got past every entry up to that index. Returns -1 if no progress is certain.
-    """
+    """Return the journal index up to which the handler has certainly passed every entry, or -1."""
     control = steps.control
     entries = list(steps.journal.entries.directly_in(()))
     # A failed attempt may have stored steps in an ``except`` block, which this attempt will never reach. If a step
     # caused the failure, its retry is stored after those steps. Otherwise nothing marks them as passed.
-    has_failed_outside_steps = steps.journal.job.failures and not any(one.is_rerun for one in entries)
+    has_failed_outside_steps = steps.journal.job.failures and not any(entry.is_rerun for entry in entries)
     if has_failed_outside_steps and control.unreached_wait() is None:
         return control.order.seen
     # A step that a deploy has added is stored last, although it precedes older entries in the code. So a step's own
     # index proves nothing. That of a wait or a retried step does, and so does that of a skipped step with a successor.
-    ended = (one for one in entries if one.has_ended and one.kind not in ("job", "note"))
-    delivered = [one for one in ended if one.index <= control.order.seen and control.identities.is_claimed(one)]
-    possibly_added = {one.index for one in delivered if one.kind == "step" and one.seen and not one.is_rerun}
-    passed = {index for one in delivered for index in (one.index, *one.seen)}
+    ended = (entry for entry in entries if entry.has_ended and entry.kind not in ("job", "note"))
+    delivered = [entry for entry in ended if entry.index <= control.order.seen and control.identities.is_claimed(entry)]
+    possibly_added = {entry.index for entry in delivered if entry.kind == "step" and entry.seen and not entry.is_rerun}
+    passed = {index for entry in delivered for index in (entry.index, *entry.seen)}
     return max(passed - possibly_added, default=-1)
 
 
 def _is_ahead(steps: StepRunner, entry: Entry, position: int) -> bool:
-    """Return whether an earlier attempt stored ``entry`` from code beyond the handler's current point.
-
-    ``position`` is that current point, as a journal index.
-    """
+    """Return whether an earlier attempt stored ``entry`` from code beyond the handler's ``position``."""
     if not position < entry.index < steps.journal.loaded_count:
         return False
     if entry.kind == "job":  # a child's end is stored again under a later index, so check when it was submitted

@@ -51,18 +51,11 @@ class _Progress(Struct):
     failed_at: set[_Position] = field(default_factory=set)
     round: Round | None = None
     rerun_at: _Position | None = None
-    """The call site of the failed step that is being retried.
-
-    The value is set until that step's loop iteration ends, and is None otherwise.
-    """
+    """The call site of the failed step that is being retried, until its round ends."""
     rerun_index: int = 0
     """The journal index where the retry of this task's failed step starts. Lower indexes predate the retry."""
     since_rerun: list[Round] = field(default_factory=list)
-    """The keys of the journal entries that the retried loop iteration has reached so far.
-
-    A key is (kind, name, occurrence number). A stored entry belongs to this iteration if ``Entry.round`` is one of
-    these keys.
-    """
+    """The (kind, name, count) keys that the retried round has reached. Its entries have one as ``Entry.round``."""
 
 
 def _key_of(entry: Entry) -> Round:
@@ -70,11 +63,7 @@ def _key_of(entry: Entry) -> Round:
 
 
 class Rounds:
-    """Tracks which loop iteration (*round*) each journal entry belongs to.
-
-    When a failed iteration is retried, its steps must not get the stored results of later iterations. The argument
-    ``names`` shows which entries this attempt has already matched, for each (entry kind, name).
-    """
+    """Tracks which loop iteration (*round*) each entry belongs to. ``names`` shows which entries are claimed."""
 
     def __init__(
         self,
@@ -89,29 +78,16 @@ class Rounds:
         self._warn = warn
         self._progress: WeakKeyDictionary[asyncio.Task[Any], _Progress] = WeakKeyDictionary()
         self._counts: dict[tuple[EntryKind, str], dict[Round | None, list[int]]] = {}
-        """A cache that groups stored entries by loop iteration: ``{(kind, name): {iteration: occurrence numbers}}``.
-
-        Entries with the same kind and name are numbered from 0 in call order.
-        """
+        """A cache of the stored entries' numbers: ``{(kind, name): {round: counts}}``."""
         self.passed_over: set[int] = set()
-        """The journal indexes of the entries that a retried loop iteration has skipped.
-
-        Those entries belong to later iterations.
-        """
+        """The indexes of the entries that a retried round has skipped as belonging to later rounds."""
 
     def note_failure(self, entry: Entry) -> None:
-        """Remember the call site of the failed step ``entry``.
-
-        Whenever the current asyncio task returns to that call site, a new loop iteration begins.
-        """
+        """Remember a failed step's call site, at which the current task will begin new rounds."""
         self._progress_of_task().failed_at.add(self._position(entry))
 
     def note_beginning(self, entry: Entry, stored: Entry | None) -> None:
-        """Update the loop tracking when a step, wait or operation begins.
-
-        Sets ``entry.round`` to the current asyncio task's loop iteration. ``stored`` is the matching entry that the
-        journal already holds, if any.
-        """
+        """Set ``entry.round`` for a beginning step, wait or operation, and advance the current task's round."""
         progress, position = self._progress_of_task(), self._position(entry)
         entry.round = progress.round
         if stored is not None and self.is_of_later_item(stored):
@@ -130,11 +106,7 @@ class Rounds:
             progress.since_rerun.append(_key_of(entry))
 
     def note_rerun(self, entry: Entry, outcome: Entry | None = None) -> None:
-        """Start tracking a retried loop iteration, because the failed step ``entry`` is running again.
-
-        The current asyncio task's next steps count as part of that iteration. ``outcome`` is the step's new outcome, if
-        an earlier attempt has already stored one.
-        """
+        """Begin a retried round at the failed step ``entry``. ``outcome`` is its new outcome, if already stored."""
         progress = self._progress_of_task()
         progress.rerun_at = self._position(entry)
         progress.rerun_index = self._journal.loaded_count if outcome is None else outcome.index
@@ -143,26 +115,16 @@ class Rounds:
         progress.since_rerun = [progress.round]
 
     def is_of_later_item(self, stored: Entry) -> bool:
-        """Return True if ``stored`` belongs to a later loop iteration than the iteration being retried.
-
-        Returns False if the current asyncio task is not retrying an iteration.
-        """
+        """Return whether the current task is retrying a round, and ``stored`` belongs to a later one."""
         return not self._has_reached(stored.round) and self._progress_of_task().rerun_at is not None
 
     def precedes_rerun(self, stored: Entry) -> bool:
-        """Return True if ``stored`` was written before the current retry of a failed loop iteration.
-
-        Returns False if the current asyncio task is not retrying an iteration.
-        """
+        """Return whether the current task is retrying a round, and ``stored`` predates that retry."""
         progress = self._progress_of_task()
         return progress.rerun_at is not None and stored.index < progress.rerun_index
 
     def count_for(self, entry: Entry, name: str, stored: Mapping[int, Entry]) -> int:
-        """Choose the occurrence number for the step ``entry``, which is beginning.
-
-        Steps with the same ``name`` are numbered from 0, and ``stored`` maps those numbers to journal entries. A step
-        normally gets the next unused number. A retried loop iteration skips the numbers of later iterations.
-        """
+        """Choose a beginning step's number among those with its name. A retried round skips later rounds' numbers."""
         use = self._names[entry.kind, name]
         following = stored.get(use.next_count)
         if following is None or not self.is_of_later_item(following):
@@ -185,8 +147,8 @@ class Rounds:
         counts = self._counts.get((kind, name))
         if counts is None:
             counts = self._counts[kind, name] = {}
-            for count, one in stored.items():
-                counts.setdefault(one.round, []).append(count)
+            for count, entry in stored.items():
+                counts.setdefault(entry.round, []).append(count)
         return counts
 
     def _has_reached(self, key: Round | None) -> bool:

@@ -44,10 +44,9 @@ class Failure(NamedTuple):
     error: BaseException
     entry: Entry
     older_tasks: Collection[object]
-    """The asyncio tasks that already existed when a step of this attempt first failed because of an outage.
+    """The tasks that existed at this attempt's first outage; empty unless an outage caused this failure.
 
-    Their later steps count as independent work, not as compensation for this failure, unless the exception reaches the
-    task. The collection is empty if this failure was not caused by an outage.
+    Their later steps count as compensation only if the exception reaches them.
     """
 
 
@@ -57,11 +56,7 @@ class _Sequel(NamedTuple):
     entry: Entry
     seen: int
     first_seen: int
-    """How far the job had got when ``task`` began its first step or child job.
-
-    The value is the journal index of the latest outcome delivered by then. A failure with a higher index happened while
-    ``task`` was already running.
-    """
+    """The index of the latest delivered outcome when ``task`` began its first step or child job."""
     task: asyncio.Task[Any] | None
     frame: FrameType | None
     handled: BaseException | None
@@ -84,10 +79,7 @@ class CallInStep(Struct, eq=False):
 
 
 class Scope(Struct, eq=False):
-    """The in-memory context of one running step, or of the handler's code outside all steps.
-
-    For the handler's scope, ``entry`` and ``outer`` are None.
-    """
+    """The in-memory context of one running step, or of the handler's code outside all steps."""
 
     journal: Journal
     owner: asyncio.Task[Any] | None = None
@@ -96,77 +88,47 @@ class Scope(Struct, eq=False):
     path: Path = ()
     seen: tuple[int, ...] = ()
     inside: tuple[Order, Identities] | None = None
-    """The ``Order`` and ``Identities`` for the steps started directly in this scope; None until first needed.
-
-    The ``Order`` delivers those steps' outcomes in journal order. The ``Identities`` finds their stored entries.
-    """
+    """The ``Order`` and ``Identities`` for the steps started directly in this scope; None until first needed."""
     failures: dict[int, Failure] = field(default_factory=dict)
     """The failures of the steps nested directly in this step or handler, keyed by ``id(exception)``."""
     sequels: list[_Sequel] = field(default_factory=list)
     first_seen: dict[object, int] = field(default_factory=dict)
-    """Maps each asyncio task to how far the job had got when the task began its first step.
-
-    Each value is the journal index of the latest outcome delivered by then. A failure with a higher index happened
-    while the task was already running. Tasks that predate all failures have the value -1.
-    """
+    """The index of the latest delivered outcome at each task's first step; -1 if it predates all failures."""
     tasks_at_outage: Collection[object] = ()
-    """The asyncio tasks that existed when a step of this attempt first failed because of an outage.
-
-    Set only on the handler's top-level ``Scope``.
-    """
+    """The tasks that existed when a step first failed because of an outage. Only the root scope has them."""
     has_reused_child: bool = False
-    """Whether this step has reused a successful child job from an earlier run of the step.
-
-    In that case, ``submit`` has returned the existing child instead of starting a new one.
-    """
+    """Whether ``submit`` has returned a successful child from an earlier run of this step."""
     calls: list[CallInStep] = field(default_factory=list)
     handled_at_call: BaseException | None = None
-    """The exception that was active during the step's latest clean-up call, if any.
+    """The exception that was being handled during the step's latest call from ``except`` or ``finally``.
 
-    A clean-up call is an agent call from an ``except`` or ``finally`` block, such as an "unlock" after a "lock". The
-    step's first call never counts, since there is nothing to clean up yet.
+    The step's first call never counts, since there is nothing to clean up yet.
     """
     called_with: set[type] = field(default_factory=set)
     """The classes of the messages that the step has sent to agents."""
     counts: Counter[tuple[str, bytes]] | None = None
     awaited: int = 0
-    """The number of inner steps and child jobs that this step is awaiting.
-
-    While the number is above 0, ``Control`` doesn't count the step itself as active work.
-    """
+    """The number of inner steps and child jobs that this step awaits. Meanwhile it doesn't count as active."""
     has_ended: bool = False
     is_discarded: bool = False
     on_wait: Callable[[], None] | None = None
-    """The callback to run when a durable wait begins inside this step.
-
-    ``allow_waits`` sets the callback. While it is None, the step may not contain durable waits.
-    """
+    """The callback from ``allow_waits`` for a durable wait in this step; None if waits are forbidden."""
     parts: StepParts | None = None
 
     def begin_awaiting(self, control: Control) -> None:
-        """Count one more inner step or child job that this step is awaiting.
-
-        While the step awaits any, ``control`` doesn't count the step itself as active work.
-        """
+        """Count one more inner step or child job that this step is awaiting."""
         self.awaited += 1
         if self.awaited == 1 and self.outer is not None and not self.has_ended:
             control.add_active(-1)
 
     def end_awaiting(self, control: Control) -> None:
-        """Undo one ``begin_awaiting``, because this step has stopped awaiting an inner step or child job.
-
-        Once the step awaits none, ``control`` counts the step as active again.
-        """
+        """Undo one ``begin_awaiting``."""
         self.awaited -= 1
         if not self.awaited and self.outer is not None and not self.has_ended:
             control.add_active(1)
 
     def new_id(self, subject: str, content: bytes) -> bytes:
-        """Derive a deterministic id for an outgoing agent call, job submission or signal.
-
-        ``subject`` identifies the target, and ``content`` is the message's hash. Every attempt derives the same ids,
-        but a manual ``retry()`` of the job changes them.
-        """
+        """Derive an id for a call, submission or signal. It is the same in every attempt, until a ``retry()``."""
         self.counts = self.counts or Counter()
         # Count per target and content, since concurrent tasks may send their messages in another order in a replay.
         self.counts[subject, content] += 1
@@ -177,10 +139,7 @@ class Scope(Struct, eq=False):
     # -- calls -----------------------------------------------------------------------------------------------------
 
     def new_call(self, step: Entry, recipient: str, message: Any) -> tuple[CallInStep, bool]:
-        """Register an agent call that ``step`` is about to make, and return ``(call, is_repeat)``.
-
-        ``is_repeat`` is True if this run of the step has already sent an equal message to ``recipient``.
-        """
+        """Register an agent call, and return it and whether this run of the step has already made an equal one."""
         content = digest_of_value((type(message).__name__, message))
         is_repeat = (recipient, content) in (self.counts or ())
         name = self.new_id(recipient, content).hex()
@@ -188,11 +147,7 @@ class Scope(Struct, eq=False):
         return self.calls[-1], is_repeat
 
     def end_calls(self, step: Entry, error: BaseException) -> None:
-        """Decide which agent calls get new message ids when a failed or cancelled step runs again.
-
-        If the step failed, its answered calls get new ids, unless the failure came from an unanswered call. All other
-        calls keep their ids, which lets the callee deduplicate them. The decision is saved in ``step.calls``.
-        """
+        """Record in ``step.calls`` which calls get new message ids when a failed or cancelled step runs again."""
         if self.calls:
             # A step that has failed for want of one response has not rejected the others.
             unanswered = {id(call.error) for call in self.calls if not call.has_outcome}
@@ -208,10 +163,7 @@ class Scope(Struct, eq=False):
     # -- compensation ----------------------------------------------------------------------------------------------
 
     def add_failure(self, error: BaseException, entry: Entry) -> None:
-        """Add ``error`` to ``failures``, with the journal entry of the step that is about to raise it.
-
-        ``raised`` can then trace the exception back to that step.
-        """
+        """Remember which entry is about to raise ``error``, so that ``raised`` can trace it back."""
         if self.inside is not None:
             self.inside[1].rounds().note_failure(entry)
             if not self.failures:  # ``note_beginning`` has skipped the tasks so far
@@ -226,11 +178,7 @@ class Scope(Struct, eq=False):
         return self.tasks_at_outage
 
     def note_beginning(self, entry: Entry, seen: int) -> None:
-        """Add a starting step or child job to ``sequels`` if it follows a failure.
-
-        Such work may be a compensation for the failure, such as a refund. ``seen`` is the journal index of the latest
-        outcome that the calling code has received.
-        """
+        """Add a starting step or child job to ``sequels`` if it follows a failure, and so may compensate for it."""
         handled = sys.exc_info()[1]
         if self.failures or handled is not None:
             task = asyncio.current_task()
@@ -238,36 +186,26 @@ class Scope(Struct, eq=False):
             self.sequels.append(_Sequel(entry, seen, first_seen, task, outermost_frame(task), handled))
 
     def raised(self, error: BaseException) -> list[Entry]:
-        """Return the journal entries of the failed steps that led to ``error``.
-
-        A step counts if it raised ``error`` itself, a cause of ``error``, or a member of that exception group.
-        """
-        return [self.failures[id(one)].entry for one in raised_from(error) if id(one) in self.failures]
+        """Return the entries of the steps that raised ``error``, its causes or its group's members."""
+        return [self.failures[id(cause)].entry for cause in raised_from(error) if id(cause) in self.failures]
 
     def compensation(self, error: BaseException) -> tuple[list[Entry], str]:
-        """Find a step or child job that may have compensated for ``error``, such as a refund.
-
-        Returns ``(failures, label)``. ``failures`` holds the entries of the steps that raised ``error``. ``label``
-        names the first possible compensation, and is empty if there is none.
-        """
+        """Return the entries of the steps that raised ``error``, and the label of a possible compensation, if any."""
         failures: list[Entry] = []
         label = ""
-        for one, frames in _with_frames(error, frozenset()) if self.failures or self.sequels else ():
-            failure = self.failures.get(id(one))
+        for member, frames in _with_frames(error, frozenset()) if self.failures or self.sequels else ():
+            failure = self.failures.get(id(member))
             if failure is not None:
                 failures.append(failure.entry)
                 label = label or failure.entry.compensation
             # A compensation runs in the ``except`` block, or later in a task that may know of the failure.
-            reactions = (later for later in self.sequels if later.handled is one or _follows(later, failure, frames))
+            reactions = (later for later in self.sequels if later.handled is member or _follows(later, failure, frames))
             label = label or next((label_of(reaction.entry) for reaction in reactions), "")
         return failures, label
 
 
 def _follows(sequel: _Sequel, failure: Failure | None, frames: frozenset[FrameType]) -> bool:
-    """Return whether the step or child job ``sequel`` may be a reaction to ``failure``.
-
-    ``frames`` holds the stack frames that the failure's exception has passed through.
-    """
+    """Return whether ``sequel`` may be a reaction to ``failure``, whose exception has passed through ``frames``."""
     if failure is None or sequel.seen < failure.entry.index or sequel.task is None or not is_failure(failure.error):
         return False
     # A sibling in a batch merely carries on: its task is older than the failure, and never saw the exception.
@@ -278,10 +216,7 @@ def _follows(sequel: _Sequel, failure: Failure | None, frames: frozenset[FrameTy
 def _with_frames(
     error: BaseException, outer: frozenset[FrameType]
 ) -> Iterator[tuple[BaseException, frozenset[FrameType]]]:
-    """Yield (exception, traceback frames) for ``error`` and, if it is an exception group, for each member.
-
-    ``outer`` holds the frames of the enclosing groups, which are included in each yielded set.
-    """
+    """Yield ``error`` and any group members, each with its own and its enclosing groups' traceback frames."""
     frames = outer.union(traceback_frames(error))
     yield error, frames
     for member in members_of(error):

@@ -61,8 +61,8 @@ def _replace(
     """Call ``assign`` with the place and the copy of each mutable member. Returns whether there was one."""
     changes = [
         (place, clone)
-        for place, one in members
-        if type(one) not in _SCALARS and (clone := _copy(one, copies)) is not one
+        for place, member in members
+        if type(member) not in _SCALARS and (clone := _copy(member, copies)) is not member
     ]
     for place, clone in changes:
         assign(place, clone)

@@ -23,17 +23,11 @@ MAX_ESCAPED_BYTES = 6  # what JSON makes of one byte
 
 
 class TextPiece(Struct, gc=False):
-    """A piece of streamed text, such as a model's token.
-
-    Consecutive pieces may be stored as one part, since readers concatenate them anyway.
-    """
+    """A piece of streamed text, such as a token. Readers concatenate pieces, so they may be stored merged."""
 
     text: str
     wrap: Callable[[str], Any]
-    """The function that builds a streamed part from text. It must be hashable.
-
-    Two pieces can be merged into one part only if their ``wrap`` functions are equal.
-    """
+    """A hashable function that builds a part from text. Only pieces with equal functions are merged."""
 
 
 class _Stored(Struct, eq=False, gc=False):
@@ -53,10 +47,7 @@ class _OpenText(Struct, gc=False):
 
 
 class StepParts:
-    """Collects one step's streamed parts, which a replay will stream again.
-
-    If their total size exceeds ``MAX_JOB_BYTES``, the oldest parts are dropped.
-    """
+    """Collects one step's streamed parts for replays, dropping the oldest beyond ``MAX_JOB_BYTES``."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
@@ -67,11 +58,7 @@ class StepParts:
         """The text parts that can still be extended with more text, keyed by ``TextPiece.wrap``."""
 
     def add(self, part: Payload, piece: TextPiece | None, sender: Path) -> None:
-        """Add a streamed part to this step's collected output.
-
-        ``piece`` is the part's text, or None if the part is not text. Consecutive pieces are merged where possible.
-        ``sender`` is the journal path of the step that sent the part, which may be a nested step.
-        """
+        """Add a part from the step ``sender``, which may be nested. If it is a ``piece`` of text, try to merge it."""
         if piece is None:  # no text may overtake it
             self._open.clear()
             self._append(part)
@@ -93,10 +80,7 @@ class StepParts:
         return stored
 
     def _join(self, piece: TextPiece, sender: Path) -> bool:
-        """Try to append ``piece`` to an earlier text part, and return True on success.
-
-        On False, the caller must add the piece as a separate part. ``sender`` is the sending step's journal path.
-        """
+        """Try to append ``piece`` to an earlier text part, and return whether that worked."""
         text = self._open.get(piece.wrap)
         try:
             size_bytes = len(piece.text.encode())
@@ -117,15 +101,11 @@ class StepParts:
         return True
 
     def _close_texts_before(self, sender: Path) -> None:
-        """Close the text parts that must stay ahead of new output from the step ``sender``.
-
-        No more text is appended to a closed part. This method closes the parts of ``sender``, of its enclosing steps
-        and of its nested steps. The parts of other, concurrent steps stay open.
-        """
+        """Stop extending the text parts of ``sender`` and its enclosing and nested steps, but not concurrent ones."""
         # Extending one of these earlier parts would reorder the text.
         self._open = {wrap: text for wrap, text in self._open.items() if not _are_nested(text.sender, sender)}
 
 
-def _are_nested(one: Path, other: Path) -> bool:
-    """Return True if two journal paths name the same step. Also True if either step contains the other."""
-    return one[: len(other)] == other[: len(one)]
+def _are_nested(path: Path, other: Path) -> bool:
+    """Return whether two paths name the same step, or one contains the other."""
+    return path[: len(other)] == other[: len(path)]

@@ -86,10 +86,7 @@ _scope: ContextVar[Scope | None] = ContextVar("zmqagents_step", default=None)
 
 
 class StepRunner:
-    """Runs the steps of one attempt and stores their outcomes. Steps that already have an outcome are replayed.
-
-    The runner also sends the job's streamed parts (as its ``PartSender``), and stores each part with its step.
-    """
+    """Runs or replays one attempt's steps. As the job's ``PartSender``, it also stores parts with their steps."""
 
     def __init__(
         self, attempt: AttemptView, journal: Journal, codec: Codec, parts: PartBuffer, task: asyncio.Task[Any] | None
@@ -118,10 +115,7 @@ class StepRunner:
     # -- steps -------------------------------------------------------------------------------------------------
 
     async def step(self, name: str, function: Callable[[], Any], policy: StepPolicy = NO_POLICY) -> Any:
-        """Run ``function`` as a durable step, store its outcome, and return its result or raise its exception.
-
-        If the journal already holds the step's outcome, that outcome is used and ``function`` is not called.
-        """
+        """Run ``function`` as a durable step, or replay its stored result or exception."""
         scope = self.current_scope()
         prefix = step_prefix.get()() if scope is self.root else ""
         with self.asked(scope):
@@ -148,10 +142,7 @@ class StepRunner:
     async def _try_until_end(
         self, scope: Scope, entry: Entry, function: Callable[[], Any], policy: StepPolicy, retrying: Entry | None
     ) -> Any:
-        """Run a step's function with retries, store the final outcome, and return the result or raise the exception.
-
-        ``retrying`` is the entry of an earlier attempt's last failed try, if any. Retries continue from that try.
-        """
+        """Run a step with retries and store its outcome, continuing from an earlier attempt's ``retrying`` entry."""
         control = self.control
         order = self.inside(scope)[0]
         task = asyncio.current_task()
@@ -277,10 +268,9 @@ class StepRunner:
         *,
         may_refuse: bool = False,
     ) -> BaseException | None:
-        """Store the outcome of a step or awaited job, and return the exception to raise, or None.
+        """Store and deliver the outcome of a step or awaited job, and return the exception to raise, if any.
 
-        Returns only after the handler has received all earlier outcomes. If ``result`` can't be serialized, the
-        serialization error becomes the stored outcome. Pass ``may_refuse`` to raise that error and store nothing.
+        An unserializable result is stored as a failure. With ``may_refuse``, it raises and nothing is stored.
         """
         try:
             body = self._encode(entry, result, error, parts)
@@ -309,10 +299,7 @@ class StepRunner:
         return body
 
     def _ended(self, scope: Scope, entry: Entry, error: BaseException | None) -> Entry:
-        """Build the final journal entry for a step that has ended, as a copy of ``entry``.
-
-        The copy is marked "done" if ``error`` is None. Otherwise it is marked "failed" and added to ``scope.failures``.
-        """
+        """Return a copy of ``entry`` marked as done or failed, and add a failure to the scope."""
         order, identities = self.inside(scope)
         # A crash could leave only this outcome, which a replay must not give to a sibling with the same name.
         if not order.is_sequential or entry.digest:
@@ -338,10 +325,7 @@ class StepRunner:
         self._has_finished_step |= entry.kind == "step"
 
     def _retain_result(self, entry: Entry, body: bytes) -> None:
-        """Keep a finished step's encoded result in memory, in case the handler cancels the step before delivery.
-
-        ``_abandon`` then stores the result, and a retry uses it instead of calling the step's function again.
-        """
+        """Keep an undelivered result for ``_abandon`` to store, so that a retry doesn't call the function again."""
         entry.has_result = True
         self._undelivered[entry.path] = body
 
@@ -382,10 +366,7 @@ class StepRunner:
             )
 
     async def _count_try(self, entry: Entry, error: BaseException, pause_ms: int, earlier: Entry | None) -> Entry:
-        """Store a journal entry for a step's failed try, and return that entry.
-
-        The next try is due in ``pause_ms``. ``earlier`` is the previous try's entry, which is overwritten.
-        """
+        """Store and return the entry of a failed try, overwriting that of the ``earlier`` try."""
         now_ms = self._now_ms()
         tries = entry.tries + 1
         retrying = replace(entry, ended_ms=now_ms, outcome="retrying", tries=tries, deadline_ms=now_ms + pause_ms)
@@ -412,10 +393,7 @@ class StepRunner:
             await self.journal.pause(pause_ms)
 
     def note_unrecorded_effect(self) -> None:
-        """Postpone any hand-over of the job until one more step has finished.
-
-        Call this when the handler causes a side effect that the journal doesn't store. Does nothing inside a step.
-        """
+        """Postpone any hand-over until another step has finished, after an unjournaled effect outside steps."""
         # A replay can warn of the repeated effect only if a stored step follows the effect.
         if self.current_scope() is self.root:
             self._has_finished_step = False
@@ -425,10 +403,7 @@ class StepRunner:
         await self.send_encoded(self.codec.encode(part))
 
     def send_encoded(self, part: Payload, piece: TextPiece | None = None) -> Awaitable[None]:
-        """Stream an already encoded part to the job's readers. The enclosing steps keep a copy for replay.
-
-        If the part is a piece of text, also pass ``piece``. Consecutive pieces are then stored as one part.
-        """
+        """Stream an encoded part, as ``send`` does. For text, pass ``piece`` too, so that it is stored merged."""
         scope = self.current_scope()
         self._add_part(scope, part, piece)
         is_replayed = scope is self.root
@@ -450,10 +425,7 @@ class StepRunner:
         return scope if scope is not None and scope.journal is self.journal else self.root
 
     def inside(self, scope: Scope) -> tuple[Order, Identities]:
-        """Return the ``Order`` and ``Identities`` for the steps started directly in ``scope``, creating both if needed.
-
-        The ``Order`` delivers those steps' outcomes in journal order. The ``Identities`` finds their stored entries.
-        """
+        """Return or create the ``Order`` and ``Identities`` for the steps started directly in ``scope``."""
         if scope.inside is None:
             order = Order(self.journal, scope.path, scope.owner, self.control.on_lost)
             scope.inside = order, Identities(self.journal, scope.path, scope.owner, self.attempt.warn)
@@ -465,10 +437,7 @@ class StepRunner:
         return self.journal.loaded_count > 0 and self.is_outermost(self.current_scope()) and self.audit.is_behind
 
     def asked(self, scope: Scope) -> AbstractContextManager[None]:
-        """Return a context manager that counts a step or wait as in progress.
-
-        Entering it raises CancelledError if no new step or wait may begin, for example because the attempt has ended.
-        """
+        """Return a context that counts a step or wait as in progress, or raises CancelledError if none may begin."""
         return _Asking(self.control, scope, is_outermost=scope is self.root)
 
     @contextmanager
@@ -507,9 +476,9 @@ class StepRunner:
         return entry, stored
 
     async def has_replayed(self, scope: Scope, stored: Entry) -> bool:
-        """Wait until the replay reaches the outcome ``stored``, and return True if that outcome still applies.
+        """Wait until the replay reaches ``stored``, and return whether that outcome still applies.
 
-        False means that the step or wait must run: the handler cancelled it in an earlier attempt, but not in this one.
+        It doesn't if the handler cancelled it in an earlier attempt, but not in this one.
         """
         if scope is self.root:
             await self.control.check_not_cut_off(stored)
@@ -538,10 +507,7 @@ class StepRunner:
 
     @contextmanager
     def abandonable(self, scope: Scope, entry: Entry) -> Iterator[None]:
-        """Wrap the wait ``entry``, and store it as "abandoned" if the handler cancels it inside the ``with`` block.
-
-        A replay then gives the handler time to cancel the wait again.
-        """
+        """Store the wait ``entry`` as abandoned if the handler cancels it inside the ``with`` block."""
         phase = self.control.phase
         try:
             yield
@@ -550,9 +516,9 @@ class StepRunner:
             raise
 
     def _abandon(self, scope: Scope, entry: Entry, phase: HandlerPhase, cancelled: asyncio.CancelledError) -> None:
-        """Store a cancelled step or wait as "abandoned", if the handler itself caused the cancellation.
+        """Store a step or wait that the handler cancelled as abandoned, so that a replay lets it cancel again.
 
-        A replay then waits for the handler to cancel again. ``phase`` is the handler's phase when ``entry`` began.
+        ``phase`` is the handler's phase when ``entry`` began.
         """
         control = self.control
         # A suspension, the job's cancellation and the handler's end also cancel tasks, but aren't its decisions.
@@ -572,10 +538,7 @@ class StepRunner:
         self.control.check_running()
 
     def check_capacity(self, entry: Entry, size_bytes: int = 0) -> None:
-        """Raise JobError if the journal is full.
-
-        If ``size_bytes`` is 0, check for room for one more entry. Otherwise check for room for that many bytes.
-        """
+        """Raise JobError if the journal has no room for ``size_bytes``, or for one more entry if that is 0."""
         is_full = not size_bytes and self.journal.entries.count >= MAX_STEPS
         if is_full or self.journal.entries.size_bytes + size_bytes > MAX_JOURNAL_BYTES:
             raise JobError(
@@ -586,27 +549,22 @@ class StepRunner:
     # -- releasing failures ------------------------------------------------------------------------------------
 
     def release(self, error: BaseException, releasing: Releasing) -> bool:
-        """Mark failed steps to run again in the next attempt. ``releasing`` selects the steps.
+        """Mark the failed steps that ``releasing`` selects to run again in the next attempt.
 
-        ``error`` is the exception that ended the handler. Returns True if ``error`` came from a step, but always
-        returns False for ``Releasing.NOTHING``.
+        Returns whether the handler's ``error`` came from a step, but always False for ``Releasing.NOTHING``.
         """
         return releasing is not Releasing.NOTHING and self._release(self.root, error, releasing)
 
     def _release(self, scope: Scope, error: BaseException, releasing: Releasing) -> bool:
         raised = scope.raised(error)
-        outages = [one.entry for one in scope.failures.values() if unavailable_in(one.error) is not None]
+        outages = [failure.entry for failure in scope.failures.values() if unavailable_in(failure.error) is not None]
         entries = list(self.journal.entries.within(scope.path))
         self.journal.release(released_by(releasing, raised, entries, outages))
         return bool(raised)
 
     def compensation(self, error: BaseException) -> str:
-        """Describe the step or child job that may have compensated for ``error``, such as a refund.
-
-        The returned text also tells an operator how to resume the job. The text is empty if nothing reacted to
-        ``error``.
-        """
+        """Describe what may have compensated for ``error``, and how to resume the job; empty if nothing reacted."""
         failures, sequel = self.root.compensation(error)
-        way_out = f"resume(rerun={[rerun_name_of(one) for one in failures[:4]]!r})" if failures else "resume()"
+        way_out = f"resume(rerun={[rerun_name_of(failure) for failure in failures[:4]]!r})" if failures else "resume()"
         subject = f"the failure of {label_of(failures[0])}" if failures else "a failure"
         return sequel and f"{sequel} may have compensated for {subject}. If that is harmless, use {way_out}"

@@ -37,14 +37,13 @@ from zmqagents.state.records import Write
 
 
 def final_timeouts(journal: Journal) -> list[Entry]:
-    """Return the entries of the timed-out signal waits at the end of the journal.
+    """Return the timed-out signal waits at the end of the journal, which a late signal can still end.
 
-    No step or other wait follows these waits. So if a signal arrives late, a replay of the job can still receive it.
-    Waits for approvals are left out, because a late approval is not valid.
+    Approvals are left out, because a late approval is not valid.
     """
     if journal.mailbox is None:
         return []
-    return [one for one in journal.entries.final_timeouts() if one.path not in journal.guarded]
+    return [entry for entry in journal.entries.final_timeouts() if entry.path not in journal.guarded]
 
 
 class WaitRunner:
@@ -60,11 +59,9 @@ class WaitRunner:
     async def wait(
         self, kind: WaitKind, name: str, deadline_of: Callable[[int], int], asked: ApprovalAsked | None = None
     ) -> Payload | None:
-        """Run or replay a durable sleep or a wait for a signal, as ``kind`` selects.
+        """Run or replay a sleep or a wait for a signal, and return the signal's payload, or None at the deadline.
 
-        Return the signal's payload, or None if the deadline is reached. ``name`` is the name of the sleep or signal.
-        ``deadline_of`` maps the wait's original start time to its deadline, both in milliseconds. If the wait is for an
-        approval, ``asked`` is the request to show to approvers.
+        ``deadline_of`` maps the wait's original start to its deadline, in milliseconds.
         """
         with self._asked_to_wait(f"the wait {name!r}") as scope:
             entry, ended = await self._steps.begin(scope, kind, name)
@@ -91,10 +88,9 @@ class WaitRunner:
 
     @contextmanager
     def _asked_to_wait(self, subject: str) -> Iterator[Scope]:
-        """Mark a durable wait as in progress for the duration of the ``with`` block.
+        """Mark a durable wait as in progress, and yield the root scope.
 
-        Yield the handler's top-level ``Scope``. Raises RuntimeError if the wait is inside a step, unless that step has
-        called ``allow_waits``. ``subject`` describes the wait in the error message.
+        Raises RuntimeError inside a step that has not called ``allow_waits``.
         """
         innermost = scope = self._steps.current_scope()
         while scope.outer is not None and scope.on_wait is not None:
@@ -110,12 +106,7 @@ class WaitRunner:
             yield scope
 
     async def _open(self, entry: Entry, stored: Entry | None, deadline_of: Callable[[int], int]) -> Entry:
-        """Begin or resume a wait, and return its journal entry.
-
-        ``stored`` is the wait's entry from an earlier attempt, if any. If that entry has no outcome yet, it is reused.
-        Otherwise, ``entry`` is appended to the journal. ``deadline_of`` computes a new wait's deadline from its start
-        time. A resumed wait keeps its original deadline.
-        """
+        """Begin a wait, or resume the ``stored`` one with its original deadline, and return its entry."""
         await self._control.admit()
         # A job that is cleaning up, or whose handler has ended, can't suspend for a wait.
         if self._control.phase in CANCEL_DELIVERED or self._control.phase in WINDING_DOWN:
@@ -159,10 +150,7 @@ class WaitRunner:
         return end
 
     async def _file(self, approval: Approval, content: Content) -> None:
-        """Store an approval request in the approvers' inbox.
-
-        If the same request is already stored, it is not overwritten, because an approver may be deciding it.
-        """
+        """Store an approval request unless it is already stored, since an approver may be deciding it."""
         try:
             stored = await self._journal.read_request(approval.key)
         except StoreError:
@@ -175,11 +163,7 @@ class WaitRunner:
     # -- other jobs --------------------------------------------------------------------------------------------
 
     async def result(self, key: str, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
-        """Wait for the result of the job ``key``, without suspending the calling job.
-
-        ``fetch`` does the waiting and returns the result. The journal stores that result, or the exception, for
-        replays.
-        """
+        """Await another job's result with ``fetch``, without suspending, and journal the outcome."""
         if self._control.phase in WINDING_DOWN or not self._control.is_recording:
             return await fetch()
         scope = self._steps.current_scope()
@@ -194,12 +178,7 @@ class WaitRunner:
     async def wait_for_job(
         self, key: str, deadline_of: Callable[[int], int], read: Callable[[WaitEnd], Awaitable[Payload]]
     ) -> Payload:
-        """Wait for the job ``key`` to finish, and return its result.
-
-        The calling job may be suspended during the wait. ``deadline_of`` computes the deadline from the wait's start
-        time. After the wait, ``read`` is called to return the result or raise the exception. The journal stores that
-        outcome.
-        """
+        """Wait for another job, suspending if possible, and then journal and return the outcome of ``read``."""
         with self._asked_to_wait("wait_for_job") as scope:
             entry, stored = await self._steps.begin(scope, "result", key)
             if stored is not None and stored.has_ended and await self._steps.has_replayed(scope, stored):
@@ -212,10 +191,7 @@ class WaitRunner:
                 return await self._fetch(scope, entry, partial(read, await self._until_end(wait, entry)))
 
     async def _fetch(self, scope: Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
-        """Call ``fetch`` to wait for another job's result, and return that result.
-
-        If the journal has room, the result or exception is stored as the outcome of ``entry``.
-        """
+        """Await another job's result with ``fetch``, and store the outcome if the journal has room."""
         control, journal = self._control, self._journal
         # Steps need the rest of the journal. Without an entry, a replay looks the job up again.
         has_capacity = journal.entries.count < MAX_STEPS and journal.entries.size_bytes < MAX_JOURNAL_BYTES // 2

@@ -74,11 +74,7 @@ class QueueOwner(Protocol):
     def deliver(
         self, storage: MessageStore, key: str, message: DurableMessage | None
     ) -> Awaitable[DurableMessage | None]:
-        """Run attempts of a message until it is no longer due.
-
-        If ``message`` is None, it is read from ``storage`` by ``key``. Return the message's latest version, or None if
-        the message was deleted.
-        """
+        """Run attempts until the message is no longer due, and return its latest version, or None if deleted."""
 
 
 class DueQueue:
@@ -102,41 +98,27 @@ class DueQueue:
         self._upcoming: list[tuple[int, int, str]] = []
         """A heap of (due time, creation time, key) for messages that are not yet in their agent's queue.
 
-        An item is valid only if ``_headers[key]`` exists and has the same due time. Other items are skipped.
+        Items whose due time doesn't match ``_headers`` are stale.
         """
         self._headers: dict[str, DurableMessage] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = 0
         self._waiting: set[str] = set()
         self._excused: dict[str, int] = {}
-        """The running jobs that are exempt from their agent's limit on messages in flight.
-
-        A job becomes exempt when its handler is only waiting, such as for a child job. Each job's key maps to the job's
-        weight (see ``FairShares.weight_of``).
-        """
+        """The weights of the running jobs that ``_excuse`` has exempted, by key."""
         self._in_flight: dict[str, bool] = {}
-        """The messages being delivered, by key.
-
-        The value is True if the stored message changed during the delivery, and must be read again.
-        """
+        """The keys being delivered, and whether each record has changed meanwhile and must be read again."""
         self._shares = FairShares(owner.limits, owner.group_of)
         self._unspilled = 0
         self._failed_reads = Lanes()
         self._is_ramping_up = False
         self._lookups: dict[AgentKey, Rank | None] = {}
-        """The agents whose messages are being read separately, to bypass a slow scan of the agent type's queue.
-
-        Each value is a (due time, creation time). The agent's next read enqueues the messages up to that point. None
-        means that no further read is needed.
-        """
+        """The agents that ``_look_up`` is reading, each with the last rank for its next read, if one is needed."""
 
     # -- for the scheduler -------------------------------------------------------------------------------------
 
     def rescan(self) -> None:
-        """Read the stored queue again from its start.
-
-        Call this when the hosts have changed, or when another process may have stored messages.
-        """
+        """Read the stored queue again, because the hosts have changed or another process may have written to it."""
         self._hosts_digest = self._owner.view.hosts_digest(self.agent_type)
         self.reader.rescan()
 
@@ -147,11 +129,7 @@ class DueQueue:
         return self._owner.view.hosts_digest(self.agent_type) != self._hosts_digest
 
     def changed(self, key: str, message: DurableMessage | None, *, in_backlog: bool = False) -> None:
-        """Update the in-memory schedule after the stored message ``key`` has changed.
-
-        ``message`` is the new version, or None to unschedule the message. ``in_backlog`` is True if the message was
-        written to its agent's backlog instead of the agent type's queue.
-        """
+        """Reschedule a message whose record has changed, or unschedule it if ``message`` is None."""
         # The write raced with an attempt. ``_run`` reads the record again once that attempt has ended.
         if key in self._in_flight:
             self._in_flight[key] = True
@@ -171,11 +149,7 @@ class DueQueue:
             self.release()
 
     def _excuse(self, job: DurableMessage) -> None:
-        """Exempt a running job from its agent's limit on messages in flight.
-
-        This is for a job whose handler is only waiting, such as for a child job. The job still uses memory, so it still
-        counts against the agent type's limit.
-        """
+        """Exempt a job whose handler only waits from its agent's limit, but not its type's, since it uses memory."""
         agent = self._shares.agents.get(job.agent)
         if agent is not None and job.key not in self._excused:
             self._excused[job.key] = self._shares.weight_of(job)
@@ -193,27 +167,20 @@ class DueQueue:
         return not may_overtake and not self._has_new_hosts() and self._shares.can_start(message.agent)
 
     def start_new(self, job: DurableMessage, storage: MessageStore) -> None:
-        """Start the first attempt of a job that is not stored yet.
-
-        The attempt's first write to ``storage`` inserts the job. The caller must check ``can_start`` first.
-        """
+        """Start a job that ``can_start``, but is not stored yet. The attempt's first write inserts it."""
         self._start(self._shares.agent(job.agent), job.key, self._shares.weight_of(job), job, storage)
 
     def backlog_for(self, job: DurableMessage) -> str | None:
-        """Return the name of the backlog queue that a new job should be stored in.
-
-        Return None if the job belongs in the agent type's ordinary queue.
-        """
+        """Return the backlog queue to store a new job in, or None if it belongs in its type's queue."""
         agent = self._shares.agents.get(job.agent)
         if agent is None or self._backlogs is None or job.due_ms > self._now_ms() or not self._spills(agent, job):
             return None
         return self._backlogs.queue_for(job.agent)
 
     def expedite(self, message: DurableMessage) -> bool:
-        """Start a due message now, ignoring the capacity limits.
+        """Start a due message regardless of capacity, and return whether it is in flight.
 
-        Return True if the message is in flight afterwards. Ignoring the limits prevents a deadlock: all the capacity
-        may be in use by handlers that are waiting for this message.
+        This prevents a deadlock in which all capacity is used by handlers that wait for it.
         """
         is_startable = message.key not in self._in_flight and message.is_pending and message.due_ms <= self._now_ms()
         if is_startable:
@@ -223,10 +190,7 @@ class DueQueue:
         return message.key in self._in_flight
 
     def is_delivering(self, key: str) -> bool:
-        """Return whether this queue is delivering the latest known version of the message ``key``.
-
-        The result is False if the message is not in flight, or if ``changed`` was called for it during the delivery.
-        """
+        """Return whether this queue is delivering the latest known version of the message ``key``."""
         return self._in_flight.get(key) is False
 
     def started_or_waiting(self) -> list[str]:
@@ -234,10 +198,7 @@ class DueQueue:
         return [*self._in_flight, *self._waiting]
 
     def agents_with_backlogs(self) -> set[AgentKey]:
-        """Return the agents that have a backlog in the store.
-
-        This includes agents whose backlog is still being written.
-        """
+        """Return the agents whose backlog is in the store or being written."""
         return {
             key
             for key, agent in self._shares.agents.items()
@@ -245,11 +206,7 @@ class DueQueue:
         }
 
     def adopt_backlog(self, key: AgentKey, due_ms: int, head: Sequence[DurableMessage] = ()) -> None:
-        """Start scheduling the jobs in the stored backlog of the agent ``key``.
-
-        Do nothing unless this process is the agent's home. ``due_ms`` is the due time of the backlog's first job.
-        ``head`` holds the backlog's first jobs, if the caller has already read them.
-        """
+        """Start scheduling an agent's backlog, if this is its home. ``head`` holds any jobs already read from it."""
         if self._owner.is_home(key):
             agent = self._shares.agent(key)
             if agent.backlog is None and not agent.waiting:
@@ -267,14 +224,10 @@ class DueQueue:
     # -- from the reader to an agent's queue -------------------------------------------------------------------
 
     async def prepare(self) -> None:
-        """Update which agents this queue schedules, before a first scan or a rescan.
-
-        Agents whose home is now another process are dropped. For this process's agents, stored backlogs are loaded, and
-        blocked jobs are requeued if a host may now handle them.
-        """
+        """Drop the agents that have a new home, and load our own backlogs and blocked jobs, before a full scan."""
         for agent in list(self._shares.agents.values()):
             if not self._owner.is_home(agent.key):
-                self._waiting.difference_update(one.key for one in agent.waiting)
+                self._waiting.difference_update(waiting.key for waiting in agent.waiting)
                 agent.waiting = []
                 agent.backlog = None
                 self._requeue(agent)
@@ -294,11 +247,9 @@ class DueQueue:
         return len(self._waiting) >= self._limits.max_waiting or self._unspilled >= self._limits.max_unspilled
 
     def offer(self, message: DurableMessage, *, is_scanned: bool = False) -> None:
-        """Add a pending message to the in-memory schedule.
+        """Schedule a pending message if it is ours and due soon. Call ``release`` afterwards.
 
-        The message is ignored if it is already scheduled, is due far in the future, or belongs to another host. Pass
-        ``is_scanned=True`` if this host's ``QueueReader`` read the message from the store. Call ``release`` afterwards
-        to start the due messages.
+        ``is_scanned`` means that this host's reader has read it from the store.
         """
         key = message.key
         due_ms = message.due_ms
@@ -324,10 +275,7 @@ class DueQueue:
             heappush(self._upcoming, (due_ms, message.created_us, key))
 
     def release(self) -> None:
-        """Move the messages that have become due into their agents' in-memory queues.
-
-        The messages then start as capacity allows. A timer calls this method again when the next message is due.
-        """
+        """Move due messages into their agents' queues, and set a timer for the next one."""
         if self._has_new_hosts():  # earlier messages may have been passed over as another host's
             self.rescan()
         reader = self.reader
@@ -369,11 +317,7 @@ class DueQueue:
         self.release()
 
     def _look_up(self, message: DurableMessage) -> None:
-        """Start a background read of all stored messages for ``message.agent``.
-
-        This lets the agent's jobs start in order without waiting for a slow scan of the agent type's queue. The read is
-        skipped if the agent has a backlog, its fairness group is busy, or too many such reads are running.
-        """
+        """Start reading one agent's messages, so that they start in order without waiting for a slow scan."""
         key = message.agent
         agent = self._shares.agents.get(key)
         has_backlog = agent is not None and agent.backlog is not None
@@ -388,11 +332,7 @@ class DueQueue:
             self._tasks.spawn(self._read_agent(key), self._tasks.context)
 
     async def _read_agent(self, key: AgentKey) -> None:
-        """Read the stored messages of the agent ``key``, and enqueue those that are due.
-
-        ``_lookups[key]`` gives the (due time, creation time) of the last message to enqueue. The read is abandoned if
-        the store fails or the agent has too many messages. The regular scan of the agent type's queue then finds them.
-        """
+        """Enqueue an agent's due messages, or leave them to the scan if there are too many or the store fails."""
         try:
             while (last := self._lookups[key]) is not None:
                 self._lookups[key] = None
@@ -413,11 +353,7 @@ class DueQueue:
             del self._lookups[key]
 
     def _enqueue(self, agent: AgentQueue, message: DurableMessage, *, may_spill: bool = True) -> None:
-        """Add a due message to its agent's in-memory queue.
-
-        A job may go to the agent's stored backlog instead, if that queue is full or a backlog exists. Pass
-        ``may_spill=False`` to always keep the message in memory.
-        """
+        """Add a due message to its agent's queue, or to its backlog if that queue is full or a backlog exists."""
         key = message.key
         # A scan, a lookup and a refill can each find the same message.
         if key in self._waiting or key in self._in_flight:
@@ -435,7 +371,7 @@ class DueQueue:
     # -- backlogs ----------------------------------------------------------------------------------------------
 
     def _spills(self, agent: AgentQueue, message: DurableMessage) -> bool:
-        """Return whether the message must wait in its agent's overflow queue (backlog) in the store, not in memory."""
+        """Return whether the message must wait in its agent's backlog rather than in memory."""
         if agent.backlog is None and len(agent.waiting) < self._limits.max_waiting_per_agent:
             return False
         # Woken jobs that stayed in memory could keep the agent's queue too long for any refill.
@@ -455,11 +391,7 @@ class DueQueue:
             self._ramp_up()
 
     def _mark_unread(self, agent: AgentQueue, rank: Rank, unspilled: DurableMessage | None = None) -> None:
-        """Rewind the read cursor of the agent's backlog to include a newly added job.
-
-        ``rank`` is the job's (due time, creation time). If the job has yet to be written to the backlog, pass the job
-        as ``unspilled``. A background task then writes it.
-        """
+        """Rewind the backlog's cursor to include a new job. Pass it as ``unspilled`` if it has yet to be written."""
         position = rank[0], ""
         agent.backlog = min(agent.backlog or position, position)
         agent.added = min(agent.added or rank, rank)
@@ -473,10 +405,7 @@ class DueQueue:
         return agent.backlog is not None and len(agent.waiting) <= self._limits.max_waiting_per_agent // 4
 
     def _synchronize(self, agent: AgentQueue) -> list[DurableMessage]:
-        """Ensure that a background task is moving the agent's jobs between memory and its stored backlog.
-
-        Return the list of jobs that the task has yet to write to the backlog. The caller may append to that list.
-        """
+        """Ensure that a task is writing and reading the agent's backlog, and return its live list of jobs to write."""
         # Each agent has at most one such task, so every read of its backlog sees all earlier writes.
         if agent.unspilled is None:
             agent.unspilled = []
@@ -492,11 +421,7 @@ class DueQueue:
         self._requeue(agent)
 
     async def _synchronize_once(self, backlogs: Backlogs, agent: AgentQueue, unspilled: list[DurableMessage]) -> bool:
-        """Write the jobs in ``unspilled`` to the agent's stored backlog.
-
-        Then load jobs from the backlog if the agent has few left in memory. Return False if neither action was needed,
-        or if this queue is closed.
-        """
+        """Write ``unspilled`` to the backlog and refill from it as needed. Return whether there was any work."""
         has_work = unspilled or self._needs_refill(agent)
         if self.reader.closed or not has_work:
             return False
@@ -519,8 +444,7 @@ class DueQueue:
     async def _refill(self, backlogs: Backlogs, agent: AgentQueue) -> bool:
         """Load the next jobs from an agent's backlog into its in-memory queue.
 
-        Return False if some jobs must wait until more of the agent type's stored queue has been read. That queue may
-        hold earlier jobs of the agent. Otherwise, return True.
+        Returns False if some must wait for the type's queue to be read, since that may hold earlier jobs.
         """
         page = await backlogs.read(agent.key, agent.backlog or START)
         if not self._owner.is_home(agent.key):  # the agent has moved during the read
@@ -549,19 +473,13 @@ class DueQueue:
     # -- starting ----------------------------------------------------------------------------------------------
 
     def _requeue(self, agent: AgentQueue) -> None:
-        """Update the agent's place in the round robin after its messages have changed.
-
-        If few of the agent's jobs are left in memory, also start loading more from its backlog.
-        """
+        """Update the agent's place in the round robin, and refill its queue from its backlog if it is short."""
         self._shares.requeue(agent)
         if self._needs_refill(agent):
             self._synchronize(agent)
 
     def _start_next(self) -> asyncio.Task[None] | None:
-        """Start one waiting message, from the next agent in the round robin.
-
-        Return the task that delivers the message, or None if no message can start.
-        """
+        """Start the next message in the round robin, if any can start, and return its task."""
         while (agent := self._shares.take_next()) is not None:
             _, _, key, weight = heappop(agent.waiting)
             if key in self._waiting:  # else it was changed or deleted while it waited
@@ -574,20 +492,13 @@ class DueQueue:
         return None
 
     def _ramp_up(self) -> None:
-        """Spawn the background task that starts the waiting messages.
-
-        Do nothing if that task is already running, or if no message can start.
-        """
+        """Spawn the task that starts waiting messages, if it is needed."""
         if not self._is_ramping_up and self._shares.has_next:
             self._is_ramping_up = True
             self._tasks.spawn(self._start_in_bursts(), self._tasks.context)
 
     async def _start_in_bursts(self) -> None:
-        """Start the waiting messages in batches of ``BURST``.
-
-        A pause between batches lets the process serve ordinary calls. The pause ends when the batch finishes, or after
-        ``BURST_S`` seconds. It lasts longer while many attempts are waiting for the store, which calls need too.
-        """
+        """Start the waiting messages in bursts, with pauses that leave the loop and the store to ordinary calls."""
         try:
             while len(burst := [task for _ in range(BURST) if (task := self._start_next()) is not None]) == BURST:
                 for _ in range(MAX_PAUSES):
@@ -614,11 +525,7 @@ class DueQueue:
     async def _run(
         self, agent: AgentQueue, key: str, weight: int, message: DurableMessage | None, storage: MessageStore
     ) -> None:
-        """Deliver one message, and then start the next waiting message.
-
-        The delivery occupies ``weight`` units of capacity until it ends. If ``message`` is None, it is read from the
-        store by ``key``. A message that is still pending after the delivery is scheduled again.
-        """
+        """Deliver one message, start the next, and reschedule this one if it is still pending."""
         try:
             if message is None:
                 message = await self._read_in_order(agent.key, key)
@@ -642,11 +549,7 @@ class DueQueue:
             self.changed(key, message)
 
     async def _read_in_order(self, agent: AgentKey, key: str) -> DurableMessage | None:
-        """Read a message from the store, preserving the order of the agent's reads.
-
-        The call returns only after earlier calls for the same agent have returned, even if those need retries. Return
-        None if the message was deleted or could not be read.
-        """
+        """Read a message, returning only after the agent's earlier reads. Return None if it is gone or unreadable."""
         message = None
         try:
             message = await self.storage.get(key)
@@ -662,12 +565,7 @@ class DueQueue:
 
 
 def _first_unknown(agent: AgentQueue, page: Page, complete_ms: int) -> Rank:
-    """Return the earliest rank that an unread job of the agent could have.
-
-    A rank is (due time, creation time). Jobs with an earlier rank can start without overtaking an unread job. ``page``
-    is the page just read from the agent's backlog. The agent type's stored queue has been read up to the due time
-    ``complete_ms``.
-    """
+    """Return the earliest rank that an unread job of the agent could have, after reading this backlog page."""
     ranks = [(complete_ms + 1, 0)]  # in the part of the type's queue that is yet to be read
     if agent.added is not None:  # on its way to the backlog, or written there during the read
         ranks.append(agent.added)

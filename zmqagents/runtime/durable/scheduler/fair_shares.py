@@ -41,10 +41,7 @@ class _Group(Struct, eq=False):
 
 
 class AgentQueue(Struct, eq=False):
-    """The in-memory queue of one agent's due messages, with counts of those in flight.
-
-    The queue is discarded once the agent has no waiting or in-flight messages.
-    """
+    """The in-memory queue of one agent's due messages, with counts of those in flight."""
 
     key: AgentKey
     group: _Group
@@ -53,28 +50,18 @@ class AgentQueue(Struct, eq=False):
     in_flight: int = 0
     weight: int = 0
     reading: int = 0
-    """The number of messages that were chosen to start, but are still being read from the store.
-
-    New messages must not overtake them.
-    """
+    """The number of starting messages that are still being read, which new ones must not overtake."""
     backlog: Position | None = None
-    """The read cursor of the agent's overflow queue (backlog) in the store; None if the agent has no backlog."""
+    """The read cursor of the agent's backlog, if it has one."""
     added: Rank | None = None
-    """The earliest (due time, creation time) among the jobs newly added to the backlog; None if there are none.
-
-    The value is reset before each read of the backlog.
-    """
+    """The earliest (due time, creation time) added to the backlog since its last read began."""
     adopted: Sequence[DurableMessage] = ()
     """A copy of the first jobs in the agent's backlog, taken when this process became the agent's home.
 
-    An attempt started by the previous home may still move one of these jobs to the agent type's queue. This process
-    reads that queue and the backlog at different times, so without the copy it could miss the job in both.
+    The previous home may still move one to the type's queue, and separate reads could then miss it in both.
     """
     unspilled: list[DurableMessage] | None = None
-    """The jobs waiting to be written to the agent's backlog.
-
-    The list exists only while the background task that writes and reads the backlog is running.
-    """
+    """The jobs yet to be written to the backlog; None unless the task that writes and reads it is running."""
 
 
 class FairShares:
@@ -93,10 +80,7 @@ class FairShares:
         self._is_closed = False
 
     def agent(self, key: AgentKey) -> AgentQueue:
-        """Return the agent's queue, creating it if needed.
-
-        The caller must pass the queue to ``requeue`` afterwards. Otherwise, an empty queue would stay in memory.
-        """
+        """Return or create the agent's queue. Pass it to ``requeue`` afterwards, or an empty one stays in memory."""
         agent = self.agents.get(key)
         if agent is None:
             name = self._group_of(key)
@@ -106,10 +90,7 @@ class FairShares:
         return agent
 
     def can_start(self, key: AgentKey) -> bool:
-        """Return whether a new message for the agent ``key`` can start now.
-
-        That requires free capacity, and that none of the agent's earlier messages is waiting.
-        """
+        """Return whether there is capacity for a new message of the agent, and no earlier one is waiting."""
         agent = self.agents.get(key)
         would_overtake = agent is not None and (agent.waiting or agent.reading or agent.backlog is not None)
         if would_overtake:
@@ -139,10 +120,7 @@ class FairShares:
         return self._next_rotation() is not None
 
     def take_next(self) -> AgentQueue | None:
-        """Pop the next agent from the round robin, and return its queue.
-
-        Return None if no agent can start a message. The caller must pass the queue to ``requeue`` afterwards.
-        """
+        """Pop the next agent that can start a message, if any. Pass it to ``requeue`` afterwards."""
         rotation = self._next_rotation()
         return None if rotation is None else rotation.popitem(last=False)[0].ready.popitem(last=False)[0]
 
@@ -156,22 +134,14 @@ class FairShares:
         return min(1 + message.size_bytes // WEIGHT_BYTES, self._limits.max_in_flight_per_agent)
 
     def account(self, agent: AgentQueue, count: int, weight: int) -> None:
-        """Update the in-flight totals when one of the agent's messages starts or ends.
-
-        ``count`` is the change in the number of messages. ``weight`` is the change in the units of capacity used. Both
-        are negative when a message ends. Call ``requeue`` afterwards.
-        """
+        """Add to the agent's in-flight totals, negatively when a message ends. Call ``requeue`` afterwards."""
         agent.in_flight += count
         agent.weight += weight
         agent.group.weight += weight
         self._weight += weight
 
     def requeue(self, agent: AgentQueue) -> None:
-        """Update the agent's place in the round robin.
-
-        The agent takes part only while it has a message that it may start. An agent or group that already takes part
-        keeps its place. If the agent has no messages left, its ``AgentQueue`` is discarded.
-        """
+        """Keep the agent in the round robin while it can start a message, and discard its queue once it is unused."""
         group = agent.group
         if agent.waiting or group.ready:  # else neither is in a rotation, or joins one
             self._rotate(agent, group)

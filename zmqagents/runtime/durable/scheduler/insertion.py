@@ -14,12 +14,11 @@ from zmqagents.runtime.durable.store.storage import MessageStore, Swap, versione
 class Insertion(MessageStore):
     """A ``MessageStore`` wrapper that can store one new job and mark it as running in a single write.
 
-    The job's first attempt begins while the job is only in memory, with version 0. If the attempt can run immediately,
-    its first write inserts the job as running. If the attempt has to wait, the scheduler inserts the job as queued.
-    ``on_written`` is called when the insert has succeeded or failed, before the attempt continues.
+    The first attempt begins with the job only in memory, at version 0. If the attempt has to wait, the scheduler
+    inserts the job as queued. ``on_written`` is called when the insert ends, before the attempt continues.
 
-    If the store already has a job with the same key, that job is used instead. If the insert fails, the attempt ends at
-    once. An attempt that stayed alive would delay a resubmission of the job, and later jobs would start first.
+    A stored job with the same key is used instead. A failed insert ends the attempt at once, or it would delay a
+    resubmission and let later jobs overtake.
     """
 
     def __init__(self, records: MessageStore, job: DurableMessage, on_written: Callable[[Insertion], None]) -> None:
@@ -40,12 +39,7 @@ class Insertion(MessageStore):
         """Whether the job's handler has returned."""
 
     def begin(self, job: DurableMessage | None = None, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
-        """Start the write that inserts the job into the store, and return its future.
-
-        Later calls return the same future. Its result is ``[True]`` if the job was stored, or ``[False]`` if the job's
-        key already exists. ``job`` overrides ``self.job``, and ``queue`` overrides the job's default queue in the
-        store.
-        """
+        """Start the insert, once, and return its future: ``[True]`` if stored, ``[False]`` if the key is taken."""
         if self._write_ended is None:
             self.job = versioned(job or self.job)
             self._write_ended = self._records.insert_job(self.job, queue)
@@ -65,10 +59,7 @@ class Insertion(MessageStore):
             on_written(self)
 
     def note_return(self) -> None:
-        """Set the in-memory flag ``has_returned``.
-
-        This is called after the job's handler returns, before the outcome is committed.
-        """
+        """Note that the handler has returned, before its outcome is committed."""
         self.has_returned = True
 
     def note_end(self) -> None:
@@ -82,19 +73,12 @@ class Insertion(MessageStore):
             await self.begin()
 
     async def get(self, key: str) -> DurableMessage | None:
-        """Read the message ``key`` from the store, or return None if there is no such message.
-
-        The read first waits until the new job's insert has succeeded or failed.
-        """
+        """Read a message, once the new job's insert has ended."""
         await self.await_insertion()
         return await self._records.get(key)
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """Replace the stored job ``old`` with ``new`` by compare-and-set.
-
-        If the job is not stored yet, insert ``new`` instead. A ``new`` of None deletes the job. The returned ``Swap``
-        says whether the write was applied, and holds the job's latest version.
-        """
+        """Replace the job by compare-and-set, or insert ``new`` if the job is not stored yet."""
         if old.version:
             return await self._records.swap(old, new)
         is_reported = bool(await self.report_writes(old, new))  # only the replacement of a stored job does that

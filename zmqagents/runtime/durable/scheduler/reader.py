@@ -66,62 +66,33 @@ class SchedulerLimits:
     page_size: int = PAGE
     """The number of records read from the store at a time."""
     max_in_flight: int = 8_192
-    """The maximum number of messages in flight for one agent type.
-
-    A message with a large payload counts as several messages; see ``WEIGHT_BYTES``.
-    """
+    """The maximum number of messages in flight per agent type. Large ones count more; see ``WEIGHT_BYTES``."""
     max_in_flight_per_agent: int = 256
     max_waiting: int = 100_000
-    """The maximum number of due messages waiting in memory. The default takes about 25 MiB.
-
-    At this limit, reading from the store pauses.
-    """
+    """The number of due messages in memory at which reading pauses. The default takes about 25 MiB."""
     max_waiting_per_agent: int = 512
     """The maximum number of due jobs waiting in memory for one agent. Further jobs go to its backlog in the store."""
     max_unspilled: int = 1_024
-    """The maximum number of jobs in memory that have yet to be written to their agents' backlogs.
-
-    At this limit, reading from the store pauses.
-    """
+    """The number of jobs yet to be written to backlogs at which reading pauses."""
     max_upcoming: int = 50_000
-    """The maximum number of messages kept in memory before they are due. The default takes about 25 MiB.
-
-    Further messages are read from the store when they are due.
-    """
+    """The most messages kept in memory before they are due (about 25 MiB). Others are read when due."""
     sweep_s: float = 5.0
     """The interval at which the store is polled for messages that this process was not notified of."""
     lookahead_ms: int = 12_000
-    """How long before their due time messages are read from the store.
-
-    The default covers two polling intervals, plus time to send the messages to other hosts.
-    """
+    """How far ahead messages are read: two sweeps, plus time to send them to other hosts."""
     leader_grace_ms: int = 10_000
-    """How long a host waits for an overdue full scan by the leader, before scanning the queue itself.
-
-    The leader is the host that reads an agent type's queue for the whole cluster.
-    """
+    """How long a host waits for an overdue full scan by the leader, before scanning the queue itself."""
     marker_lifetime_ms: int = 300_000
-    """How long an empty backlog's marker is kept, counted from the marker's last write.
-
-    A marker is a record that tells schedulers that an agent has a backlog. Its lifetime must be much longer than the
-    slowest write to the store.
-    """
+    """How long an empty backlog's marker outlasts its last write. It must far exceed the slowest store write."""
 
     @property
     def retain_ms(self) -> int:
-        """How long before its due time a message may be kept in memory.
-
-        A message that is due later stays only in the store, until a later scan reads it.
-        """
+        """How long before its due time a message may be kept in memory."""
         return self.lookahead_ms * 5 // 4
 
 
 class DueBatch(Struct):
-    """The messages that one host must schedule within a range of due times.
-
-    The range is ``after_ms < due time <= until_ms``. One host reads the stored queue for the whole cluster, and sends
-    these batches to the others in DUE_MESSAGES operations.
-    """
+    """One host's messages with ``after_ms < due time <= until_ms``, as the leader sends them."""
 
     agent_type: str
     after_ms: int
@@ -130,11 +101,7 @@ class DueBatch(Struct):
     next_pass_ms: int
     """The time at which the sender will next read the queue from its start."""
     is_complete: bool = False
-    """Whether the batch is guaranteed to contain every message in its time range.
-
-    This is False in batches from hosts of release 0.3.0. Those hosts omit the messages that they can't decode: cron
-    reminders, and jobs that have approvers.
-    """
+    """Whether no message of the range is missing. Release 0.3.0 omits cron reminders and jobs with approvers."""
 
 
 class Sink(Protocol):
@@ -147,32 +114,20 @@ class Sink(Protocol):
         """Return whether this host reads the stored queue on behalf of the other hosts."""
 
     def is_full(self) -> bool:
-        """Return whether the sink has no room for more messages.
-
-        If so, the scan pauses until ``QueueReader.resume`` is called.
-        """
+        """Return whether the scan must pause until ``QueueReader.resume``."""
 
     def offer(self, message: DurableMessage, *, is_scanned: bool = False) -> None:
-        """Accept a pending message for scheduling.
+        """Accept a pending message, which may be a duplicate or another host's.
 
-        The sink must tolerate duplicates, and messages that another host schedules. ``is_scanned`` is True if this host
-        read the message from the store, and False if another host sent it.
+        ``is_scanned`` is True if this host read it, and False if another host sent it.
         """
 
     def release(self) -> None:
-        """Start the messages that were passed to ``offer`` and are now due.
-
-        The reader calls this method whenever it has read more of the queue. It also calls it when a scan becomes slow.
-        """
+        """Start the offered messages that are due. Called after each read, and when a scan becomes slow."""
 
 
 class QueueReader:
-    """Scans one agent type's queue in the store for messages that are due soon.
-
-    The reader passes those messages to ``sink``. One host, the *leader*, scans on behalf of all hosts. The leader's
-    reader also calls ``share`` to forward the messages to the other hosts. ``is_ours`` returns whether this host
-    schedules a given message.
-    """
+    """Scans an agent type's stored queue for messages due soon, for ``sink`` and, as the leader, for ``share``."""
 
     def __init__(
         self,
@@ -196,12 +151,9 @@ class QueueReader:
         self._sink = sink
         self._share = share
         self.complete_ms = -1
-        """How far the queue has been read, as a due time; -1 before the first read.
-
-        This host has seen every message that it must schedule up to that time.
-        """
+        """The due time up to which this host has seen all of its messages; -1 before the first read."""
         self.is_lagging = False
-        """Whether the current scan is slow. A scan counts as slow once it pauses or needs a second page."""
+        """Whether the current scan has paused or needed a second page."""
         self.closed = False
         self._cursor = START
         self._is_scanning = False
@@ -214,16 +166,10 @@ class QueueReader:
         self._pass_began_ms = 0
         self._next_pass_ms = 0
         self._passed: dict[AgentKey, dict[NodeId, str]] = {}
-        """The last events that this scan skipped because a process was already delivering them.
-
-        The layout is ``{recipient: {delivering process: event key}}``.
-        """
+        """The keys of the last held events that this scan skipped, by recipient and holder."""
 
     def rescan(self) -> None:
-        """Scan the queue again from its start.
-
-        Call this when this host may have become the home of more agents.
-        """
+        """Scan the queue from its start, because this host may have become the home of more agents."""
         self._needs_preparation = self._is_rescanning = True
         self.rewind(0)
         self.scan()
@@ -239,10 +185,9 @@ class QueueReader:
         self._resumed.set()
 
     def sweep(self, empty_until_ms: int | None, *, is_leader: bool, interval_ms: int) -> None:
-        """Run the periodic check that starts a scan of the stored queue when needed.
+        """Start a scan if one is needed. Call this every ``interval_ms``.
 
-        Call this every ``interval_ms``. If the queue is known to have nothing due up to some time, pass that time as
-        ``empty_until_ms`` to avoid a scan. ``is_leader`` is True if this host reads the queue on behalf of all hosts.
+        ``empty_until_ms`` is the time up to which nothing is due, if that is known.
         """
         if self._is_scanning:
             return
@@ -263,15 +208,7 @@ class QueueReader:
             self.scan(is_leading=is_leader)
 
     def receive(self, batch: DueBatch) -> None:
-        """Schedule a batch of messages that another host has read from the store.
-
-        This reader then skips the batch's range of due times. The batch is ignored in these cases:
-
-        - ``batch.is_complete`` is False.
-        - There is a gap between the due times read so far and the batch's range.
-        - This reader is running its own scan.
-        - The network is split.
-        """
+        """Schedule a batch from the leader instead of reading its range, unless that could leave a gap."""
         is_adjacent = batch.after_ms <= self.complete_ms and not self._is_scanning and not self._needs_preparation
         if is_adjacent and batch.is_complete and not self._view.is_split:
             if batch.after_ms < START[0]:
@@ -290,10 +227,7 @@ class QueueReader:
             self._sink.release()
 
     def scan(self, *, is_leading: bool = False) -> None:
-        """Start a background scan of the queue, continuing from the current read position.
-
-        Do nothing if a scan is already running. If ``is_leading`` is True, the results are shared with the other hosts.
-        """
+        """Start a background scan from the cursor, unless one is running. A leading scan shares its results."""
         if not self._is_scanning and not self.closed:
             self._is_scanning = True
             self._is_leading = is_leading
@@ -320,10 +254,7 @@ class QueueReader:
         return True
 
     def _lead(self) -> None:
-        """Start a full scan of the queue on behalf of all hosts.
-
-        Do nothing if another host is responsible for such scans, a scan is already running, or the sink is full.
-        """
+        """Start a pass on behalf of all hosts, if this host is the leader and free to scan."""
         if not self._is_scanning and not self._sink.is_full() and self._sink.is_leader():
             self._cursor = START
             self.scan(is_leading=True)
@@ -363,10 +294,7 @@ class QueueReader:
         return has_more
 
     def _advance(self, page: Page, after_ms: int, horizon_ms: int) -> bool:
-        """Schedule the page's messages that are due by ``horizon_ms``, and move the cursor past them.
-
-        The page covers due times later than ``after_ms``. Return True if the scan should read another page.
-        """
+        """Schedule the page's messages that are due by ``horizon_ms``, and return whether to read another page."""
         end = page.end if page.end is not None and page.end[0] <= horizon_ms else None
         messages = [message for message in page.messages if message.due_ms <= horizon_ms]
         # A millisecond for each record between two passes keeps their cost near 1 % of a core.
@@ -401,20 +329,13 @@ class QueueReader:
                 self._passed.setdefault(message.agent, {})[message.runner] = message.key
 
     def _passed_before(self, messages: Sequence[DurableMessage]) -> list[str]:
-        """Return the keys of previously skipped events that the events in ``messages`` could overtake.
-
-        A scan skips an event while a process is already delivering it. That process may later give the event up. The
-        skipped event must then be delivered before newer events for the same agent.
-        """
-        later = [one for one in messages if one.kind is Kind.EVENT and one.agent in self._passed]
-        agents = dict.fromkeys(one.agent for one in later if self._is_ours(one))
+        """Return the keys of skipped events that ``messages`` would overtake if their holders released them."""
+        later = [message for message in messages if message.kind is Kind.EVENT and message.agent in self._passed]
+        agents = dict.fromkeys(message.agent for message in later if self._is_ours(message))
         return [key for agent in agents for key in self._passed[agent].values()]
 
     def _lag(self) -> None:
-        """Mark the current scan as slow, and notify the sink.
-
-        The sink then stops waiting for the scan, and reads individual agents' messages from the store itself.
-        """
+        """Mark the scan as slow, so that the sink looks up individual agents instead of waiting."""
         if not self.is_lagging:
             self.is_lagging = True
             self._sink.release()
@@ -444,20 +365,12 @@ class Backlogs:
         self._renewed_ms: dict[AgentKey, int] = {}
 
     def queue_for(self, agent: AgentKey) -> str | None:
-        """Return the name of the agent's backlog queue, for inserting a new job.
-
-        Return None if this process has not recently renewed the backlog's marker record. Schedulers need that marker to
-        find the backlog, and an old marker may expire.
-        """
+        """Return the agent's backlog queue for a new job, or None unless its marker was renewed recently."""
         is_fresh = self._records.clock.now_ms() - self._renewed_ms.get(agent, 0) < MARKER_RENEWAL_MS
         return backlog_of(agent) if is_fresh else None
 
     def release(self, agent: AgentKey) -> None:
-        """Forget that this process has written the agent's backlog marker.
-
-        A marker is a record that tells schedulers that the backlog exists. Call this method before deleting the marker.
-        The next ``add`` then writes a new marker.
-        """
+        """Make the next ``add`` write a new marker for the agent. Call this before deleting the marker."""
         self._renewed_ms.pop(agent, None)
 
     async def add(self, agent: AgentKey, jobs: Sequence[DurableMessage]) -> None:
@@ -468,19 +381,18 @@ class Backlogs:
             marker = StoredRecord(key, new_version(), markers_of(agent_type_of(agent)), now_ms, b"", b"")
             await self._records.store.transact([Transaction([Write(key, None, marker)])])
             self._renewed_ms = {
-                one: at_ms for one, at_ms in self._renewed_ms.items() if now_ms - at_ms < MARKER_RENEWAL_MS
+                other: at_ms for other, at_ms in self._renewed_ms.items() if now_ms - at_ms < MARKER_RENEWAL_MS
             }
             self._renewed_ms[agent] = now_ms
         await self._move(jobs, backlog_of(agent))
 
     async def _move(self, jobs: Sequence[DurableMessage], queue: str | None) -> bool:
-        """Move jobs to the stored queue named ``queue``, and return True if any job was moved.
-
-        If ``queue`` is None, each job moves to its default queue.
-        """
+        """Move jobs to ``queue``, or else to their default queues, and return whether any has moved."""
         records = [record_of(job.header())._replace(queue=queue or job.queue) for job in jobs]
         return any(
-            await self._records.store.transact([Transaction([Write(one.key, one.version, one)]) for one in records])
+            await self._records.store.transact(
+                [Transaction([Write(record.key, record.version, record)]) for record in records]
+            )
         )
 
     async def read(self, agent: AgentKey, after: Position) -> Page:
@@ -488,11 +400,7 @@ class Backlogs:
         return await self._records.page(backlog_of(agent), after, self._limits.page_size)
 
     async def heads(self, agent_type: str) -> AsyncIterator[tuple[AgentKey, int]]:
-        """Yield ``(agent, due_ms)`` for each agent of this type that has a backlog.
-
-        ``due_ms`` is the due time of the backlog's first job. Each backlog is found through its marker record. As a
-        side effect, a marker is deleted if it has expired and its backlog is empty.
-        """
+        """Yield each agent with a backlog and its first due time. Deletes the expired markers of empty backlogs."""
         store = self._records.store
         async for markers in by_due_time(store, markers_of(agent_type)):
             expired_ms = self._records.clock.now_ms() - self._limits.marker_lifetime_ms
@@ -504,10 +412,7 @@ class Backlogs:
                     await store.transact([Transaction([Write(marker.key, marker.version, None)])])
 
     async def dissolve(self, agent: AgentKey) -> None:
-        """Move all jobs from an agent's backlog back to the agent type's queue.
-
-        Hosts of release 0.2.0 need this, because they don't read backlogs.
-        """
+        """Move an agent's backlog back to its type's queue, for hosts of release 0.2.0, which read no backlogs."""
         while (jobs := (await self.read(agent, START)).messages) and await self._move(jobs, None):
             pass
 
@@ -524,10 +429,7 @@ MAX_HOLD_S = 10.0  # the longest that unblocking may delay a type's other messag
 
 
 class BlockedWork:
-    """Requeues messages that were set aside (blocked) because no live host could handle them.
-
-    ``announce`` is called to schedule each requeued message.
-    """
+    """Requeues messages that were set aside (blocked) because no live host could handle them."""
 
     def __init__(
         self, view: ClusterView, store: MessageStore, announce: Callable[[DurableMessage], Awaitable[None]]
@@ -540,16 +442,12 @@ class BlockedWork:
         self._hosted: set[str] = set()
         """The agent types that had a host at the last scan for blocked messages."""
         self._rescans_s: dict[str, float] = {}
-        """The event-loop time of the follow-up scan for blocked messages, by agent type.
-
-        A change of hosts causes one scan at once, and a follow-up scan ``RESCAN_S`` seconds later.
-        """
+        """The event-loop time of the follow-up scan for blocked messages, by agent type."""
 
     async def release_own(self, agent_type: str, is_ours: Callable[[DurableMessage], bool]) -> None:
         """Requeue this process's blocked messages if a host may now be able to handle them.
 
-        ``is_ours`` selects the messages that this process schedules. Call this method before reading the agent type's
-        queue, to keep later jobs from overtaking the blocked messages. Raises StoreError.
+        Call this before reading the type's queue, or later jobs would overtake them. Raises StoreError.
         """
         loop = asyncio.get_running_loop()
         until_s = loop.time() + MAX_HOLD_S
@@ -559,11 +457,7 @@ class BlockedWork:
                 break
 
     async def release_runnable(self, agent_types: Collection[str]) -> None:
-        """Requeue the blocked messages that may be able to run after a change of hosts.
-
-        A message is blocked when no live host can handle it. Unlike ``release_own``, this method includes messages that
-        other processes schedule. Raises StoreError.
-        """
+        """Requeue the blocked messages of any home that may run after a change of hosts. Raises StoreError."""
         now_s = asyncio.get_running_loop().time()
         hosts = {name: dict(self._view.claimants(name)) for name in agent_types}
         changed = {name for name in agent_types if self._hosts.get(name) != hosts[name]}
@@ -585,10 +479,7 @@ class BlockedWork:
         self._rescans_s.update(dict.fromkeys(changed, now_s + RESCAN_S))
 
     async def release_overdue(self, agent_types: Collection[str]) -> None:
-        """Requeue the messages that have waited too long for a host that can handle them.
-
-        Each message then either runs or becomes a dead letter. Raises StoreError.
-        """
+        """Requeue the messages that have been blocked too long, to run or become dead letters. Raises StoreError."""
         now_ms = self._store.clock.now_ms()
         for agent_type in await self._with_work(agent_types, now_ms):
             async for page in self._store.in_queue(blocked_queue_of(agent_type)):
@@ -598,10 +489,7 @@ class BlockedWork:
                     break
 
     async def _with_work(self, agent_types: Collection[str], until_ms: int) -> list[str]:
-        """Return the agent types that have a blocked message with a deadline at or before ``until_ms``.
-
-        The deadline is the time when the message stops waiting for a host that can handle it.
-        """
+        """Return the agent types that have a blocked message whose wait ends by ``until_ms``."""
         if not agent_types:
             return []
         sizes = await self._store.store.queue_sizes(list(map(blocked_queue_of, agent_types)), until_ms)
@@ -619,10 +507,10 @@ class BlockedWork:
         )
 
     async def _release(self, messages: list[DurableMessage]) -> None:
-        messages = sorted(messages, key=lambda one: (one.place_ms, one.created_us))  # their original order
+        messages = sorted(messages, key=lambda message: (message.place_ms, message.created_us))  # their original order
         for start in range(0, len(messages), PAGE):
             swaps = await asyncio.gather(
-                *(self._store.apply(one, Unblocked()) for one in messages[start : start + PAGE])
+                *(self._store.apply(message, Unblocked()) for message in messages[start : start + PAGE])
             )
             for applied, latest in swaps:
                 if applied and latest is not None:

@@ -41,10 +41,7 @@ class SchedulerServices(Struct, frozen=True, kw_only=True):
 
 
 class AttemptRouter:
-    """Sends a scheduler's due messages to the hosts of their agents, which run them.
-
-    ``on_dispatched`` is called with the key of each message that is sent to a host.
-    """
+    """Sends a scheduler's due messages to the hosts of their agents, which run them."""
 
     def __init__(
         self,
@@ -70,10 +67,7 @@ class AttemptRouter:
         """The keys of in-flight jobs that a handler is waiting for. They may overtake earlier jobs."""
 
     def let_overtake(self, key: str) -> None:
-        """Allow the job ``key`` to start before its agent's earlier jobs have ended.
-
-        This prevents a deadlock when an earlier job is waiting for this job.
-        """
+        """Let a job start before its agent's earlier jobs have ended, since one of them may be waiting for it."""
         self._awaited.add(key)
 
     def host_of(self, key: str) -> NodeId:
@@ -87,12 +81,9 @@ class AttemptRouter:
         self._awaited.discard(key)
 
     async def attempt(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        """Run one attempt of the message on its agent's host.
+        """Run or await one attempt on the agent's host, and return the message's latest version, or None if deleted.
 
-        If an attempt is already running, wait for that attempt instead. Return the message's latest version, or None if
-        the message was deleted.
-
-        A message that would overtake an earlier one is not run. It is returned unchanged, and the caller must retry.
+        A message that would overtake an earlier one is returned unchanged, and the caller must retry.
         """
         agent = message.agent
         if self.order.has_held(agent):
@@ -116,20 +107,14 @@ class AttemptRouter:
         return latest
 
     async def _await_runner(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        """Wait for the message's running attempt to end in the process ``message.runner``.
-
-        Return the message's latest version, or None if it was deleted.
-        """
+        """Wait for the attempt that ``message.runner`` is running."""
         self.order.hold(message)
         if not self._may_go(storage, message, message.runner):
             return message
         return (await self._operations.ask(message.runner, RUN_MESSAGE, self._request(storage, message))).latest
 
     async def _follow_agent(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        """Find the host of the message's agent, and run the message on that host.
-
-        Redirects are followed if the agent moves. Return the message's latest version, or None if it was deleted.
-        """
+        """Run the message on its agent's host, following redirects."""
         route = self._client.route_to(message.agent, None, message.type_name)
         self.order.hold(message)
         here = partial(self._run_here, storage, message)
@@ -163,14 +148,7 @@ class AttemptRouter:
         return result
 
     def _may_go(self, storage: MessageStore, message: DurableMessage, host: NodeId) -> bool:
-        """Return whether the message may be sent to ``host`` now.
-
-        If so, the router remembers the host and calls ``on_dispatched``. The result is False in these cases:
-
-        - The message would overtake an earlier message.
-        - The message is a new job that could not be stored.
-        - This process no longer schedules the agent.
-        """
+        """Return whether the message may be sent to ``host`` now, and if so, record it as dispatched."""
         if is_void(storage, message):  # it only keeps the place in line for a resubmission
             return False
         # A message that is out of order is refused, because waiting here could block the agent's migration.

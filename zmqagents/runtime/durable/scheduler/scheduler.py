@@ -63,10 +63,7 @@ def _notify(operations: Operations, tasks: Tasks, node_id: NodeId, spec: Operati
 
 
 def notify_home(view: ClusterView, operations: Operations, tasks: Tasks, message: DurableMessage) -> None:
-    """Tell the home of the message's agent that a running attempt has changed the stored message.
-
-    The notification is sent in the background.
-    """
+    """Tell the agent's home, in the background, that a running attempt has changed the stored message."""
     home = view.home(message.agent)
     if home is not None and not view.lacks_replay(home):
         _notify(operations, tasks, home, MESSAGE_STORED, message.key)
@@ -82,10 +79,7 @@ class EventDeliverer(Protocol):
         """Handle a stored event that the scheduler has skipped because ``is_ours`` returned False."""
 
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
-        """Deliver a stored event to its recipient.
-
-        Return the event's updated record, or None if the record was deleted.
-        """
+        """Deliver a stored event, and return its updated record, or None if it was deleted."""
 
 
 class DelayLog:
@@ -105,7 +99,7 @@ class DelayLog:
 class Scheduler:
     """Runs this process's share of the durable messages in ``storage`` when they become due.
 
-    Each agent type has its own queue. ``relay`` delivers stored events, and is None if ``storage`` holds no events.
+    ``relay`` is None if the storage holds no events.
     """
 
     def __init__(self, services: SchedulerServices, storage: MessageStore, relay: EventDeliverer | None) -> None:
@@ -154,11 +148,7 @@ class Scheduler:
         return self.is_home(message.agent)
 
     def passed_over(self, message: DurableMessage) -> None:
-        """Handle a message that the queue has skipped because another process is responsible for it.
-
-        For a stored event, check in the background that the other process is really delivering the event. For a job or
-        reminder, do nothing.
-        """
+        """Check in the background that another process is really delivering an event that the queue has skipped."""
         # Jobs and reminders need no check, because their scheduler sends a request to the process that runs them.
         if message.kind is Kind.EVENT and self._relay is not None:
             self._relay.passed_over(message)
@@ -171,18 +161,12 @@ class Scheduler:
         return queue
 
     def rescan(self, agent_type: str) -> None:
-        """Read the agent type's stored queue again, to find messages that other processes have added.
-
-        New messages wait for that read before they start.
-        """
+        """Read the type's stored queue for other processes' messages. New messages wait for that read."""
         self.queue(agent_type).rescan()
         self.unfinished.forget(agent_type)
 
     def queues(self) -> list[DueQueue]:
-        """Return the agent types' queues of due messages.
-
-        A queue is left out while it awaits the first results of its initial scan or of a rescan.
-        """
+        """Return the agent types' queues, except those that await the first results of a full scan."""
         return [queue for queue in self._queues.values() if queue.reader.complete_ms >= 0]
 
     def remove_types(self, agent_types: set[str]) -> None:
@@ -193,20 +177,12 @@ class Scheduler:
     # -- the other hosts of a type ------------------------------------------------------------------------------
 
     def is_leader(self, agent_type: str) -> bool:
-        """Return whether this process must act as the leader for the agent type.
-
-        The leader is the host that polls the type's stored queue and shares the results with the other hosts. Return
-        True if this process is the chosen leader. Also return True if there is no leader, or if the leader runs a
-        release that can't share results.
-        """
+        """Return whether this process polls the type's queue: as its leader, or for lack of one that shares results."""
         leader = self.view.leader(agent_type)
         return leader is None or leader == self.view.own or not self.view.reads_backlogs(leader)
 
     def share(self, batch: DueBatch) -> None:
-        """Distribute the batch's messages to the hosts that schedule them.
-
-        Do nothing unless this process is the leader. The leader reads the agent type's queue for the whole cluster.
-        """
+        """Distribute the batch's messages to their homes, if this process is the leader."""
         view = self.view
         if view.leader(batch.agent_type) != self.view.own:
             return
@@ -228,12 +204,9 @@ class Scheduler:
     # -- writes other than those of attempts --------------------------------------------------------------------
 
     def insert(self, job: DurableMessage, then: Callable[[Insertion], None]) -> None:
-        """Store and schedule a new job, unless a job with the same key exists.
+        """Store and schedule a new job unless its key exists, and call ``then`` once the write has ended.
 
-        ``then`` is called once the write has succeeded or failed.
-
-        If another cluster may own the store, the caller must first await ``Liveness.require_own``.
-        This method doesn't check ownership.
+        If another cluster may own the store, await ``Liveness.require_own`` first.
         """
         queue = self.queue(agent_type_of(job.agent))
         self.unfinished.note(job.key, job)
@@ -252,19 +225,12 @@ class Scheduler:
         self._starting.append(insertion)
 
     def _await_first_steps(self) -> None:
-        """Give newly started attempts one iteration of the event loop to store their own jobs.
-
-        An attempt stores its job as already running, which saves a write. After that iteration, a callback stores the
-        remaining jobs as queued. "Steps" in the name are steps of asyncio tasks, not durable steps.
-        """
+        """Give new attempts one loop iteration to insert their jobs as running, then insert the rest as queued."""
         self._loop.call_soon(_begin_all, self._starting)
         self._starting = []
 
     def _inserted_started(self, then: Callable[[Insertion], None], queue: DueQueue, insertion: Insertion) -> None:
-        """Handle the result of storing a new job whose first attempt has already begun.
-
-        Cancel the attempt if the job could not be stored. In every case, call ``then(insertion)``.
-        """
+        """Finish inserting a job whose attempt has begun, and cancel that attempt if the job was not stored."""
         job = insertion.job
         if not insertion.is_applied:
             self._executor.cancel_outdated(replace(job, version=0))  # the attempt may be waiting to start
@@ -273,11 +239,7 @@ class Scheduler:
         then(insertion)
 
     def _inserted_queued(self, then: Callable[[Insertion], None], insertion: Insertion, *, in_backlog: bool) -> None:
-        """Handle the result of storing a new job that has not started yet.
-
-        Schedule the job if the write succeeded and this process is the agent's home. In every case, call
-        ``then(insertion)``. ``in_backlog`` is True if the write went to the agent's backlog.
-        """
+        """Finish inserting a job that has not started, and schedule it if this process is its home."""
         agent = insertion.job.agent
         self._inserting[agent] -= 1
         if not self._inserting[agent]:
@@ -294,12 +256,7 @@ class Scheduler:
         return is_here and self.is_home(agent)
 
     def written(self, message: DurableMessage, *, in_backlog: bool = False) -> None:
-        """Update the schedule after a message was changed in the store, for example by a cancellation.
-
-        This method is for writes made outside the message's own attempt. If the message now has an outcome, waiting
-        callers and any parent job are notified. ``in_backlog`` is True if the message was written to its agent's
-        backlog.
-        """
+        """Reschedule a message after a write outside its attempt, and tell its callers and parent of any outcome."""
         key = message.key
         self.watchers.forget(key)
         self.unfinished.note(key, message)
@@ -340,10 +297,7 @@ class Scheduler:
                 self._notify_peer(parent.runner, CHECK_SIGNALS, parent.key)
 
     async def _notify_runner_of_parent(self, child: DurableMessage) -> bool:
-        """Notify the process running the parent job that ``child`` has finished.
-
-        Return True if that process acknowledged the notification.
-        """
+        """Tell the parent job's process that ``child`` has finished, and return whether it acknowledged."""
         parent = None if child.parent is None else await self.storage.get(child.parent.key)
         if parent is None or not parent.is_pending or not self.view.supports(parent.runner, CHILD_NOTICES):
             return False
@@ -352,20 +306,14 @@ class Scheduler:
         return await self._operations.try_ask(parent.runner, CHILD_FINISHED, keys, timeout_s=NOTICE_S) is None
 
     def _withdraw(self, message: DurableMessage) -> None:
-        """Ask a cancelled job's host to interrupt the job.
-
-        Do nothing if the job was not sent to a host.
-        """
+        """Ask a cancelled job's host, if it has one, to interrupt the job."""
         # Without this request, a job that is queued on the host would stay there until it was about to start.
         host = self.router.host_of(message.key)
         if host and message.kind is Kind.JOB:
             self._notify_peer(host, INTERRUPT_JOB, message.key)
 
     async def announce(self, message: DurableMessage) -> None:
-        """Tell the schedulers about a message that was just written to the store.
-
-        This scheduler is always updated. If the agent's home is another process, that process is notified too.
-        """
+        """Tell this scheduler and the agent's home about a message that was just written."""
         self.written(message)
         home = self.view.home(message.agent)
         if home is None or home == self.view.own or self.view.lacks_jobs(home):
@@ -374,27 +322,18 @@ class Scheduler:
         await self._operations.try_ask(home, MESSAGE_STORED, message.key, timeout_s=NOTICE_S)
 
     def invalidate(self, message: DurableMessage) -> None:
-        """Unschedule a message whose stored record was deleted or replaced.
-
-        Callers that are waiting for the message's outcome are told to read the store again.
-        """
+        """Unschedule a deleted or replaced message, and make its waiting callers read the store again."""
         self.queue(agent_type_of(message.agent)).changed(message.key, None)
         self.unfinished.note(message.key, None)
         self.watchers.notify(message.key, None)
 
     def expedite(self, job: DurableMessage) -> None:
-        """Start a due job now, ahead of the jobs queued before it.
-
-        Call this when a handler is waiting for the job, to prevent a deadlock.
-        """
+        """Start a due job ahead of the queue, so that a handler that waits for it doesn't deadlock."""
         if self.is_home(job.agent) and self.queue(agent_type_of(job.agent)).expedite(job):
             self.router.let_overtake(job.key)
 
     def known(self, agent: AgentKey, key: str) -> DurableMessage | None:
-        """Return an up-to-date copy of the job from memory, or None if the caller must read the store.
-
-        A copy is available only briefly after the job has started or succeeded.
-        """
+        """Return the job from memory if it has just started or succeeded, or None if the store must be read."""
         if (recent := self.watchers.recent(key)) is not None:
             return recent
         job = self._executor.running(key)
@@ -402,10 +341,7 @@ class Scheduler:
         return job if is_fresh and self.is_home(agent) and self.queue(agent_type_of(agent)).is_delivering(key) else None
 
     def close(self) -> None:
-        """Stop starting messages.
-
-        Callers that are waiting for jobs are woken, and can then ask the jobs' new home.
-        """
+        """Stop starting messages, and wake waiting callers so that they ask the new home."""
         self.closed = True
         for queue in self._queues.values():
             queue.close()
@@ -414,12 +350,9 @@ class Scheduler:
     # -- delivery -----------------------------------------------------------------------------------------------
 
     async def deliver(self, storage: MessageStore, key: str, message: DurableMessage | None) -> DurableMessage | None:
-        """Run attempts of a message until it is no longer due.
+        """Run attempts until the message is no longer due, and then notify its callers and parent.
 
-        If ``message`` is None, it is read from ``storage`` by ``key``. Afterwards, notify the callers that are waiting
-        for the message. If a child job has finished, notify its parent too.
-
-        Return the message's latest version, or None if the message was deleted.
+        If ``message`` is None, it is read by ``key``. Returns its latest version, or None if it was deleted.
         """
         self.unfinished.note(key, None)
         try:
@@ -448,13 +381,7 @@ class Scheduler:
     async def _run_while_due(
         self, storage: MessageStore, key: str, message: DurableMessage | None
     ) -> DurableMessage | None:
-        """Run attempts of a message until it is no longer due.
-
-        Errors are retried with backoff. The loop also ends if this process stops scheduling the message. If ``message``
-        is None, it is read from ``storage`` by ``key``.
-
-        Return the message's latest version. Return None if the message was deleted or its state is unknown.
-        """
+        """Run attempts while the message is due and ours, with backoff. Return its latest version, if known."""
         pause_s = FIRST_PAUSE_S
         while not self.closed:
             try:

@@ -36,10 +36,7 @@ MAX_RECENT_BYTES = 32 << 10  # of one; a larger job is retained without its body
 RECENT_S = 1.0
 
 OnChange: TypeAlias = Callable[[DurableMessage | None], None]
-"""A callback that receives a watched job when the job stops running.
-
-An argument of None means that the job's state is unknown, and must be read from the store.
-"""
+"""A callback that receives a watched job when it stops running, or None if it must be read from the store."""
 
 
 class Watcher(Struct, eq=False):
@@ -55,11 +52,7 @@ class Watcher(Struct, eq=False):
 
 
 class Watchers:
-    """The registry of callbacks (watchers) that wait for jobs to change.
-
-    This process notifies the watchers of the changes that it knows of. So waiting callers rarely need to poll the
-    store.
-    """
+    """The callbacks that wait for jobs to change, so that callers rarely need to poll the store."""
 
     def __init__(self, own: NodeId, home_of: Callable[[AgentKey], NodeId | None]) -> None:
         self._own = own
@@ -70,17 +63,10 @@ class Watchers:
         self._recent: OrderedDict[str, tuple[DurableMessage, float]] = OrderedDict()
         self._timer: asyncio.TimerHandle | None = None
         self.stand_ins = 0
-        """The number of watchers whose job this process does not schedule.
-
-        For those watchers, this process stands in for the job's home.
-        """
+        """The number of watchers whose job has another home, or none."""
 
     def add(self, agent: AgentKey, key: str, on_change: OnChange, *, dispatch: bool = False) -> Watcher:
-        """Register a one-time watcher for the job ``key``, and return the watcher.
-
-        ``on_change`` receives the job when the job stops running. It receives None instead if the caller must read the
-        job from the store. If ``dispatch`` is True, sending the job to a host also triggers ``on_change(None)``.
-        """
+        """Register a one-time watcher. With ``dispatch``, sending the job to a host also calls ``on_change(None)``."""
         home = self._home_of(agent)
         is_home = home == self._own
         recheck_s = self._loop.time() + (MIN_RECHECK_S if is_home else STAND_IN_S)
@@ -107,11 +93,7 @@ class Watchers:
 
     @contextmanager
     def watch(self, agent: AgentKey, key: str, *, dispatch: bool) -> Iterator[asyncio.Future[DurableMessage | None]]:
-        """Watch a job during the ``with`` block, yielding a future for its next change.
-
-        The future's result is the changed job, or None if the caller must read the job from the store. If ``dispatch``
-        is True, the future also resolves when the job is sent to a host.
-        """
+        """Watch a job during the ``with`` block, yielding a future of what ``add`` would pass to ``on_change``."""
         change: asyncio.Future[DurableMessage | None] = self._loop.create_future()
 
         watcher = self.add(agent, key, partial(try_set_result, change), dispatch=dispatch)
@@ -121,19 +103,12 @@ class Watchers:
             self.remove(watcher)
 
     def notify_one(self, watcher: Watcher, message: DurableMessage | None) -> None:
-        """Unregister the watcher, and pass ``message`` to its ``on_change`` callback.
-
-        Do nothing if the watcher is no longer registered.
-        """
+        """Unregister and call a watcher, if it is still registered."""
         if self.remove(watcher):
             watcher.on_change(message)
 
     def _recheck(self) -> None:
-        """Tell the oldest watcher to read its job from the store, in case a notification was lost.
-
-        The watcher is told only once its ``recheck_s`` time has passed. A timer repeats this check while watchers
-        exist.
-        """
+        """Make the oldest watcher read the store once its ``recheck_s`` has passed, in case a notification was lost."""
         self._timer = None
         if self._all:
             oldest = next(iter(self._all))
@@ -143,26 +118,16 @@ class Watchers:
                 self.notify_one(oldest, None)
 
     def recent(self, key: str) -> DurableMessage | None:
-        """Return the cached job ``key`` if it succeeded within the last ``RECENT_S`` seconds, else None.
-
-        The cache saves a store read when a quick job ends before its submitter asks for the result.
-        """
+        """Return the job if it succeeded within ``RECENT_S``, which saves a quick job's submitter a store read."""
         recent = self._recent.get(key)
         return recent[0] if recent is not None and self._loop.time() < recent[1] else None
 
     def forget(self, key: str) -> None:
-        """Remove a job from the cache of recently succeeded jobs.
-
-        Call this when the job's stored record has changed.
-        """
+        """Remove a job from the ``recent`` cache, because its record has changed."""
         self._recent.pop(key, None)
 
     def notify(self, key: str, message: DurableMessage | None) -> None:
-        """Pass ``message``, the new version of the job ``key``, to all of the job's watchers.
-
-        If ``message`` is None, the watchers must read the job from the store. A job that has succeeded is also cached
-        briefly for ``recent``.
-        """
+        """Pass a job's new version, or None if unknown, to its watchers, and cache a success for ``recent``."""
         self._recent.pop(key, None)
         if message is not None and message.phase is JobPhase.SUCCEEDED:
             retained = message if len(message.body or b"") <= MAX_RECENT_BYTES else message.header()
@@ -173,19 +138,13 @@ class Watchers:
             self.notify_one(watcher, message)
 
     def dispatched(self, key: str) -> None:
-        """Notify watchers that the job ``key`` has been sent to a host.
-
-        Only watchers that were added with ``dispatch=True`` are notified.
-        """
+        """Tell the watchers with ``dispatch=True`` that the job has been sent to a host."""
         for watcher in tuple(self._by_key.get(key, ())):
             if watcher.wants_dispatch:
                 self.notify_one(watcher, None)
 
     def homes_changed(self) -> None:
-        """Wake each watcher whose job has a new home.
-
-        Also clear the cache of recently succeeded jobs.
-        """
+        """Wake each watcher whose job has a new home, and clear the ``recent`` cache."""
         self._recent.clear()
         for watcher in tuple(self._all):
             if self._home_of(watcher.agent) != watcher.home:
@@ -209,15 +168,12 @@ class _Unfinished(Struct, eq=False):
     hosts_version: int
     keys: dict[AgentKey, set[str]] = field(default_factory=dict)
     unknown: set[AgentKey] = field(default_factory=set)
-    """The agents for which the snapshot is incomplete, because some of their jobs are in a separate backlog queue."""
+    """The agents for which the snapshot is incomplete, because they have a backlog."""
     count: int = 0
     is_complete: bool = False
     valid_until_s: float = math.inf
     settled: asyncio.Event = field(default_factory=asyncio.Event)
-    """An event that tells callers to stop waiting for the snapshot to load.
-
-    It is set when loading ends, or earlier if loading needs more than one page.
-    """
+    """An event that is set when loading ends or needs a second page, so that callers stop waiting."""
 
 
 class UnfinishedJobs:
@@ -231,17 +187,10 @@ class UnfinishedJobs:
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._by_type: dict[str, list[_Unfinished]] = {}
-        """The snapshots of each agent type's unfinished jobs, newest last.
-
-        An older snapshot stays in use while the newest is loading from the store.
-        """
+        """Each agent type's snapshots, newest last. An older one is used while the newest loads."""
 
     def note(self, key: str, message: DurableMessage | None) -> None:
-        """Update the cache after a change to the job ``key``.
-
-        ``message`` is the job's new version, which need not be stored yet. Pass None if the job's state is unknown. The
-        job then counts as unfinished.
-        """
+        """Note a job's new version, which need not be stored yet. None means unknown, and counts as unfinished."""
         if not self._by_type:
             return
         agent, kind, _ = split_key(key)
@@ -255,10 +204,7 @@ class UnfinishedJobs:
                     del known.keys[agent]
 
     def forget(self, agent_type: str) -> None:
-        """Discard the cached job keys of an agent type.
-
-        Call this when other processes may have written jobs of that type.
-        """
+        """Discard an agent type's snapshots, because other processes may have written its jobs."""
         self._by_type.pop(agent_type, None)
 
     async def keys_of(self, agent: AgentKey, queue: DueQueue) -> list[str] | None:
@@ -271,21 +217,17 @@ class UnfinishedJobs:
             self._tasks.spawn(self._read(reads[-1], queue), self._tasks.context)
         await reads[-1].settled.wait()
         # The hosts may have changed during the wait, so look the snapshots up again.
-        known = next((one for one in self._reads_of(queue.agent_type) if one.is_complete), None)
+        known = next((snapshot for snapshot in self._reads_of(queue.agent_type) if snapshot.is_complete), None)
         return None if known is None or agent in known.unknown else list(known.keys.get(agent, ()))
 
     def _reads_of(self, agent_type: str) -> list[_Unfinished]:
-        """Return the cached snapshots of the agent type's unfinished jobs.
-
-        Snapshots from before the last change of hosts are left out, because they may lack jobs that other hosts wrote.
-        """
-        return [one for one in self._by_type.get(agent_type, ()) if one.hosts_version == self._view.version]
+        """Return the type's snapshots since the last change of hosts. Older ones may lack other hosts' writes."""
+        return [
+            snapshot for snapshot in self._by_type.get(agent_type, ()) if snapshot.hosts_version == self._view.version
+        ]
 
     async def _read(self, known: _Unfinished, queue: DueQueue) -> None:
-        """Load an agent type's unfinished jobs into the snapshot ``known``.
-
-        The jobs come from the in-memory ``queue`` and from the store. A timer discards the snapshot later.
-        """
+        """Fill the snapshot ``known`` from memory and the store, and set a timer that discards it."""
         agent_type = queue.agent_type
         # Attempts and spills move jobs between the queues during the read, so it could miss them in each.
         in_memory = queue.started_or_waiting()
@@ -321,6 +263,6 @@ class UnfinishedJobs:
                 known.settled.set()
 
     def _drop(self, agent_type: str, known: _Unfinished) -> None:
-        others = [one for one in self._by_type.pop(agent_type, ()) if one is not known]
+        others = [snapshot for snapshot in self._by_type.pop(agent_type, ()) if snapshot is not known]
         if others:
             self._by_type[agent_type] = others

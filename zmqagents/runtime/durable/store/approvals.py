@@ -78,10 +78,7 @@ _TURN_MESSAGE = "ConversationTurn"
 
 
 class JobRun(Struct, frozen=True, array_like=True, gc=False):
-    """Identifies one run of a job.
-
-    A run can include many attempts. It begins when the job is submitted, or when ``retry()`` starts the job over.
-    """
+    """One run of a job: all its attempts since its submission or its last ``retry()``."""
 
     key: str
     created_us: int
@@ -109,29 +106,21 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
     guard: Guard
     kind: Literal["signal", "approval", "question"]
     name: str
-    """The name by which the asking job or conversation knows this request.
-
-    For a job, this is the name of the awaited signal. For a conversation, it is the conversation's own request id.
-    """
+    """The name of the signal that a job awaits, or a conversation's own id for the request."""
     is_editable: bool = False
     deadline_ms: int = NEVER_MS
     job: JobRun | None = None
     verdict: Verdict | None = None
     stage: Literal["inbox", "collected", "closed"] = "inbox"
-    """The approval request's processing stage, which selects the store queue that holds it.
+    """The stage, which selects the request's queue.
 
-    - "inbox": the request is in its approvers' queue.
-    - "collected": the decision is final, but the conversation still awaits answers to other requests.
-    - "closed": the request is finished, and its record is kept until it expires.
+    It is "collected" while the conversation awaits other answers, and "closed" from then until it expires.
     """
     version: int = ABSENT
 
     @property
     def id(self) -> str:
-        """The request id that is shown to approvers.
-
-        The id is enough to find the request, and doesn't reveal which agent asked.
-        """
+        """The id that approvers see. It suffices to find the request, and doesn't reveal which agent asked."""
         return self.guard.id
 
     @property
@@ -142,40 +131,29 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
         return COLLECTED.name if self.stage == "collected" else DECIDED.name
 
     def write(self, content: Content | None = None, *, is_conditional: bool = True) -> Write:
-        """Build a ``Write`` that stores this request.
-
-        If ``content`` is None, the request keeps its stored content. With ``is_conditional``, the write applies only if
-        the stored request is unchanged since it was read.
-        """
+        """Build a write that stores this request, keeping its stored content if ``content`` is None."""
         body = None if content is None else msgspec.json.encode(content)
         record = StoredRecord(self.key, new_version(), self.queue, opened_ms(self.id), encode(self), body)
         return Write(self.key, self.version if is_conditional else None, record)
 
     def deletion(self) -> Write:
-        """Build a ``Write`` that deletes this request.
-
-        The write applies only if the stored request is unchanged since it was read.
-        """
+        """Build a write that deletes this request, unless it has changed since it was read."""
         return Write(self.key, self.version, None)
 
 
 class UsedDecision(Struct, frozen=True):
     """An earlier decision on an approval request, kept because the agent may already have run the approved tools.
 
-    A request reopens if the turn that acts on its decision fails. If the request has a precedent, approvers can only
-    repeat that decision. The new turn then reuses the failed turn's stored steps, and no finished tool runs twice.
+    When a failed turn reopens the request, approvers can only repeat this decision. The new turn reuses the stored
+    steps, so no finished tool runs twice.
 
-    A precedent is stored before the agent runs, in case the process crashes. It is removed if the turn fails before any
-    tool has finished.
+    It is stored before the agent runs, in case of a crash, and removed if the turn fails before any tool has finished.
     """
 
     verdict: Verdict
     answer: Any
     job: JobRun | None
-    """The most recent job that continued the conversation with this decision.
-
-    None if the conversation was continued by a plain call instead of a job.
-    """
+    """The last job that continued the conversation with this decision; None if a plain call did."""
 
 
 class Content(Struct, frozen=True, omit_defaults=True):
@@ -197,36 +175,23 @@ class Content(Struct, frozen=True, omit_defaults=True):
 
 
 class OpenRequest(Struct):
-    """An approval request's header together with its content.
-
-    Despite the class's name, the request may already be decided.
-    """
+    """An approval request's header and content. The request may already be decided."""
 
     approval: Approval
     content: Content
 
 
 class ApprovalAsked(Struct):
-    """The details of an approval that a job asks for with ``wait_for_signal``.
-
-    ``approval_for`` turns these details into an ``Approval`` that can be stored.
-    """
+    """The details of an approval that a job asks for with ``wait_for_signal``."""
 
     group: str
     requester: User | None
     content: Content
     identity: Any
-    """JSON data that identifies what is being approved.
-
-    The data is hashed into the request's id. So different data in a replay creates a new request, which needs a new
-    decision.
-    """
+    """JSON data that identifies what is approved. Different data in a replay makes a new request, with a new id."""
 
     def approval_for(self, job: DurableMessage, entry: Entry) -> Approval:
-        """Build the approval request for one ``wait_for_signal`` call of ``job``.
-
-        ``entry`` is that call's journal entry. The request has the same id in every attempt of the job.
-        """
+        """Build the request for the wait with this journal entry. Its id is the same in every attempt."""
         run = JobRun.of(job)
         identifier = approval_id(entry.started_ms, msgspec.to_builtins(run), entry.path, self.group, self.identity)
         guard = Guard(identifier, self.group, self.requester, job.agent)
@@ -235,11 +200,7 @@ class ApprovalAsked(Struct):
 
 
 class Answer(Struct):
-    """An approver's answer to an approval request.
-
-    If the request comes from a conversation, a new job delivers the answer. ``retry`` and ``retention_ms`` configure
-    that job.
-    """
+    """An approver's answer. ``retry`` and ``retention_ms`` configure the job that delivers it to a conversation."""
 
     id: str
     user: User
@@ -256,26 +217,17 @@ _decode_content = msgspec.json.Decoder(Content).decode
 
 
 def to_json(value: Any) -> Any:
-    """Convert a value to JSON data.
-
-    Models and dataclasses become objects, bytes become Base64, and unknown objects become strings.
-    """
+    """Convert a value to JSON data, with bytes as Base64 and unknown objects as strings."""
     return to_jsonable_python(value, bytes_mode="base64", inf_nan_mode="null", fallback=str)
 
 
 def digest_of(*values: Any) -> str:
-    """Return a hexadecimal hash of the JSON-compatible ``values``.
-
-    The order of keys in a dict doesn't affect the hash.
-    """
+    """Return a hexadecimal hash of JSON data, regardless of the order of dict keys."""
     return hashlib.blake2b(json.dumps(values, sort_keys=True).encode(), digest_size=16).hexdigest()
 
 
 def approval_id(now_ms: int, *identity: Any) -> str:
-    """Build an approval request's id from ``now_ms`` and a hash of ``identity``.
-
-    ``identity`` is JSON data that distinguishes the request from other requests. The ids sort by creation time.
-    """
+    """Build a request id that sorts by creation time, and ends with a hash of the JSON data ``identity``."""
     return f"{now_ms:013d}-{digest_of(*identity)}"
 
 
@@ -285,10 +237,7 @@ def opened_ms(identifier: str) -> int:
 
 
 def check_group(group: object) -> str:
-    """Check that ``group`` is a valid name for a group of approvers, and return the name.
-
-    Raises TypeError if it is not a string, or ValueError if it is empty or has unprintable characters.
-    """
+    """Return ``group`` if it is a printable, non-empty string. Raises TypeError or ValueError."""
     if not isinstance(group, str):
         raise TypeError(f"approvers={group!r:.80}: write the name of a group, such as 'managers'")
     if not group or not group.isprintable():
@@ -302,10 +251,9 @@ def turn_approval_key(agent: AgentKey, request_id: str) -> str:
 
 
 def check_approval(answer: Any, request_id: str, *, is_editable: bool) -> None:
-    """Raise InvalidAnswerError unless ``answer`` is a valid way to approve or reject a conversation's request.
+    """Raise InvalidAnswerError unless ``answer`` is a bool, or a dict with ``approved`` and an optional ``reason``.
 
-    A valid answer is a bool, or a dict with ``approved`` and an optional ``reason``. With ``is_editable``, a dict that
-    approves may also have new ``arguments`` for the tool.
+    With ``is_editable``, a dict that approves may also have new ``arguments`` for the tool.
     """
     if isinstance(answer, bool):
         return
@@ -351,10 +299,7 @@ async def _header_of(store: RecordStore, key: str) -> DurableMessage | None:
 
 
 async def job_of(store: RecordStore, run: JobRun | None) -> DurableMessage | None:
-    """Read the job that ``run`` refers to, without its body.
-
-    Return None if ``run`` is None or the job no longer exists. A newer job that reuses the id is not returned.
-    """
+    """Read the header of the run's job. Return None if it is gone, even if a newer job has its id."""
     if run is None:
         return None
     job = await _header_of(store, run.key)
@@ -367,11 +312,7 @@ async def is_open(records: MessageStore, approval: Approval) -> bool:
 
 
 async def is_undecided(records: MessageStore, approval: Approval) -> bool:
-    """Return whether an approval request awaits a decision, disregarding its deadline.
-
-    This also reads the request's job from the store. A request from ``wait_for_signal`` closes when the waiting job
-    ends. A conversation's request reopens if the job that delivers its answer fails.
-    """
+    """Return whether an approval request awaits a decision, disregarding its deadline."""
     if approval.stage != "inbox":
         return False
     job = await job_of(records.store, approval.job)
@@ -385,23 +326,19 @@ async def is_undecided(records: MessageStore, approval: Approval) -> bool:
 
 
 async def _open_among(records: MessageStore, approvals: Sequence[Approval]) -> list[Approval]:
-    """Return the requests in ``approvals`` that still await a decision.
-
-    If a job has stopped waiting for an undecided request, also delete that request from the store.
-    """
-    are_open = await asyncio.gather(*(is_open(records, one) for one in approvals))
-    over = [one for one, is_it in zip(approvals, are_open, strict=True) if not is_it and one.kind == "signal"]
-    if deletions := [Transaction([one.deletion()]) for one in over if one.stage == "inbox"]:
+    """Return the open requests, and delete undecided ones for which their job has stopped waiting."""
+    are_open = await asyncio.gather(*(is_open(records, approval) for approval in approvals))
+    over = [
+        approval for approval, is_it in zip(approvals, are_open, strict=True) if not is_it and approval.kind == "signal"
+    ]
+    if deletions := [Transaction([approval.deletion()]) for approval in over if approval.stage == "inbox"]:
         await records.store.transact(deletions)
     return list(compress(approvals, are_open))
 
 
 async def _with_contents(store: RecordStore, approvals: Sequence[Approval]) -> list[OpenRequest]:
-    """Read the content of each approval request, and return the requests with their contents.
-
-    A request is omitted if it was deleted or replaced after the caller read ``approvals``.
-    """
-    found = await read_requests(store, [one.key for one in approvals])
+    """Read the requests' contents, omitting requests that have since been deleted or replaced."""
+    found = await read_requests(store, [approval.key for approval in approvals])
     # A record that has changed meanwhile may hold another request.
     return [new for old, new in zip(approvals, found, strict=True) if new is not None and new.approval.id == old.id]
 
@@ -411,13 +348,10 @@ async def read_inbox(
 ) -> tuple[list[OpenRequest], str | None]:
     """Read one page of the open approval requests that the user may decide, oldest first.
 
-    The page starts after the request with the id ``after``. ``limit`` caps the number of requests, and ``max_bytes``
-    caps their total size.
-
-    Return the requests and a cursor to pass as ``after`` for the next page. On the last page, the cursor is None.
+    Also returns the id to pass as ``after`` for the next page, or None on the last.
     """
     by_group = await asyncio.gather(*(_read_group(records, user, group, after, limit) for group in user.groups))
-    found = sorted((one for group in by_group for one in group), key=lambda one: one.id)
+    found = sorted((approval for group in by_group for approval in group), key=lambda approval: approval.id)
     requests = await _with_contents(records.store, found[:limit])
     page = take_fitting(requests, lambda request: len(msgspec.json.encode(request)), max_bytes)
     if len(page) < len(requests):
@@ -426,16 +360,16 @@ async def read_inbox(
 
 
 async def _read_group(records: MessageStore, user: User, group: str, after: str, limit: int) -> list[Approval]:
-    """Read the open approval requests in a group's inbox that the user may decide.
+    """Read a group's open requests after the id ``after`` that the user may decide, unsorted.
 
-    Only requests with ids greater than ``after`` are read. ``limit`` is the caller's page size. Reading continues past
-    ``limit`` requests, so the caller can tell whether another page follows. The caller must sort the result by id and
-    truncate it.
+    Reading continues past ``limit``, so that the caller can tell whether another page follows.
     """
     found: list[Approval] = []
     position: Position = (opened_ms(after) if after else 0, "")
     while page := await records.store.queued_records(inbox_of(group), position, limit + 2):
-        candidates = [one for one in map(_approval_in, page) if one.id > after and one.guard.admits(user)]
+        candidates = [
+            approval for approval in map(_approval_in, page) if approval.id > after and approval.guard.admits(user)
+        ]
         found += await _open_among(records, candidates)
         position = page[-1].due_ms, page[-1].key
         # Never stop within one millisecond: the store orders its requests by key, but the caller sorts them by id.
@@ -449,9 +383,9 @@ async def read_all(records: MessageStore, prefixes: Iterable[str]) -> list[OpenR
     found: list[OpenRequest] = []
     for prefix in prefixes:
         async for page in by_prefix(records.store.list_records, prefix):
-            approvals = [one for one in map(_approval_in, page) if await is_open(records, one)]
+            approvals = [approval for approval in map(_approval_in, page) if await is_open(records, approval)]
             found += await _with_contents(records.store, approvals)
-    return sorted(found, key=lambda one: one.approval.id)
+    return sorted(found, key=lambda request: request.approval.id)
 
 
 async def find(store: RecordStore, groups: Iterable[str], identifier: str) -> Approval | None:
@@ -464,7 +398,7 @@ async def find(store: RecordStore, groups: Iterable[str], identifier: str) -> Ap
     async def search(queue: str) -> Approval | None:
         position: Position = (due_ms, "")
         size = 8
-        while page := [one for one in await store.queued_records(queue, position, size) if one.due_ms == due_ms]:
+        while page := [item for item in await store.queued_records(queue, position, size) if item.due_ms == due_ms]:
             for approval in map(_approval_in, page):
                 if approval.id == identifier and approval.guard.group in groups:
                     return approval
@@ -474,7 +408,7 @@ async def find(store: RecordStore, groups: Iterable[str], identifier: str) -> Ap
 
     # In the order in which a record moves, so that a concurrent decision doesn't hide it.
     for queues in (map(inbox_of, groups), [COLLECTED.name], [DECIDED.name]):
-        if found := [one for one in await asyncio.gather(*map(search, queues)) if one is not None]:
+        if found := [approval for approval in await asyncio.gather(*map(search, queues)) if approval is not None]:
             return found[0]
     return None
 
@@ -488,35 +422,24 @@ def already_decided(approval: Approval) -> AlreadyDecidedError:
     return AlreadyDecidedError(f"the request was decided{by} already, and the first decision stands")
 
 
-def steps_are_lost(precedent: UsedDecision) -> AlreadyDecidedError:
-    """Build the error to raise when a failed turn can't continue because its stored steps are gone.
-
-    ``precedent`` is the approver's decision that started the failed turn. Without the stored steps, answering the
-    request again could repeat tool calls that have already run.
-    """
+def steps_are_lost(decision: UsedDecision) -> AlreadyDecidedError:
+    """Build the error for a failed turn whose steps are gone, so that continuing it could repeat tool calls."""
     return AlreadyDecidedError(
-        f"{described(precedent)}. Its steps are no longer stored, so it can't continue without repeating them: check"
+        f"{described(decision)}. Its steps are no longer stored, so it can't continue without repeating them: check"
         " their effects, and have the requester dismiss the request"
     )
 
 
-def described(precedent: UsedDecision) -> str:
-    """Describe an earlier decision on an approval request, for use in an error message.
-
-    The text names the approver and the answer, and warns that tools may already have run.
-    """
+def described(decision: UsedDecision) -> str:
+    """Describe a used decision for an error message."""
     return (
-        f"{precedent.verdict.user!r} has answered {json.dumps(precedent.answer):.200}, and tools may have finished"
+        f"{decision.verdict.user!r} has answered {json.dumps(decision.answer):.200}, and tools may have finished"
         " before that turn failed or was cancelled"
     )
 
 
 def _effect_of(approval: Approval, answer: Any) -> Any:
-    """Reduce an answer to the values that matter when comparing two decisions.
-
-    For a yes-or-no approval, return ``(approved, edited tool arguments or None)``. The approver's stated reason is
-    dropped. For other kinds of request, return the answer unchanged.
-    """
+    """Reduce an answer to what matters when comparing decisions, which excludes an approval's reason."""
     if approval.kind != "approval":
         return answer
     return (answer, None) if isinstance(answer, bool) else (answer["approved"], answer.get("arguments"))
@@ -525,17 +448,16 @@ def _effect_of(approval: Approval, answer: Any) -> Any:
 def decided(request: OpenRequest, user: User | None, answer: Any, now_ms: int) -> OpenRequest:
     """Return a copy of a conversation's request with the user's decision added. Nothing is stored.
 
-    Raises NotApproverError if the user may not decide, and InvalidAnswerError if the answer doesn't fit the request.
-    Raises AlreadyDecidedError if the answer contradicts an earlier decision that may already have made tools run.
+    Raises NotApproverError, InvalidAnswerError, or AlreadyDecidedError if the answer contradicts a used decision.
     """
     approval = request.approval
     approver = approval.guard.check(user)
     if approval.kind == "approval":
         check_approval(answer, approval.name, is_editable=approval.is_editable)
-    precedent = request.content.used_decision
-    if precedent is not None and _effect_of(approval, answer) != _effect_of(approval, precedent.answer):
+    decision = request.content.used_decision
+    if decision is not None and _effect_of(approval, answer) != _effect_of(approval, decision.answer):
         raise AlreadyDecidedError(
-            f"{described(precedent)}: give the same answer and arguments to continue it, or have the requester dismiss"
+            f"{described(decision)}: give the same answer and arguments to continue it, or have the requester dismiss"
             " the request"
         )
     verdict = Verdict(approver.id, now_ms, digest_of(answer))
@@ -587,13 +509,7 @@ def _not_found(identifier: str) -> JobNotFoundError:
 
 
 async def _decide_wait(records: MessageStore, approval: Approval, signal: Signal, digest: str) -> DurableMessage | None:
-    """Store an approver's decision on the request of a waiting job.
-
-    One transaction closes the request and adds ``signal`` to the job's mailbox. ``digest`` is a hash that identifies
-    the answer.
-
-    Return the job. If the stored request has changed since ``approval`` was read, store nothing and return None.
-    """
+    """Close a job's request and store its signal in one transaction. Return the job, or None on a conflict."""
     verdict = Verdict(approval.guard.check(signal.user).id, records.clock.now_ms(), digest)
     closing = replace(approval, verdict=verdict, stage="closed").write(Content())
     job_key = "" if approval.job is None else approval.job.key
@@ -604,17 +520,13 @@ async def _decide_wait(records: MessageStore, approval: Approval, signal: Signal
 
 
 async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer, now_us: int) -> DurableMessage | None:
-    """Store an approver's decision on a conversation's request.
-
-    The same transaction stores a new job, which delivers the answer to the conversation. Return that job. If the stored
-    request has changed since ``approval`` was read, store nothing and return None.
-    """
+    """Store a decision together with the turn that delivers it. Return that job, or None on a conflict."""
     [request] = await read_requests(records.store, [approval.key])
     if request is None or request.approval.version != approval.version:
         return None
-    precedent = request.content.used_decision
-    if precedent is not None and precedent.job is not None and await job_of(records.store, precedent.job) is None:
-        raise steps_are_lost(precedent)
+    decision = request.content.used_decision
+    if decision is not None and decision.job is not None and await job_of(records.store, decision.job) is None:
+        raise steps_are_lost(decision)
     request = decided(request, answer.user, answer.value, now_us // 1_000)
     turn_id = f"decision-{environment.current.token_hex(12)}"
     # The host doesn't trust this message. It takes the decision from the stored approval request.
@@ -630,8 +542,7 @@ def answering_turn(
 ) -> DurableMessage:
     """Build the job that delivers answers to a conversation, with the default retry policy and retention.
 
-    The job is an ordinary turn. It runs as the user who asked for approval, so that user's client can watch its
-    progress.
+    It runs as the requester, so that their client can watch its progress.
     """
     turn = msgspec.json.encode({"input": {"answers": answers}, "id": turn_id})
     body = Body((_TURN_MESSAGE, "application/json", turn), trace=add_user(None, requester))
@@ -650,10 +561,9 @@ def answering_turn(
 
 
 async def send_signal(records: MessageStore, key: str, signal: Signal) -> DurableMessage:
-    """Store a signal for the job with this key, and return the job.
+    """Store a signal, which also decides the job's open approval request of that name, and return the job.
 
-    If the job has an open approval request with the signal's name, the signal also decides that request. Raises
-    NotApproverError if the sender may not decide it, or AlreadyDecidedError if someone else has just decided it.
+    Raises NotApproverError, or AlreadyDecidedError if someone else has just decided it.
     """
     job = await _header_of(records.store, key)
     # Access control doesn't depend on this check: the waiting job also ignores signals from anyone but an approver.
@@ -664,9 +574,9 @@ async def send_signal(records: MessageStore, key: str, signal: Signal) -> Durabl
             for approval in map(_approval_in, page)
             if approval.name == signal.name
         ]
-        if waiting := sorted(await _open_among(records, approvals), key=lambda one: one.id):
+        if waiting := sorted(await _open_among(records, approvals), key=lambda candidate: candidate.id):
             # Concurrent waits may share a name. If the sender may decide none, the first raises NotApproverError.
-            approval = next((one for one in waiting if one.guard.admits(signal.user)), waiting[0])
+            approval = next((candidate for candidate in waiting if candidate.guard.admits(signal.user)), waiting[0])
             woken = await _decide_wait(records, approval, signal, digest_of(signal.id))
             if woken is None:
                 raise already_decided(approval)

@@ -43,16 +43,13 @@ from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transacti
 FAILURE = "@failure"
 CLOSING_POLL_S = 0.005
 MAX_CLOSING_S = 2.0  # for a job to commit after its last look at the mailbox; then a signal makes that commit fail
-GO_AHEAD = "earlier turn"  # the signal that makes a job due which stands back; release 0.3.0's turns wait for it
+GO_AHEAD = "earlier turn"  # the signal that makes a postponed job due; release 0.3.0's turns wait for it
 MAX_SIGNALS = 1_000  # of one job
 MAX_SIGNAL_BYTES = 16 << 20  # of all of them together: each signal rewrites the mailbox
 
 
 class _Envelope(Struct, gc=False):
-    """A wrapper that hides a journal entry from zmqagents 0.3.0, which can't decode the entry.
-
-    A 0.3.0 host reads the wrapper as an obsolete sleep entry, and skips it.
-    """
+    """A wrapper for an entry that release 0.3.0 can't decode. That release skips it as an obsolete sleep."""
 
     entry: Entry | None = None
     kind: str = "sleep"
@@ -62,10 +59,7 @@ class _Envelope(Struct, gc=False):
 
 
 class StepOutput(Struct, omit_defaults=True, gc=False):
-    """The body of a journal entry, which holds the result of a step or of an awaited job.
-
-    If a step streamed a response, ``parts`` holds the streamed items.
-    """
+    """The body of a journal entry: the result of a step or an awaited job, and any parts that a step streamed."""
 
     result: Payload
     """The serialized result. For a failure, this holds the exception, and the payload's type name is ``FAILURE``."""
@@ -95,10 +89,7 @@ class Guard(Struct, frozen=True, array_like=True, gc=False):
     agent: AgentKey
 
     def admits(self, user: User | None) -> bool:
-        """Return whether the user may decide the approval request.
-
-        Return False if ``user`` is None, because an unidentified caller could be anyone.
-        """
+        """Return whether the user may decide the request. An unidentified caller may not: it could be anyone."""
         # Servers of release 0.3.0 don't pass on the caller's identity, so their callers arrive as None.
         if user is None or self.group not in user.groups:
             return False
@@ -119,21 +110,13 @@ class Guard(Struct, frozen=True, array_like=True, gc=False):
 
 
 class GuardedWait(Wait, frozen=True, kw_only=True):
-    """A job's wait for a signal that only approvers may send.
-
-    ``guard`` defines who the approvers are. A job that is read from the store has a plain ``Wait`` in place of this
-    object, without ``guard``.
-    """
+    """A wait for a signal that only approvers may send. It is read back from the store as a plain ``Wait``."""
 
     guard: Guard
 
 
 def ends_wait(signal: Signal, wait: Wait) -> bool:
-    """Return whether a signal ends a job's wait.
-
-    The signal must have the awaited name, and must have been sent by the wait's deadline. If the wait is for an
-    approval, the sender must also be an approver.
-    """
+    """Return whether a signal has the awaited name, was sent in time, and is from an approver if it must be."""
     if signal.name != wait.name or signal.sent_ms > wait.deadline_ms:
         return False
     if isinstance(wait, GuardedWait):
@@ -149,10 +132,7 @@ class Mailbox(NamedTuple):
 
 
 class Ownership(Struct):
-    """The header of a record that is owned by a job.
-
-    ``parent`` identifies that job. An owned record, such as a mailbox, expires with its job.
-    """
+    """The header of a record, such as a mailbox, that expires with the job ``parent``."""
 
     parent: JobReference
 
@@ -161,10 +141,7 @@ class JobHistory(NamedTuple):
     """A job's journal entries and signals, for display. For data on attempts, read the job's header instead."""
 
     entries: list[tuple[Entry, Payload | None]]
-    """The journal as ``(entry, value)`` pairs, sorted by start time.
-
-    The value is a serialized result, exception or signal value. It is None if the entry has none of these.
-    """
+    """The entries by start time, each with its serialized result, exception or signal value, if any."""
     signals: list[Signal]
     notes: Sequence[bytes] = ()
     """The JSON data that a framework's adapter has stored."""
@@ -177,11 +154,9 @@ _decode_mailbox = msgspec.msgpack.Decoder(tuple[int, int, list[Signal]]).decode
 
 
 def entry_write(prefix: str, entry: Entry, body: bytes | None) -> Write:
-    """Build a ``Write`` that stores a journal entry.
+    """Build a write that stores a journal entry, keeping its stored body if ``body`` is None.
 
-    ``prefix`` is the journal's key prefix, from ``journal_of``. If ``body`` is None, the entry keeps its stored body.
-
-    The write checks no version. Commit it together with a compare-and-set of the job's record.
+    It checks no version, so commit it with a compare-and-set of the job's record.
     """
     # Entries that release 0.3.0 doesn't know are hidden from it. Its hosts can then continue the job, although they
     # rerun failed steps. Hiding the whole job instead would make it vanish for that release's clients.
@@ -193,22 +168,14 @@ def entry_write(prefix: str, entry: Entry, body: bytes | None) -> Write:
 
 
 def owned_write(key: str, job: DurableMessage, now_ms: int, expected: int | None, body: bytes | None = None) -> Write:
-    """Build a ``Write`` that stores a record owned by ``job``, such as the job's mailbox.
-
-    The record expires with the job. The write applies only if the stored record has the version ``expected``. Pass
-    ``expected=None`` to write unconditionally.
-    """
+    """Build a write for a record that expires with ``job``. It is unconditional if ``expected`` is None."""
     header = encode(Ownership(job.reference))
     # The record is first checked for expiry after the job's retention time.
     return Write(key, expected, StoredRecord(key, new_version(), OWNED.name, now_ms + job.retention_ms, header, body))
 
 
 def mailbox_of(job: DurableMessage, record: StoredRecord | None) -> Mailbox:
-    """Decode a job's mailbox from ``record``.
-
-    The mailbox is empty if ``record`` is None. Signals sent before the job's last ``retry()`` are omitted. So are
-    signals sent to an earlier job with the same id.
-    """
+    """Decode a job's mailbox, omitting signals from before its last ``retry()`` or to an earlier job with its id."""
     if record is None or not record.body:
         return Mailbox(ABSENT if record is None else record.version, [])
     created_us, epoch, signals = _decode_mailbox(record.body)
@@ -216,11 +183,7 @@ def mailbox_of(job: DurableMessage, record: StoredRecord | None) -> Mailbox:
 
 
 async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tuple[Entry, bytes]], Mailbox]:
-    """Read a job's journal and mailbox from the store.
-
-    Return a list of ``(entry, body)`` pairs, and the mailbox. If a step or wait was stored several times, the list has
-    only its latest entry.
-    """
+    """Read the latest entry and body of each of a job's steps and waits, and its mailbox."""
     stored, mailbox = await read_all_entries(store, job)
     return current_entries(job, stored), mailbox
 
@@ -259,54 +222,43 @@ def current_entries(job: DurableMessage, stored: list[tuple[Entry, bytes]]) -> l
 async def resumption_of(
     store: RecordStore, job: DurableMessage, rerun: Collection[str] = ()
 ) -> tuple[Resumed, list[Write]]:
-    """Prepare the changes that resume a failed job, without storing them.
+    """Prepare the event and the journal writes that resume a failed job, to be committed in one transaction.
 
-    ``rerun`` names failed steps that should run again. Return the ``Resumed`` life-cycle event, and the journal writes
-    that mark steps to run again. The caller must commit both in one transaction.
-
-    Raises JobError if a name in ``rerun`` matches no failed step. If the job has already reacted to a step's failure,
-    for example with a refund, rerunning that step also raises JobError unless ``rerun`` names the step.
+    ``rerun`` names failed steps to run again. Raises JobError for an unknown name, or if the job has already reacted to
+    the failure of a step that would rerun without being named.
     """
     entries = [entry for entry, _ in (await read_journal(store, job))[0]]
     event = Resumed(released_by_resuming(job, entries, rerun))
     indexes = set(event.rerun)
-    awaited = {one.path[-1][0] for one in entries if one.index in indexes and one.kind == "result"}
+    awaited = {entry.path[-1][0] for entry in entries if entry.index in indexes and entry.kind == "result"}
     # As in ``Journal.release``, a failed child without an id is replaced.
     released = [
-        replace(one, released=job.entries)
-        for one in entries
-        if not one.released and (one.index in indexes or (one.has_failed and one.path[0][0] in awaited))
+        replace(entry, released=job.entries)
+        for entry in entries
+        if not entry.released and (entry.index in indexes or (entry.has_failed and entry.path[0][0] in awaited))
     ]
     # A host of release 0.4.0 learns only from the journal which steps to rerun. The entries are overwritten, because an
     # appended entry could be lost when ``retry()`` truncates the journal.
-    return event, [entry_write(journal_of(job.key), one, None) for one in released]
+    return event, [entry_write(journal_of(job.key), entry, None) for entry in released]
 
 
 async def _read_named_children(store: RecordStore, job: DurableMessage) -> list[DurableMessage | None]:
-    """Read the child jobs that are listed in the journal of ``job``.
-
-    The list has None for each child that is missing from the store. If ``job`` was cancelled, the list omits the
-    children that its clean-up code submitted.
-    """
+    """Read the children that the job's journal lists, except those of its clean-up. A missing one gives None."""
     entries = [entry for entry, _ in (await read_journal(store, job))[0]]
     cancelled_at = min((entry.index for entry in entries if entry.kind == "cancel"), default=job.entries)
-    keys = [one.path[0][0] for one in entries if one.kind == "job" and max(one.seen[:1], default=-1) < cancelled_at]
+    keys = [
+        entry.path[0][0] for entry in entries if entry.kind == "job" and max(entry.seen[:1], default=-1) < cancelled_at
+    ]
     return await read_jobs(store, keys)
 
 
 async def lacks_a_child(store: RecordStore, job: DurableMessage) -> bool:
-    """Return whether the job's journal names a child job that isn't in the store.
-
-    This happens if the child's submission is still in flight or was interrupted, or if the child has expired.
-    """
+    """Return whether the journal names a child that isn't stored: it is in flight, was interrupted or has expired."""
     return None in await _read_named_children(store, job)
 
 
 async def read_children(store: RecordStore, job: DurableMessage) -> list[str]:
-    """Return the keys of the child jobs that ``job`` has submitted.
-
-    If ``job`` was cancelled, the list omits the children that its clean-up code submitted.
-    """
+    """Return the keys of the children that ``job`` has submitted, except during its clean-up."""
     children = await _read_named_children(store, job)
     # The journal also lists jobs that it has only awaited, or found submitted by someone else.
     return [child.key for child in children if child is not None and job.reference.matches(child.parent)]
@@ -335,8 +287,8 @@ async def read_history(store: RecordStore, job: DurableMessage) -> JobHistory:
         return decode_output(body).result if body else None
 
     notes = notes_in(entries)
-    entries = [one for one in entries if one[0].kind != "note"]
-    entries.sort(key=lambda one: one[0].started_ms)
+    entries = [pair for pair in entries if pair[0].kind != "note"]
+    entries.sort(key=lambda pair: pair[0].started_ms)
     return JobHistory([(entry, value_of(entry, body)) for entry, body in entries], signals, notes)
 
 
@@ -410,12 +362,7 @@ def _is_woken_by(job: DurableMessage, signal: Signal) -> bool:
 
 
 async def recheck(store: RecordStore, job: DurableMessage, now_ms: int) -> Transition | None:
-    """Check whether a suspended job can keep waiting for other jobs.
-
-    Such a job falls due periodically for this check. If all awaited jobs are still unfinished, return the transition
-    that schedules the next check. Return None if the job's handler has to run, for example because a wait has timed
-    out.
-    """
+    """Return the transition that lets a suspended job keep waiting for other jobs, or None if it has to run."""
     if job.phase is not JobPhase.WAITING or min(wait.deadline_ms for wait in job.waits) <= now_ms:
         return None
     keys = [wait.name for wait in job.waits if wait.kind == "job"]
@@ -423,19 +370,16 @@ async def recheck(store: RecordStore, job: DurableMessage, now_ms: int) -> Trans
     if len(job.waits) == MAX_LISTED_WAITS:
         entries, _ = await read_journal(store, job)
         keys = [entry.path[0][0] for entry, _ in entries if entry.kind == "result" and not entry.outcome]
-    awaited = [one for one in await read_jobs(store, keys) if one is not None and not one.has_outcome]
+    awaited = [other for other in await read_jobs(store, keys) if other is not None and not other.has_outcome]
     if not keys or len(awaited) < len(keys):
         return None
-    return apply(job, Rechecked(is_parent=all(job.reference.matches(one.parent) for one in awaited)), now_ms=now_ms)
+    return apply(job, Rechecked(is_parent=all(job.reference.matches(other.parent) for other in awaited)), now_ms=now_ms)
 
 
 async def wake_parent(records: MessageStore, child: DurableMessage) -> DurableMessage | None:
     """Wake the parent job if it is suspended and waiting for the finished job ``child``.
 
-    Waking only updates the parent's stored record. If a job is returned, the caller must notify that job's process.
-
-    Return the parent if it was woken. Also return the parent if it is running and has a journal, because its handler
-    may be awaiting the child. Otherwise return None.
+    Returns the parent if the caller must notify its process: it was woken, or is running and may await the child.
     """
     while child.parent is not None:
         parent = await records.get(child.parent.key)
@@ -450,11 +394,7 @@ async def wake_parent(records: MessageStore, child: DurableMessage) -> DurableMe
 
 
 def _check_accepted(job: DurableMessage, signals: list[Signal]) -> None:
-    """Check that the job can accept a new signal.
-
-    ``signals`` holds the job's stored signals, followed by the new one. Raises JobFinishedError if the job has
-    finished, or JobError if the signals are too many or too large.
-    """
+    """Raise JobFinishedError if the job has finished, or JobError if the last of ``signals`` overfills the mailbox."""
     refusal = f"the signal {signals[-1].name!r} was not stored"
     if job.has_outcome:
         raise JobFinishedError(f"{refusal}: {job.label} has finished ({job.status})")

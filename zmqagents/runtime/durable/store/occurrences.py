@@ -35,18 +35,12 @@ def has_open_occurrence(reminder: DurableMessage, now_ms: int) -> bool:
 
 
 def is_movable(reminder: DurableMessage) -> bool:
-    """Return True if the reminder is a one-time reminder whose delivery has never been attempted.
-
-    Such a reminder can be moved to another time without interrupting a delivery.
-    """
+    """Return whether this is a one-time reminder that has never started, so moving it interrupts nothing."""
     return not (reminder.repeats or reminder.starts or reminder.failures)
 
 
 def detached(reminder: DurableMessage) -> DurableMessage:
-    """Return a one-time copy of the reminder, which stands for its current delivery.
-
-    The copy has its own key, so it can be stored beside the reminder.
-    """
+    """Return a one-time copy of the reminder's current occurrence, with a key of its own."""
     return replace(reminder, id=f"{reminder.id}{DETACHED}{reminder.created_us}", every_ms=0, cron=None)
 
 
@@ -57,13 +51,9 @@ async def replace_reminder(
     occurrence: DurableMessage | None,
     guards: Sequence[Write] = (),
 ) -> list[DurableMessage]:
-    """Replace the stored reminder ``old`` with ``new``.
+    """Replace the reminder ``old``, if any, with ``new``, and store its detached ``occurrence``.
 
-    ``old`` is None if the reminder doesn't exist yet. ``occurrence`` is an unfinished delivery of ``old``, and is
-    stored as a separate reminder. ``guards`` are extra conditional writes for the same transaction.
-
-    Return the reminders that were stored. If ``old`` is out of date or a guard fails, store nothing and return an empty
-    list.
+    Returns the stored reminders, or nothing if ``old`` is outdated or one of the conditional ``guards`` fails.
     """
     if storage.is_legacy:
         return await _replace_row(storage, old, new, occurrence)
@@ -85,11 +75,7 @@ async def replace_reminder(
 async def _replace_row(
     rows: MessageStore, old: DurableMessage | None, new: DurableMessage, occurrence: DurableMessage | None
 ) -> list[DurableMessage]:
-    """Replace the reminder ``old`` with ``new`` in legacy storage, which has no transactions.
-
-    ``occurrence`` is an outstanding delivery of ``old``, to be stored as a separate reminder. Return the stored
-    messages, or an empty list if ``old`` has changed since it was read.
-    """
+    """Replace a reminder in legacy storage, which has no transactions."""
     if old is None:
         return [await rows.put(new)]
     # A crash between the next two writes leaves two copies of the occurrence, which the agent deduplicates.
@@ -104,22 +90,14 @@ async def _replace_row(
 
 
 def dead_letter_of(given_up: DurableMessage) -> DurableMessage:
-    """Build a dead letter for one failed delivery of a repeating reminder.
-
-    ``given_up`` is the reminder after that delivery's last attempt. The dead letter gets its own key, so storing it
-    doesn't overwrite the reminder.
-    """
+    """Build a dead letter for a repeating reminder's failed occurrence, with a key of its own."""
     own_id = f"{given_up.id}{DETACHED}{given_up.planned_ms}"
     # With the reminder's ``created_us``, its retry would be mistaken for an attempt that began before a detachment.
     return replace(given_up, id=own_id, created_us=given_up.changed_ms * 1_000, every_ms=0, cron=None)
 
 
 async def give_up(storage: MessageStore, old: DurableMessage, following: DurableMessage, dead: DurableMessage) -> Swap:
-    """Store a repeating reminder's failed delivery as the dead letter ``dead``, and schedule the next delivery.
-
-    ``old`` is the stored reminder, and ``following`` is the same reminder with its next due time. Return the result of
-    the compare-and-set that replaces ``old`` with ``following``.
-    """
+    """Store a failed occurrence as ``dead``, and advance its reminder from ``old`` to ``following``, atomically."""
     write, latest = replacement(old, following)
     [applied] = await storage.submit([write, Write(dead.key, None, record_of(versioned(dead)))])
     if not applied:
@@ -130,9 +108,9 @@ async def give_up(storage: MessageStore, old: DurableMessage, following: Durable
 
 
 async def _delete_oldest_dead(storage: MessageStore, reminder: DurableMessage) -> None:
-    occurrences = [one async for page in storage.with_prefix(reminder.key + DETACHED) for one in page]
-    dead = [one for one in occurrences if one.dead and one.reminder_name == reminder.id]
-    dead.sort(key=lambda one: one.changed_ms)
+    occurrences = [message async for page in storage.with_prefix(reminder.key + DETACHED) for message in page]
+    dead = [message for message in occurrences if message.dead and message.reminder_name == reminder.id]
+    dead.sort(key=lambda message: message.changed_ms)
     for oldest in dead[:-MAX_DEAD_OCCURRENCES]:
         await storage.swap(oldest, None)  # refused if an operator has just retried it
 
@@ -140,15 +118,9 @@ async def _delete_oldest_dead(storage: MessageStore, reminder: DurableMessage) -
 async def end_detached(
     storage: MessageStore, running: DurableMessage, after: DurableMessage | None
 ) -> DurableMessage | None:
-    """Store the outcome of an attempt whose reminder was replaced while the attempt ran.
+    """Store an attempt's outcome in its detached record, and return that record if it was updated.
 
-    The replacement *detached* the running delivery: it moved that delivery to a separate record. This function deletes
-    that record if the delivery is over. Otherwise it updates the record, for example to schedule a retry.
-
-    ``running`` is the old reminder during the attempt. ``after`` is the old reminder with the outcome applied, or None
-    if the outcome would delete the reminder.
-
-    Return the updated delivery. Return None if its record was deleted or left unchanged.
+    ``after`` is the old reminder with the outcome applied, or None if the outcome would delete it.
     """
     occurrence = await storage.get(detached(running).key)
     if occurrence is None or (occurrence.starts, occurrence.state) != (running.starts, running.state):

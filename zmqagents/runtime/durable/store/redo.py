@@ -51,7 +51,11 @@ async def prepare_redo(store: RecordStore, job: DurableMessage, start: FromStep,
     prefix, epoch = journal_of(job.key), max(now_ms, job.planned_ms + 1)
     # An entry's earlier versions go too, or they would take its place.
     gone = {(entry.kind, entry.path) for entry in cut.discarded}
-    writes = {one.index: Write(f"{prefix}{one.index}", None, None) for one, _ in stored if (one.kind, one.path) in gone}
+    writes = {
+        entry.index: Write(f"{prefix}{entry.index}", None, None)
+        for entry, _ in stored
+        if (entry.kind, entry.path) in gone
+    }
     consumed = sorted(entry.signal for entry in cut.kept if entry.signal is not None)
     for entry in cut.kept:
         # The new epoch would void a wait, and release a failure that nothing follows any more.

@@ -49,7 +49,7 @@ def report_name(job: DurableMessage) -> str:
 
 
 def report_key(job: DurableMessage) -> str:
-    """Return the key of that reminder."""
+    """Return the key of the reminder that reports the job's end."""
     return key_of(_reporter_of(job.agent), Kind.REMINDER, report_name(job))
 
 

@@ -17,11 +17,7 @@ REPAIR_S = 10.0  # between the tries of a rejected request that can't be given u
 
 
 def pause_after(error: Exception, usual_s: float) -> float:
-    """Return the number of seconds to wait before retrying after ``error``.
-
-    This is normally ``usual_s``. A permanent store error gets the long pause ``REPAIR_S``, because an operator has to
-    repair the store first.
-    """
+    """Return the pause before a retry: ``usual_s``, or ``REPAIR_S`` if an operator must repair the store first."""
     return REPAIR_S if isinstance(error, StoreError) and error.is_permanent else usual_s
 
 
@@ -67,10 +63,7 @@ async def retrying(
 
 
 async def _pause(duration_s: float) -> None:
-    """Sleep for ``duration_s`` seconds without using ``asyncio.sleep``.
-
-    The runtime warns about non-durable timers in job handlers, and would mistake ``asyncio.sleep`` for such a timer.
-    """
+    """Sleep without ``asyncio.sleep``, which the runtime would report as a job handler's non-durable timer."""
     is_over = asyncio.Event()
     timer = asyncio.get_running_loop().call_later(duration_s, lambda: is_over.set())  # noqa: PLW0108 - not asyncio's
     try:

@@ -120,11 +120,7 @@ async def by_prefix(
 async def by_due_time(
     store: RecordStore, queue: str, until_ms: int = MAX_NUMBER, size: int | None = None
 ) -> AsyncIterator[list[StoredRecord]]:
-    """Yield pages of a queue's records that are due by ``until_ms``.
-
-    ``size`` is the number of records per page. While iterating, the caller may delete the records or move them to
-    another queue.
-    """
+    """Yield pages of a queue's records that are due by ``until_ms``. The caller may delete or move them meanwhile."""
     size = size or PAGE
     after = START
     while due := [record for record in await store.queued_records(queue, after, size) if record.due_ms <= until_ms]:
@@ -190,49 +186,30 @@ class MessageStore:
     """Reads and writes durable messages in a ``RecordStore``."""
 
     name = "records"
-    """The name that tells a peer which ``MessageStore`` holds a message.
-
-    A process can have two: this one, and a subclass for reminders in the format of release 0.1.0.
-    """
+    """The name by which a peer tells this storage from that of legacy reminders."""
     is_legacy = False
-    """Whether this object stores reminders in the old format of release 0.1.0.
-
-    That format can't look up reminders by agent. It also lacks a separate queue for reminders that no host can handle.
-    """
+    """Whether this stores reminders as release 0.1.0 did, with no lookup by agent and no queue for blocked ones."""
     has_rejected = False
-    """Whether the write that inserts a new job has failed.
-
-    Only the subclass ``Insertion``, which stores a single new job, ever sets this flag.
-    """
+    """Whether the insert of a new job has failed. Only ``Insertion`` sets this."""
 
     def __init__(self, store: RecordStore, is_hosted: Callable[[str], bool] = lambda _: False) -> None:
         self.store = store
         self.is_hosted = is_hosted
         self.clock = clock_of(store)
         self.has_index = isinstance(store, GroupCommit) and store.engine is not None
-        """Whether each job is stored with index records, which list jobs by submission time and by user.
+        """Whether jobs are indexed by submission time and by user.
 
-        True only for built-in stores. Earlier releases store jobs without indexing them, and a custom store can't
-        detect that its index is incomplete.
+        A custom store has no index, since it can't detect that an earlier release has stored jobs without indexing.
         """
 
     async def await_insertion(self) -> None:
-        """Wait until the write that inserts a new job has ended.
-
-        This is a hook for the subclass ``Insertion``, which stores a single new job. The base class returns at once.
-        """
+        """Wait until the insert of a new job has ended. This is a hook for ``Insertion``."""
 
     def note_return(self) -> None:
-        """Tell this object that a job's handler has returned.
-
-        This is a hook for the subclass ``Insertion``, which sets an in-memory flag. The base class does nothing.
-        """
+        """Note that a job's handler has returned. This is a hook for ``Insertion``."""
 
     def note_end(self) -> None:
-        """Tell this object that an attempt has ended.
-
-        This is a hook for the subclass ``Insertion``, which releases the job's body. The base class does nothing.
-        """
+        """Note that an attempt has ended. This is a hook for ``Insertion``."""
 
     async def get(self, key: str) -> DurableMessage | None:
         """Read a message with its body. Return None if it is missing or unreadable."""
@@ -246,45 +223,27 @@ class MessageStore:
         return messages_in([page[0] for key, page in zip(keys, pages, strict=True) if page and page[0].key == key])
 
     async def get_despite_outage(self, key: str, is_needed: Callable[[], bool]) -> DurableMessage | None:
-        """Read a message with its body, retrying after store errors for as long as ``is_needed()`` is true.
-
-        Use this where skipping the message after a failed read would deliver later messages out of order.
-        """
+        """Read a message, retrying while ``is_needed()``, where skipping it would let later messages overtake."""
         read = partial(self.get, key)
         return await retrying(read, lambda _: is_needed(), pause_s=FIRST_PAUSE_S, max_pause_s=MAX_PAUSE_S)
 
     async def insert(self, message: DurableMessage) -> Swap:
-        """Store a message unless its key is taken.
-
-        The result says whether the message was inserted, and which message the store now holds under that key.
-        """
+        """Store a message unless its key is taken."""
         message = versioned(message)
         return await self._write(Write(message.key, ABSENT, record_of(message)), message)
 
     def insert_job(self, job: DurableMessage, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
-        """Start storing a new job, and return a future for the result.
-
-        The result is ``[True]`` if the job was stored, or ``[False]`` if its key is taken. If ``queue`` is given, the
-        job is stored in that queue instead of ``job.queue``.
-        """
+        """Start storing a new job. The future gives ``[True]``, or ``[False]`` if its key is taken."""
         return self.submit(self.insertion_of(job, queue))
 
     def insertion_of(self, job: DurableMessage, queue: str | None = None) -> list[Write]:
-        """Build the writes that store and index a new job.
-
-        The writes apply only if no record has the job's key. ``job`` must already have a version from ``versioned``. If
-        ``queue`` is given, the job is stored in that queue instead of ``job.queue``.
-        """
+        """Build the writes that store and index a ``versioned`` job, unless its key is taken."""
         record = record_of(job) if queue is None else record_of(job)._replace(queue=queue)
         insertion = Write(record.key, ABSENT, record)
         return [insertion, position_write(job, ABSENT), *tally_writes(job)] if self.has_index else [insertion]
 
     def submit(self, writes: Sequence[Write]) -> asyncio.Future[Sequence[bool]]:
-        """Start committing ``writes`` as one transaction, and return a future for the result.
-
-        The result is ``[True]`` if the transaction was applied, or ``[False]`` if a write's condition failed. A
-        StoreError is raised by the future, never by this call.
-        """
+        """Start one transaction, and return a future of ``[is_applied]``. Only the future raises StoreError."""
         if not isinstance(self.store, GroupCommit):
             return create_task(self.store.transact([Transaction(writes)]))
         try:
@@ -301,19 +260,11 @@ class MessageStore:
         return message
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """Replace the stored message ``old`` with ``new`` by compare-and-set.
-
-        Pass ``new=None`` to delete the message. Nothing is written if the stored message has changed since ``old`` was
-        read. The result says whether the write was applied, and which message the store now holds.
-        """
+        """Replace ``old`` with ``new`` by compare-and-set, or delete it if ``new`` is None."""
         return await self._write(*replacement(old, new), await self.report_writes(old, new))
 
     async def apply(self, message: DurableMessage, event: JobEvent, others: Sequence[Write] = ()) -> Swap:
-        """Apply a life-cycle event to a message, and store the updated message by compare-and-set.
-
-        ``others`` are extra writes for the same transaction. Nothing is written if the stored message has changed since
-        ``message`` was read. The result says whether the write was applied, and which message the store now holds.
-        """
+        """Apply a life-cycle event to a message by compare-and-set, in one transaction with ``others``."""
         new = apply(message, event, now_ms=self.clock.now_ms()).message
         others = [*others, *self._tally_if_retried(message, new), *await self.report_writes(message, new)]
         return await self._write(*replacement(message, new), others)
@@ -336,11 +287,7 @@ class MessageStore:
         return [Write(reminder.key, None, record_of(reminder)), *notices]
 
     def _tally_if_retried(self, old: DurableMessage, new: DurableMessage | None) -> list[Write]:
-        """Build the writes that make a retried job count towards its user's quotas again.
-
-        ``old`` and ``new`` are the job before and after a change. The list is empty unless that change requeues a
-        finished job.
-        """
+        """Build the writes that make a retried job count towards its user's quotas again."""
         if new is None or old.is_pending or not new.is_pending:
             return []
         return tally_writes(new) if self.has_index else []
@@ -358,21 +305,14 @@ class MessageStore:
         return await self.page(queue_of(agent_type), after, size)
 
     async def oldest(self, queues: Sequence[str], until_ms: int) -> list[int | None]:
-        """Return the earliest due time in each queue, in milliseconds.
-
-        The list has None for a queue in which nothing is due by ``until_ms``.
-        """
+        """Return each queue's earliest due time, or None if nothing in it is due by ``until_ms``."""
         store = self.store
         # With ``limit=1``, a built-in store answers without counting the queue's records.
         measuring = partial(store.queue_sizes, limit=1) if isinstance(store, GroupCommit) else store.queue_sizes
         return [size.oldest_due_ms for size in await measuring(queues, until_ms)]
 
     async def page(self, queue: str, after: Position, size: int) -> Page:
-        """Read about ``size`` messages of a queue, starting after the cursor ``after``.
-
-        The page may be shorter or longer than ``size``, because messages with the same due time are kept on one page.
-        Such a group is split only if it exceeds ``MAX_TIED`` messages.
-        """
+        """Read about ``size`` messages of a queue, keeping up to ``MAX_TIED`` with the same due time on one page."""
         # The store orders messages with the same due time by key. They can be sorted by submission time only once all
         # of them have been read.
         records: list[StoredRecord] = []
@@ -405,22 +345,13 @@ class MessageStore:
     async def swap_with_notice(
         self, old: DurableMessage, new: DurableMessage | None, others: Sequence[Write] = ()
     ) -> bool:
-        """Replace the stored message ``old`` with ``new``, and store a notice of the change.
-
-        Admin tools outside the cluster use this method. Hosts find the notice when they next poll the store.
-
-        Pass ``new=None`` to delete the message. ``others`` are extra writes for the same transaction. Return True if
-        the transaction was applied, or False on a conflict with another writer.
-        """
+        """Swap a message from outside the cluster, leaving a notice for the hosts. Return whether it was applied."""
         writes = [replacement(old, new)[0], self._notice_of(old), *others, *self._tally_if_retried(old, new)]
         writes += await self.report_writes(old, new)
         return all(await self.store.transact([Transaction(writes)]))
 
     async def notify_hosts(self, outdated: Iterable[DurableMessage]) -> None:
-        """Tell the hosts that their in-memory copies of these messages are outdated.
-
-        This stores one notice record per message. The hosts find the notices when they next poll the store.
-        """
+        """Store notices that these messages have changed, which the hosts find with their next sweep."""
         await self.store.transact([Transaction([self._notice_of(message)]) for message in outdated])
 
     def _notice_of(self, old: DurableMessage) -> Write:
@@ -429,11 +360,7 @@ class MessageStore:
 
 
 def new_version() -> int:
-    """Return a random version number for a record's compare-and-set.
-
-    The number is random because a counter would restart when a record is deleted and recreated. A stale write could
-    then match the new record's version.
-    """
+    """Return a random record version. A counter would restart in a recreated record, and match a stale write."""
     return environment.current.random.getrandbits(52) + 1
 
 
@@ -449,19 +376,13 @@ def record_of(message: DurableMessage, *, with_body: bool = True) -> StoredRecor
 
 
 def position_write(job: DurableMessage, expected: int | None) -> Write:
-    """Build a ``Write`` that adds a job to its agent's job index, which is sorted by submission time.
-
-    Pass ``expected=ABSENT`` to require that the index record is new, or None to allow overwriting it.
-    """
+    """Build a write that adds a job to its agent's index by submission time."""
     key = position_of(job.agent, job.created_us, job.id)
     return Write(key, expected, StoredRecord(key, 1, POSITIONS.name, _first_check_ms(job), b"", b""))
 
 
 def tally_writes(message: DurableMessage) -> list[Write]:
-    """Build the writes that add a job to the index used for per-user quotas.
-
-    The list is empty if ``message`` is not a job, or if its agent belongs to no user.
-    """
+    """Build the writes that add a message to the quota index, if it is a job of a user's agent."""
     if message.kind is not Kind.JOB or user_scope_of(message.agent) is None:
         return []
     key = tally_of(message.agent, message.id)
@@ -476,11 +397,7 @@ def _first_check_ms(job: DurableMessage) -> int:
 
 
 def replacement(old: DurableMessage, new: DurableMessage | None) -> tuple[Write, DurableMessage | None]:
-    """Build a compare-and-set ``Write`` that replaces the stored message ``old`` with ``new``.
-
-    Return the write, and a copy of ``new`` with the version that the write will store. If ``new`` is None, the write
-    deletes the message, and the copy is None.
-    """
+    """Return a compare-and-set that replaces or deletes ``old``, and ``new`` with the version that it stores."""
     if new is None:
         return Write(old.key, old.version, None), None
     new = versioned(new)
@@ -506,10 +423,7 @@ def messages_in(records: list[StoredRecord]) -> list[DurableMessage]:
 # -- codec ---------------------------------------------------------------------------------------------------------
 
 STATE_VALUE = "@value"
-"""The type name for a step result that can't be serialized as a message, and is encoded like agent state instead.
-
-The result is stored as ``{"value": result}``.
-"""
+"""The type name for a step result that is no message, and is encoded like the agent state ``{"value": result}``."""
 SDK_VALUE = "@sdk"
 """The type name of a stored value that holds an SDK's response in the form of ``sdk_models.unpack``."""
 ITEM_VALUE = "@item"
@@ -519,8 +433,7 @@ ITEM_VALUE = "@item"
 class Codec:
     """Converts messages, results and exceptions to their stored form, and back.
 
-    A payload may use at most half of ``max_message_bytes``. The other half leaves room for Base64 encoding when the
-    payload is sent to a peer.
+    A payload may use half of ``max_message_bytes``, which leaves room for Base64 on its way to a peer.
     """
 
     def __init__(self, payloads: PayloadRegistry, exceptions: ExceptionRegistry, max_message_bytes: int) -> None:
@@ -530,21 +443,13 @@ class Codec:
         self.max_bytes = max_message_bytes // 2
 
     def encode(self, message: Any, reader: Record | None = None) -> Payload:
-        """Serialize a message for storage.
-
-        ``reader`` is the member record of the peer that will decode the message, if known. The result then has a format
-        and size that the peer accepts. Raises SerializationError or MessageTooLargeError.
-        """
+        """Serialize a message in a form that ``reader`` accepts. Raises SerializationError or MessageTooLargeError."""
         type_name, content_type, payload = self._payloads.encode(message, {} if reader is None else reader.readable)
         check_fits(len(payload), limit_bytes(self._max_message_bytes, reader) // 2)
         return type_name, content_type, bytes(payload)
 
     def encode_own(self, value: Any) -> Payload:
-        """Serialize a value for a job's own journal, such as a step's result.
-
-        The value may be a message, an SDK's response, or anything that agent state can hold, such as a date.
-        ``decode_own`` reads it back.
-        """
+        """Serialize a value for a job's journal: a message, an SDK's response, or anything agent state can hold."""
         try:
             payload = self.encode(value)
             # Read it back now, or the error would come days later, in a replay. Any text can be read.
@@ -559,12 +464,7 @@ class Codec:
         return self._encode_unpacked(value) if has_lost_parsed_output(value, decoded) else payload
 
     def _encode_as_item(self, value: Any, error: SerializationError) -> Payload:
-        """Serialize a value by wrapping it in a one-item list.
-
-        This is for values that can't be serialized directly, such as a named tuple or a set of messages. ``error`` is
-        the exception from serializing the value directly. It is raised if the list fails too, unless the value holds an
-        SDK's response.
-        """
+        """Serialize a value such as a named tuple inside a one-item list, or raise the original ``error``."""
         try:
             payload = self.encode([value])
             [decoded] = self.decode(payload)
@@ -588,8 +488,7 @@ class Codec:
     def decode(self, payload: Payload, *, response: bool = False) -> Any:
         """Deserialize a message. Raises SerializationError if the payload is invalid or its class is unknown.
 
-        Pass ``response=True`` for a result rather than a handler's input. A result is decoded with the newest
-        definition of its class, which matters if a notebook has redefined the class.
+        A ``response`` uses the newest definition of its class, which a notebook may have redefined.
         """
         message = self._payloads.decode_response(*payload) if response else self._payloads.decode(*payload)
         if type(message) is UnknownPayload:
@@ -600,11 +499,7 @@ class Codec:
         return message
 
     def decode_own(self, payload: Payload, module: str) -> Any:
-        """Deserialize a value that ``encode_own`` serialized, such as a step's result.
-
-        ``module`` names the module that defines the value's class. If that module is already imported, this method also
-        registers the class as a message type.
-        """
+        """Deserialize a value from ``encode_own``, and register its class if its ``module`` is already imported."""
         if payload[0] == STATE_VALUE:
             return decode_state(payload[2])["value"]
         if payload[0] == ITEM_VALUE:
@@ -624,11 +519,7 @@ class Codec:
             return self.decode(payload, response=True)
 
     def _moved_class(self, name: str, module: str) -> type[Any] | None:
-        """Find the message class ``name`` after a code change has moved it out of ``module``.
-
-        The search covers all loaded classes. Return None unless there is exactly one candidate. Also return None if
-        ``name`` is already a registered message type.
-        """
+        """Find an unregistered message class that has moved out of ``module``, if exactly one loaded class fits."""
         if name in VALUE_NAMES.values() or name in self._payloads.readable():
             return None
         namesakes = [cls for cls in subclasses(object) if cls.__name__ == name and is_message_class(cls)]
@@ -636,10 +527,7 @@ class Codec:
         return moved[0] if len(moved) == 1 else None
 
     def decode_or_unknown(self, payload: Payload) -> Any:
-        """Deserialize a payload for display.
-
-        Return an ``UnknownPayload`` if this process doesn't know the payload's class.
-        """
+        """Deserialize a payload for display, as an ``UnknownPayload`` if its class is unknown here."""
         if payload[0] == STATE_VALUE:
             return decode_state(payload[2], lenient=True)["value"]
         if payload[0] in (ITEM_VALUE, SDK_VALUE):
@@ -647,21 +535,15 @@ class Codec:
                 return self.decode_own(payload, "")
         return self._payloads.decode_response(*payload)
 
-    def are_equal(self, one: Payload, other: Payload) -> bool:
-        """Return whether two payloads hold equal messages.
-
-        Equal messages can have different bytes. For example, a set's items may be serialized in any order.
-        """
+    def are_equal(self, payload: Payload, other: Payload) -> bool:
+        """Return whether two payloads hold equal messages. Their bytes may differ, as in the order of a set's items."""
         try:
-            return one == other or (one[0] == other[0] and bool(self.decode(one) == self.decode(other)))
+            return payload == other or (payload[0] == other[0] and bool(self.decode(payload) == self.decode(other)))
         except ValueError:  # one is unreadable, or has arrays, whose comparison has no truth value
             return False
 
     def encode_error(self, error: BaseException) -> tuple[str, str, bytes]:
-        """Serialize an exception as ``(class name, message text, encoded details)``.
-
-        If the exception is an HTTP error, any secrets in it are masked.
-        """
+        """Serialize an exception as ``(class name, text, encoded details)``, masking the secrets of HTTP errors."""
         frame = self._exceptions.encode(0, ErrorCode.RAISED, error, self.max_bytes // 2)
         mask = masker_of(error)
         return frame.exception, mask(frame.text)[: self.max_bytes // 16], mask(frame.payload.decode()).encode()
