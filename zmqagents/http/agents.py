@@ -19,15 +19,15 @@ from starlette.routing import Route
 from zmqagents._text import closest_first
 from zmqagents.errors import CallTimeoutError, JobError, SerializationError
 from zmqagents.http.access import USER, check_id, user_key
-from zmqagents.http.bodies import invalid_field, json_response, parse_json, plain_payload, read_json
+from zmqagents.http.bodies import invalid_field, json_response, parse_json, plain_payload, read_json, read_paging
 from zmqagents.http.catalog import MessageCatalog
-from zmqagents.http.jobs import UNFINISHED, JobDocument, State, document_of, job_events, summary_of
+from zmqagents.http.jobs import UNFINISHED, JobDocument, document_of, job_events, summary_of
 from zmqagents.http.problems import ProblemError, call_problem, job_problem
 from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.jobs import MAX_NAME_CHARS, Job, check_name
+from zmqagents.runtime.api.jobs import MAX_NAME_CHARS, Job, JobState, check_name
 from zmqagents.runtime.api.serialization import PayloadRegistry, content_types
 
 TYPE_HEADER = "Message-Type"
@@ -140,22 +140,17 @@ class AgentRoutes:
         agent = self._agent(request)
         query = request.query_params
         states = query.getlist("state")
-        limit = query.get("limit", str(DEFAULT_PAGE))
         if "status" in query:  # as the command line spells it
             raise invalid_field("status", "the parameter is called state")
-        if not set(states) <= set(get_args(State)):
-            raise invalid_field("state", f"write one of {', '.join(get_args(State))}")
-        if not (re.fullmatch("[0-9]{1,4}", limit) and 1 <= int(limit) <= MAX_PAGE):
-            raise invalid_field("limit", f"write a number from 1 to {MAX_PAGE}")
-        after = query.get("after")
-        if after is not None and not re.fullmatch(CURSOR_PATTERN, after):
-            raise invalid_field("after", "write the value of `next` in the previous page")
+        if not set(states) <= set(get_args(JobState)):
+            raise invalid_field("state", f"write one of {', '.join(get_args(JobState))}")
+        limit, after = read_paging(request, DEFAULT_PAGE, MAX_PAGE, CURSOR_PATTERN)
         page: list[JobDocument] = []
         cursor = None
         has_more = False
         async with aclosing(self._runtime.jobs(agent, state=states or None, after=after)) as jobs:  # type: ignore[type-var]
             async for job in jobs:
-                if has_more := len(page) == int(limit):
+                if has_more := len(page) == limit:
                     break
                 page.append(summary_of(job.id, job.listed_status or await job.status()))
                 cursor = job.cursor

@@ -18,7 +18,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from zmqagents.errors import AlreadyDecidedError, JobNotFoundError
-from zmqagents.http.bodies import invalid_field, json_response, read_struct
+from zmqagents.http.bodies import json_response, read_paging, read_struct
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings
@@ -129,13 +129,8 @@ class ApprovalRoutes:
         return [route("/approvals", GET=self._list), route("/approvals/{approval}", GET=self._read, POST=self._decide)]
 
     async def _list(self, request: Request) -> Response:
-        limit = request.query_params.get("limit", str(DEFAULT_APPROVALS))
-        after = request.query_params.get("after")
-        if not (re.fullmatch("[0-9]{1,3}", limit) and 1 <= int(limit) <= MAX_APPROVALS):
-            raise invalid_field("limit", f"write a number from 1 to {MAX_APPROVALS}")
-        if after is not None and not re.fullmatch(ID_PATTERN, after):
-            raise invalid_field("after", "write the value of `next` in the previous page")
-        return json_response(await self._page(after or "", int(limit)))
+        limit, after = read_paging(request, DEFAULT_APPROVALS, MAX_APPROVALS, ID_PATTERN)
+        return json_response(await self._page(after or "", limit))
 
     async def _read(self, request: Request) -> Response:
         identifier = request.path_params["approval"]

@@ -123,6 +123,17 @@ async def read_struct(request: Request, cls: type[T]) -> T:
         raise invalid_field(f"{path.rstrip('`')}.{named[1] if named else ''}".strip("."), reason) from None
 
 
+def read_paging(request: Request, default_limit: int, max_limit: int, cursor_pattern: str) -> tuple[int, str | None]:
+    """Return the query's ``limit`` and ``after``. Raises ProblemError."""
+    limit = request.query_params.get("limit", str(default_limit))
+    if not (re.fullmatch("[0-9]{1,9}", limit) and 1 <= int(limit) <= max_limit):
+        raise invalid_field("limit", f"write a number from 1 to {max_limit}")
+    after = request.query_params.get("after")
+    if after is not None and not re.fullmatch(cursor_pattern, after):
+        raise invalid_field("after", "write the value of `next` in the previous page")
+    return int(limit), after
+
+
 def invalid_field(field: str, reason: str) -> ProblemError:
     """Return the problem for an invalid field.
 

@@ -12,16 +12,16 @@ from msgspec import UNSET, Struct, UnsetType
 from starlette.requests import Request
 from starlette.responses import Response
 
+from zmqagents.conversations.client.conversation import SubmittedTurn
+from zmqagents.errors import JobNotFoundError
 from zmqagents.http.bodies import encode_json, invalid_field
 from zmqagents.http.event_stream import EventStream
 from zmqagents.http.problems import job_problem
-from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus
+from zmqagents.runtime.api.jobs import Job, JobPart, JobState, JobStatus
 
 LAST_EVENT_ID = "done"
 EVENT_ID_PATTERN = f"^([0-9]{{1,18}}|{LAST_EVENT_ID})?$"
 UNFINISHED = ("queued", "running", "waiting")
-
-State = Literal["queued", "running", "waiting", "succeeded", "failed", "cancelled"]
 
 
 class WaitDocument(Struct):
@@ -37,7 +37,7 @@ class JobDocument(Struct):
     """A job or a turn. It has a response if it has succeeded, and an error if it has failed or was cancelled."""
 
     id: str
-    state: State
+    state: JobState
     attempts: int
     submitted: datetime
     updated: datetime
@@ -58,6 +58,14 @@ def summary_of(job_id: str, status: JobStatus) -> JobDocument:
     return JobDocument(
         job_id, status.state, status.attempts, status.submitted, status.updated or status.submitted, waits
     )
+
+
+async def state_of(job: Job | SubmittedTurn) -> JobState | None:
+    """Return the state of a job or a turn; None if there is no such job."""
+    try:
+        return (await job.status()).state
+    except JobNotFoundError:
+        return None
 
 
 async def document_of(job: Job, read: Callable[[UnknownPayload], Any]) -> JobDocument:

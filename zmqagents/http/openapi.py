@@ -21,13 +21,14 @@ from zmqagents.http.approvals import DEFAULT_APPROVALS, MAX_APPROVALS, ApprovalP
 from zmqagents.http.bodies import json_response
 from zmqagents.http.catalog import MessageCatalog, ServedMessage
 from zmqagents.http.conversations import MAX_LAST, PART_EVENTS, ConversationDocument, TurnBody
-from zmqagents.http.jobs import EVENT_ID_PATTERN, JobDocument, State
+from zmqagents.http.jobs import EVENT_ID_PATTERN, JobDocument
 from zmqagents.http.problems import MEDIA_TYPE, STATUSES
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.settings import AppSettings
 from zmqagents.http.users import LIST_CURSOR_PATTERN, ConversationPage
 from zmqagents.runtime.api import approvals
 from zmqagents.runtime.api.client import Schema
+from zmqagents.runtime.api.jobs import JobState
 
 _COMPONENTS = "#/components/schemas/"
 _TEXT = {"type": "string"}
@@ -143,10 +144,10 @@ class OpenApiDocument:
         job = _job(_any_of(all_responses))
         name = f"{agent_type}.jobs"
         page = _object(jobs={"type": "array", "items": _ref("JobDocument")}, next={"type": ["string", "null"]})
+        states = {"type": "array", "items": {"enum": get_args(JobState)}}
         filters = [
-            _parameter("query", "state", {"type": "array", "items": {"enum": get_args(State)}}, "Only these states."),
-            _parameter("query", "after", {**_TEXT, "pattern": CURSOR_PATTERN}, "`next` of the previous page."),
-            _limit_parameter(),
+            _parameter("query", "state", states, "Only these states."),
+            *_paging(DEFAULT_PAGE, MAX_PAGE, CURSOR_PATTERN),
         ]
         listed = {"200": _json("The jobs, without their outcomes.", page)}
         self._operation(f"GET {base}/jobs", f"{name}.list", "List jobs, newest first.", listed, parameters=filters)
@@ -164,10 +165,7 @@ class OpenApiDocument:
         """Describe the conversations with one hosted agent."""
         base = f"/conversations/{quote(name)}/{{id}}"
         listed = {"200": _json("Those with a finished turn.", _ref("ConversationPage"))}
-        paging = [
-            _parameter("query", "after", {**_TEXT, "pattern": LIST_CURSOR_PATTERN}, "`next` of the previous page."),
-            _limit_parameter(),
-        ]
+        paging = _paging(DEFAULT_PAGE, MAX_PAGE, LIST_CURSOR_PATTERN)
         line = f"GET /conversations/{quote(name)}"
         self._operation(line, f"{name}.conversation.list", "List your conversations.", listed, parameters=paging)
         turn = _job(_ref("TurnResponse"))
@@ -195,17 +193,12 @@ class OpenApiDocument:
 
     def add_approvals(self) -> None:
         """Describe the routes under /approvals."""
-        cursor = {**_TEXT, "pattern": approvals.ID_PATTERN}
-        limit = {"type": "integer", "minimum": 1, "maximum": MAX_APPROVALS}
         self._operation(
             "GET /approvals",
             "approvals.list",
             "List the requests that the user may decide, oldest first.",
             {"200": _json("The requests.", _ref("ApprovalPage"))},
-            parameters=[
-                _parameter("query", "after", cursor, "`next` of the previous page."),
-                _parameter("query", "limit", limit, f"{DEFAULT_APPROVALS} by default."),
-            ],
+            parameters=_paging(DEFAULT_APPROVALS, MAX_APPROVALS, approvals.ID_PATTERN),
         )
         found = {"200": _json("The request.", _ref("ApprovalDocument"))}
         self._operation("GET /approvals/{approval}", "approvals.get", "Read a request that the user may decide.", found)
@@ -330,9 +323,13 @@ def _accepted(job: Schema, operations: str, owner: str, noun: str) -> dict[str, 
     return _json("It is stored.", job) | {"headers": {"Location": {"required": True, "schema": _TEXT}}, "links": links}
 
 
-def _limit_parameter() -> dict[str, Any]:
-    schema = {"type": "integer", "minimum": 1, "maximum": MAX_PAGE}
-    return _parameter("query", "limit", schema, f"{DEFAULT_PAGE} by default.")
+def _paging(default_limit: int, max_limit: int, cursor_pattern: str) -> list[dict[str, Any]]:
+    """Describe the parameters that ``read_paging`` reads."""
+    limit = {"type": "integer", "minimum": 1, "maximum": max_limit}
+    return [
+        _parameter("query", "after", {**_TEXT, "pattern": cursor_pattern}, "`next` of the previous page."),
+        _parameter("query", "limit", limit, f"{default_limit} by default."),
+    ]
 
 
 def _parameter(place: str, name: str, schema: Schema, description: str) -> dict[str, Any]:

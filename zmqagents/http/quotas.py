@@ -24,9 +24,9 @@ from autogen_core import AgentId
 
 from zmqagents.conversations import Conversation
 from zmqagents.conversations.client.handles import is_hosted
-from zmqagents.errors import JobNotFoundError, StateError, UnsupportedError
+from zmqagents.errors import StateError, UnsupportedError
 from zmqagents.http.access import user_key
-from zmqagents.http.jobs import UNFINISHED
+from zmqagents.http.jobs import UNFINISHED, state_of
 from zmqagents.http.problems import ProblemError, lacks_jobs
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.api.client import UNREACHABLE, BytesRequest, ZmqAgentRuntime, internals_of
@@ -103,13 +103,7 @@ class UserQuotas:
         return None
 
     async def _exists(self, agent: AgentId, job_id: str | None) -> bool:
-        if job_id is None:
-            return False
-        try:
-            await self._runtime.job(agent, job_id).status()
-        except JobNotFoundError:
-            return False
-        return True
+        return job_id is not None and await state_of(self._runtime.job(agent, job_id)) is not None
 
     async def _update(self, usage: _Usage, target: AgentId, size_bytes: int) -> None:
         """Count again what is too old, or would cause a refusal. ``target`` has the user's prefix as its key."""

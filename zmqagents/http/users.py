@@ -14,7 +14,7 @@ from starlette.routing import Route
 from zmqagents.conversations import Conversation
 from zmqagents.http.access import USER, check_id, user_key
 from zmqagents.http.agents import DEFAULT_PAGE, MAX_PAGE
-from zmqagents.http.bodies import invalid_field, json_response
+from zmqagents.http.bodies import json_response, read_paging
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.turns import ConversationService
@@ -57,16 +57,11 @@ class UserRoutes:
 
     async def _list(self, request: Request) -> Response:
         name = self._service.name_of(request)
-        limit = request.query_params.get("limit", str(DEFAULT_PAGE))
-        if not re.fullmatch("[0-9]{1,9}", limit) or not 1 <= int(limit) <= MAX_PAGE:
-            raise invalid_field("limit", f"write a number from 1 to {MAX_PAGE:,}")
-        after = request.query_params.get("after")
-        if after is not None and not re.fullmatch(LIST_CURSOR_PATTERN, after):
-            raise invalid_field("after", "send `next` of the previous page")
+        limit, after = read_paging(request, DEFAULT_PAGE, MAX_PAGE, LIST_CURSOR_PATTERN)
         agent_type = (await Conversation(self._service.runtime, name, "any").agent_id()).type
         prefix = f"{agent_type}/{user_key(request.scope[USER], '')}"
-        found = await self._latest(prefix, None if after is None else base64.b16decode(after), int(limit) + 1)
-        page = found[: int(limit)]
+        found = await self._latest(prefix, None if after is None else base64.b16decode(after), limit + 1)
+        page = found[:limit]
         cursor = base64.b16encode(page[-1].position).decode() if len(found) > len(page) else None
         return json_response(ConversationPage(page, cursor))
 

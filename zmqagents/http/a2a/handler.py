@@ -42,10 +42,10 @@ from zmqagents.errors import JobConflictError, JobNotFoundError, UnsupportedErro
 from zmqagents.http.a2a.content import CONTENT
 from zmqagents.http.a2a.parts import answers_of, check_media_types, input_of_parts, response_parts
 from zmqagents.http.a2a.profiles import Profiles
-from zmqagents.http.a2a.resends import context_for, state_of
+from zmqagents.http.a2a.resends import context_for
 from zmqagents.http.a2a.tasks import TaskId, TaskView, UnrecordedTurn, read_task, read_tasks, read_turn
 from zmqagents.http.access import MAX_ID_CHARS, USER, check_id, user_key
-from zmqagents.http.jobs import UNFINISHED, follow
+from zmqagents.http.jobs import UNFINISHED, follow, state_of
 from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.turns import ConversationService, TextDigest, history_since, input_of, part_of, with_refusal_as_text
 from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus
@@ -249,7 +249,8 @@ class ConversationHandler(RequestHandler):
         if not context_id:
             context_id, is_reused = await context_for(self._service, request, message_id, parts)
         chat = self._service.open(request, context_id, "contextId")
-        has_failed = await state_of(chat, message_id) == "failed"  # first, or a new turn that fails at once runs twice
+        # Check before submitting, or a new turn that fails at once would run twice.
+        has_failed = await state_of(chat.turn(message_id)) == "failed"
         job = await self._start(chat, message_id, given, metadata)
         if has_failed:  # a retry keeps the steps that had finished, so no tool runs twice
             await self._service.retry(chat, job)

@@ -26,7 +26,7 @@ from zmqagents.conversations.client.handles import is_hosted
 from zmqagents.errors import JobNotFoundError, UnsupportedError
 from zmqagents.http.a2a.tasks import finished_tasks
 from zmqagents.http.access import USER, user_key
-from zmqagents.http.jobs import UNFINISHED
+from zmqagents.http.jobs import UNFINISHED, state_of
 from zmqagents.http.turns import ConversationService, history_since, input_of
 from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of
 
@@ -55,14 +55,6 @@ async def context_for(
     return context(latest), False
 
 
-async def state_of(chat: Conversation, turn_id: str) -> str | None:
-    """That of the turn's job; None if it has none."""
-    try:
-        return (await chat.turn(turn_id).status()).state
-    except JobNotFoundError:
-        return None
-
-
 async def _key_suffixes(runtime: ZmqAgentRuntime, prefix: AgentId) -> set[str]:
     """Return the key suffixes of the conversations that have a job, or a state, which outlasts ``retention_s``."""
     keys = {job.agent.key async for job in runtime.jobs(prefix, prefix=True)}
@@ -74,7 +66,7 @@ async def _key_suffixes(runtime: ZmqAgentRuntime, prefix: AgentId) -> set[str]:
 
 
 async def _is_answered_or_cancelled(service: ConversationService, chat: Conversation, message_id: str) -> bool:
-    state = await state_of(chat, message_id)
+    state = await state_of(chat.turn(message_id))
     if state == "cancelled":
         return True
     if state in UNFINISHED:

@@ -26,7 +26,7 @@ from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import JobConflictError, JobNotFoundError, UnsupportedError
 from zmqagents.http.access import check_id
 from zmqagents.http.bodies import invalid_field
-from zmqagents.http.jobs import UNFINISHED
+from zmqagents.http.jobs import UNFINISHED, state_of
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.turns import ConversationService, MaskedConversation, history_since, input_of, open_requests
 from zmqagents.runtime.api.jobs import Job, JobStatus
@@ -168,13 +168,7 @@ class RunStarter:
         self._jobs = sorted(by_id.values(), key=lambda job: cast("JobStatus", job.listed_status).submitted)
 
     async def _was_used(self, turn_id: str) -> bool:
-        if self._recorded(turn_id) is not None:
-            return True
-        try:
-            await self._chat.turn(turn_id).status()
-        except JobNotFoundError:
-            return False
-        return True
+        return self._recorded(turn_id) is not None or await state_of(self._chat.turn(turn_id)) is not None
 
     @property
     def unfinished(self) -> list[Job]:
