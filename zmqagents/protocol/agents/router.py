@@ -113,11 +113,6 @@ class AgentRouter:
 
     # -- for the runtime ---------------------------------------------------------------------------------------
 
-    @property
-    def version(self) -> int:
-        """A counter that rises whenever an earlier result of ``known`` becomes invalid."""
-        return self.locations.version
-
     def is_active(self, key: AgentKey) -> bool:
         """Return whether the agent is active here and not about to migrate."""
         activation = self.activations.get(key)

@@ -100,7 +100,6 @@ class Pending(Struct, Generic[TokenT]):
 
     peer: NodeId
     token: TokenT
-    deadline_s: float | None
     weight_bytes: int
     load: Load
     parts: ReceivedParts | None = None
@@ -172,7 +171,7 @@ class PendingCalls(Generic[TokenT]):
             unanswered = self._unanswered[peer] = _Unanswered()
         load = unanswered.loads[window]
         load.add(weight_bytes)
-        self.calls[call_id] = Pending(peer, token, deadline_s, weight_bytes, load)
+        self.calls[call_id] = Pending(peer, token, weight_bytes, load)
         if deadline_s is not None:
             if len(self._deadlines) >= 2 * len(self.calls) + MAX_STALE_DEADLINES:
                 self._drop_ended()

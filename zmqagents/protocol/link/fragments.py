@@ -325,10 +325,9 @@ def _order_of(frame: Ordered) -> AgentKey | CallId | None:
 
 
 class PartialFrame(Struct, eq=False):
-    """A large frame that is incomplete; ``receipt`` is for events."""
+    """A large frame that is incomplete."""
 
     number: int
-    receipt: Any
     frame: Fragmentable
     size_bytes: int
     began_s: float
@@ -361,7 +360,7 @@ class Reassembler:
             raise RemoteProtocolError(WireCode.TOO_LARGE, f"a payload of {size_bytes:,} bytes, over {largest_bytes:,}")
         if len(self._incoming) >= MAX_ANNOUNCED:
             raise RemoteProtocolError(WireCode.TOO_LARGE, f"over {MAX_ANNOUNCED:,} payloads that have yet to come")
-        incoming = self._incoming[number] = PartialFrame(number, receipt, frame, size_bytes, now_s, size_bytes)
+        incoming = self._incoming[number] = PartialFrame(number, frame, size_bytes, now_s, size_bytes)
         if isinstance(frame, f.Event | f.AnswerPart) or (isinstance(frame, f.Reply) and frame.call_id in self.held):
             self.held.setdefault(_order_of(frame), deque()).append((receipt, frame, incoming))
 

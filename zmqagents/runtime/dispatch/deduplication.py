@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Coroutine
-from functools import cache, partial
+from functools import partial
 from typing import Any, TypeAlias
 
 import msgspec
@@ -54,7 +54,6 @@ class _StoredException(msgspec.Struct, array_like=True, tag=2):
 
 Invoke: TypeAlias = Callable[[], Coroutine[Any, Any, Outcome]]
 _decode = msgspec.msgpack.Decoder(_StoredResponse | _StoredException).decode
-_idempotent_messages = cache(idempotent_messages)
 
 
 class Deduplicator:
@@ -83,7 +82,7 @@ class Deduplicator:
         """
         message_id = call.deduplication_id or call.context.message_id
         agent_class = type(activation.agent)
-        if is_generated_id(message_id) and type(call.message) not in _idempotent_messages(agent_class):
+        if is_generated_id(message_id) and type(call.message) not in idempotent_messages(agent_class):
             return await self._run(activation, call, None, invoke)  # nobody repeats it
         identity = self._identity(call.message, message_id)
         if handler.contender is not None and handler.is_exclusive and rolls_back(agent_class):

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache
 from typing import Any, NamedTuple, Protocol
 
 from zmqagents._platform import environment
@@ -97,8 +96,6 @@ current_step: ContextVar[str] = ContextVar("zmqagents_step_path", default="")
 step_prefix: ContextVar[Callable[[], str]] = ContextVar("zmqagents_step_prefix", default=str)
 """A function that returns the prefix of outermost steps, for a framework whose own replay skips finished parts."""
 
-_idempotent_messages = cache(idempotent_messages)
-
 
 class EventHistory(NamedTuple):
     """What has happened to a stored event at its subscribers. It travels in the token, which every release relays."""
@@ -165,7 +162,7 @@ def _seed(handler: RunningHandler, cls: Any, payloads: PayloadRegistry) -> str:
         return new_token()
     if handler.token is not None or handler.stamp is not None:
         return identity_of(handler.token, handler.stamp, context, is_first=False).name
-    if not (context.is_rpc and is_generated_id(context.message_id)) or type(message) in _idempotent_messages(cls):
+    if not (context.is_rpc and is_generated_id(context.message_id)) or type(message) in idempotent_messages(cls):
         with suppress(SerializationError):
             type_name, payload = payloads.fingerprint(message)
             return digest_of(context.message_id, str(context.topic_id), type_name, payload=payload)

@@ -51,7 +51,6 @@ class Reader:
         """Whether something was sent since the last message was read."""
         self._open = True
         self._loop = loop
-        self._socket = socket
         self._recv = socket.recv
         self._events = cast("Callable[[], int]", partial(zmq.backend.Socket.get, socket, int(zmq.EVENTS)))
         """A function that asks the socket for its events, which costs half as much as an unsuccessful read."""
