@@ -16,7 +16,7 @@ from pathlib import Path
 import typer
 
 from zmqagents._secrets import redacted
-from zmqagents._text import printable
+from zmqagents._text import counted, printable
 from zmqagents.cli.backup import load_export
 from zmqagents.cli.output import INDENT, print_json, progress
 from zmqagents.cli.session import FAILED, CommandError
@@ -86,7 +86,7 @@ async def check_jobs(
         advice = sorted(
             {_ROLLBACK_ADVICE if group.is_rollback else _ADVICE for group in groups if group.level == "error"}
         )
-        typer.echo("\n\n".join([*map(_paragraph, groups), *advice, f"{_jobs(counts.total())}: {summary}"]))
+        typer.echo("\n\n".join([*map(_paragraph, groups), *advice, f"{counted(counts.total(), 'job')}: {summary}"]))
     if counts["broken"]:
         raise typer.Exit(FAILED)
 
@@ -119,11 +119,7 @@ def _paragraph(group: Group) -> str:
     """Return a group's lines. Its job is written as ``jobs show`` takes it."""
     file = (group.file or "").removeprefix(f"{Path.cwd()}{os.sep}")
     place = f" at {file}:{group.line}" if file else ""
-    heading = f"{_HEADINGS[group.level]}{place}: {_jobs(group.count)}, such as {group.agent} {group.job_id}"
+    heading = f"{_HEADINGS[group.level]}{place}: {counted(group.count, 'job')}, such as {group.agent} {group.job_id}"
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
     lines = textwrap.wrap(redacted(group.text), width, initial_indent=INDENT, subsequent_indent=INDENT)
     return "\n".join(map(printable, [heading, *lines]))
-
-
-def _jobs(count: int) -> str:
-    return f"{count:,} job{'' if count == 1 else 's'}"

@@ -175,28 +175,45 @@ def _actions(app: typer.Typer, url: str | None, cluster: str | None, *, as_json:
     return Actions(StoreTarget(url, cluster), _subject_of(app), as_json=as_json)
 
 
-@jobs.command(
-    "list",
-    epilog=_examples(
+def _add_list_command(app: typer.Typer, text: str, narrowed: type[Filters], examples: list[str]) -> None:
+    @app.command("list", help=text, epilog=_examples(*examples))
+    @takes_options("filters", narrowed)
+    def command(
+        *,
+        prefix: Prefix = "",
+        filters: Filters,
+        limit: Limit = 1_000,
+        url: StoreUrl = None,
+        cluster: Cluster = None,
+        as_json: AsJson = False,
+        verbose: Verbose = False,
+    ) -> None:
+        selection = filters.select(prefix)
+        run(_actions(app, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
+
+
+_add_list_command(
+    jobs,
+    "List jobs, in the order of their submission.",
+    JobFilters,
+    [
         "jobs list --contains order-17",
         "jobs list --user ann --status failed",
         "jobs list researcher/ --since 2h --json",
-    ),
+    ],
 )
-@takes_options("filters", JobFilters)
-def list_jobs(
-    *,
-    prefix: Prefix = "",
-    filters: Filters,
-    limit: Limit = 1_000,
-    url: StoreUrl = None,
-    cluster: Cluster = None,
-    as_json: AsJson = False,
-    verbose: Verbose = False,
-) -> None:
-    """List jobs, in the order of their submission."""
-    selection = filters.select(prefix)
-    run(_actions(jobs, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
+_add_list_command(
+    dead_letters,
+    "List dead letters, and why each one failed.",
+    DeadLetterFilters,
+    ["dead-letters list", "dead-letters list parser/ --kind event --json"],
+)
+_add_list_command(
+    events,
+    "List waiting durable and outbox events, one line per recipient.",
+    Filters,
+    ["events list", "events list billing/ --message-type Order --json"],
+)
 
 
 @jobs.command("check", epilog=_examples("jobs check app:setup", "jobs check app:setup shop/ --export backup.jsonl"))
@@ -253,40 +270,6 @@ def check_jobs(
         allows_changed_arguments=allow_changed_arguments,
     )
     run(work, as_json=as_json, verbose=verbose)
-
-
-@dead_letters.command("list", epilog=_examples("dead-letters list", "dead-letters list parser/ --kind event --json"))
-@takes_options("filters", DeadLetterFilters)
-def list_dead_letters(
-    *,
-    prefix: Prefix = "",
-    filters: Filters,
-    limit: Limit = 1_000,
-    url: StoreUrl = None,
-    cluster: Cluster = None,
-    as_json: AsJson = False,
-    verbose: Verbose = False,
-) -> None:
-    """List dead letters, and why each one failed."""
-    selection = filters.select(prefix)
-    run(_actions(dead_letters, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
-
-
-@events.command("list", epilog=_examples("events list", "events list billing/ --message-type Order --json"))
-@takes_options("filters", Filters)
-def list_events(
-    *,
-    prefix: Prefix = "",
-    filters: Filters,
-    limit: Limit = 1_000,
-    url: StoreUrl = None,
-    cluster: Cluster = None,
-    as_json: AsJson = False,
-    verbose: Verbose = False,
-) -> None:
-    """List waiting durable and outbox events, one line per recipient."""
-    selection = filters.select(prefix)
-    run(_actions(events, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
 
 
 @jobs.command(
