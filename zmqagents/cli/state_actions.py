@@ -23,7 +23,7 @@ from zmqagents.runtime.api import administration
 from zmqagents.runtime.api.administration import CLAIM_KEY, live_clusters, owner_in, owns_anything, reminders, set_owner
 from zmqagents.runtime.api.records import REMINDER_ROWS, DurableMessage, Kind, MessageStore, by_prefix, reminder_row_of
 from zmqagents.state.group_commit import GroupCommit
-from zmqagents.state.store import Store
+from zmqagents.state.store import Store, read_value
 
 PAGE = 100  # rows read at a time; each may have megabytes
 
@@ -126,11 +126,11 @@ async def show_agent(target: StoreTarget, agent: str, *, as_json: bool) -> None:
     key = str(read_id(parse_agent, agent, "AGENT"))
 
     async with target.opened() as (store, name):
-        found = [row.value for row in await store.rows(key, "", 1) if row.key == key and row.value]
-    if not found:
+        value = await read_value(store, key)
+    if not value:
         raise CommandError(f"{name} has no state of {key}")
     try:
-        state = json.loads(found[0])
+        state = json.loads(value)
     except ValueError as error:
         raise CommandError(f"the state of {key} is damaged ({error}): import a backup, or forget the agent") from None
     if as_json:

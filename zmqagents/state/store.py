@@ -86,6 +86,11 @@ class Store(Protocol):
         """Release all resources. May be called at any time, and more than once."""
 
 
+async def read_value(store: Store, key: str) -> bytes:
+    """Read a row's value without claiming the row. The result is empty if there is no such row or value."""
+    return next((row.value or b"" for row in await store.rows(key, "", 1) if row.key == key), b"")
+
+
 def next_version(former: int = 0) -> int:
     """Choose the version for a row that is being claimed.
 

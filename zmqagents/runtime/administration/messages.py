@@ -34,7 +34,7 @@ from zmqagents.runtime.schema import (
 )
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore, Write
-from zmqagents.state.store import Store
+from zmqagents.state.store import Store, read_value
 
 NOTICE_WAIT_S = 8.0  # a sweep, and the time that a cancelled handler has for its clean-up
 
@@ -198,9 +198,8 @@ async def _refuse_kept_turn(store: RecordStore, job: DurableMessage) -> None:
     """Raise JobError for a turn that is already in its conversation's history: another attempt could only fail."""
     if job.type_name not in turns.MESSAGE_TYPES or not isinstance(store, GroupCommit):
         return
-    for row in await store.rows(job.agent, "", 1):
-        if row.key == job.agent and job.id in turns.kept_turns(row.value or b""):
-            raise JobError(f"{job.label} is a turn that was stopped and kept: continue with a new turn")
+    if job.id in turns.kept_turns(await read_value(store, job.agent)):
+        raise JobError(f"{job.label} is a turn that was stopped and kept: continue with a new turn")
 
 
 async def deleted(_store: RecordStore, _message: DurableMessage, _now_ms: int) -> Rewritten:

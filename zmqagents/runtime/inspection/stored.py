@@ -60,6 +60,7 @@ from zmqagents.runtime.serialization.state import version_of
 from zmqagents.runtime.serialization.tagged.compiler import simplified
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore
+from zmqagents.state.store import read_value
 
 MAX_SCANNED = 2_000  # headers of each kind; some milliseconds of the host's event loop
 MAX_LISTED = 20
@@ -125,11 +126,10 @@ async def _read_agent(
     store: GroupCommit, report: StoredReport, agent: str, formatted: PayloadFormat
 ) -> list[DurableMessage]:
     """Add the agent's state and requests to the report, and return its messages."""
-    for row in await store.rows(agent, "", 1):
-        if row.key == agent and row.value:
-            report.state_bytes, report.state_version = len(row.value), version_of(row.value)
-            report.state = formatted(("", JSON, row.value))
-            report.requests = turns.owners_requests(agent, row.value)
+    if state := await read_value(store, agent):
+        report.state_bytes, report.state_version = len(state), version_of(state)
+        report.state = formatted(("", JSON, state))
+        report.requests = turns.owners_requests(agent, state)
     if store.has_records:
         found = await read_all(MessageStore(store), [kind.of(agent) for kind in APPROVALS])
         report.requests += map(request_summary_of, found)

@@ -29,7 +29,7 @@ from zmqagents.runtime.operations.rerouting import Rerouting
 from zmqagents.runtime.schema import summary_keys_of
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.chunks import digests_in
-from zmqagents.state.store import Row
+from zmqagents.state.store import Row, read_value
 
 RequestT = TypeVar("RequestT")
 T = TypeVar("T")
@@ -200,8 +200,7 @@ class StateSummaries:
         if known is None or known[0] != hash(row.value):
             state = row.value or b""
             if digests_in(state):  # if it has changed since, the next listing sees another hash
-                whole = await self._catalog.states.store.rows(row.key, "", 1)
-                state = next((stored.value or b"" for stored in whole if stored.key == row.key), b"")
+                state = await read_value(self._catalog.states.store, row.key)
             summarize = summarizer_of(self._catalog.class_of(row.key))
             updated, title = summarize(state) if summarize is not None and state else ("", "")
             known = hash(row.value), StateSummary(row.key, len(state), updated, title)

@@ -28,6 +28,7 @@ from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.chunks import digests_in
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, MAX_NUMBER, StoredRecord, Transaction, Write
+from zmqagents.state.store import read_value
 
 MAX_LATEST = 4_096  # summaries in one response, about 2 MiB
 USUAL_TIES = 8  # summaries that are read in addition, for the first and the last millisecond of a page
@@ -140,8 +141,8 @@ class SummaryIndex:
         keys = list(summary_keys_of(agent).values())
         while True:  # also after a write, since the agent may have been forgotten just before that
             stored = await self._store.get_records(keys)  # before the state: a later commit changes their versions
-            state = next((row.value for row in await self._store.rows(agent, "", 1) if row.key == agent), None)
-            wanted = summary_writes(agent, state or b"", summarize)
+            state = await read_value(self._store, agent)
+            wanted = summary_writes(agent, state, summarize)
             writes = [
                 write._replace(expected=ABSENT if old is None else old.version)
                 for old, write in zip(stored, wanted, strict=True)

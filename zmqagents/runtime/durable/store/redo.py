@@ -25,6 +25,7 @@ from zmqagents.runtime.durable.store.journal_records import (
 from zmqagents.runtime.schema import MAILBOX, journal_of
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore, Write
+from zmqagents.state.store import read_value
 
 
 class Redo(NamedTuple):
@@ -42,8 +43,7 @@ async def prepare_redo(store: RecordStore, job: DurableMessage, start: FromStep,
     """
     stored, mailbox = await read_all_entries(store, job)
     entries = {entry.index: entry for entry, _ in current_entries(job, stored)}
-    rows = await store.rows(job.agent, "", 1) if isinstance(store, GroupCommit) else []
-    has_state = any(row.key == job.agent and row.value for row in rows)
+    has_state = isinstance(store, GroupCommit) and bool(await read_value(store, job.agent))
     cut = cut_at(job, list(entries.values()), start, has_state=has_state)
     if cut.risks and not force:
         raise JobError(f"{job.label} needs force=True (--force) to be redone from there: {'; '.join(cut.risks)}")
