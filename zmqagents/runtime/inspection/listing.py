@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from zmqagents.runtime.context import user_prefix
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.approvals import is_open, read_requests
-from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, message_of
+from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, by_prefix, message_of
 from zmqagents.runtime.inspection import stored
 from zmqagents.runtime.inspection.queue_order import LATEST, forwards, latest_first
 from zmqagents.runtime.inspection.readers import turns
@@ -376,13 +376,12 @@ async def _finished(store: GroupCommit, queues: list[str], after: Cursor | None)
 
 
 async def _reminder_rows(store: GroupCommit, prefix: str, after: str) -> _Scan:
-    while rows := await store.rows(REMINDER_ROWS + prefix, after, LARGE_PAGE):
+    async for rows in by_prefix(store.rows, REMINDER_ROWS + prefix, LARGE_PAGE, after=after):
         for row in rows:
             reminder = None
             with suppress(msgspec.DecodeError):  # deleted or damaged
                 reminder = reminders.decode(row.value or b"").reminder()
             yield _Scanned(Cursor("rows", key=row.key), reminder, _cost_of(row.value))
-        after = rows[-1].key
 
 
 async def _approvers_requests(store: GroupCommit, part: str, prefix: str, after: str) -> _Scan:
@@ -402,20 +401,18 @@ async def _approvers_requests(store: GroupCommit, part: str, prefix: str, after:
         cost = QUERY_COST + _cost_of(msgspec.json.encode(request.content))
         return _Scanned(cursor, stored.request_summary_of(request), cost)
 
-    while page := await store.list_records(start, after, LARGE_PAGE):
+    async for page in by_prefix(store.list_records, start, LARGE_PAGE, after=after):
         for step in await asyncio.gather(*map(scanned, page)):
             yield step
-        after = page[-1].key
 
 
 async def _owners_requests(store: GroupCommit, prefix: str, after: str) -> _Scan:
     """Scan states for the requests that wait for a conversation's owner, which are stored nowhere else."""
-    while rows := await store.rows(prefix, after, LARGE_PAGE):
+    async for rows in by_prefix(store.rows, prefix, LARGE_PAGE, after=after):
         for row in rows:
             for request in turns.owners_requests(row.key, row.value or b""):
                 yield _Scanned(None, request, cost=0)
             yield _Scanned(Cursor("states", key=row.key), None, _cost_of(row.value))
-        after = rows[-1].key
 
 
 def _cost_of(content: bytes | None) -> int:

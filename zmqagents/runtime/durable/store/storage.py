@@ -97,6 +97,7 @@ async def by_prefix(
     prefix: str,
     size: int | None = None,
     *,
+    after: str = "",
     ends_at_short_page: bool = False,
 ) -> AsyncIterator[list[KeyedT]]:
     """Yield pages of the rows or records with this key prefix. The caller may delete them while iterating.
@@ -105,11 +106,11 @@ async def by_prefix(
         read: ``Store.rows`` or ``RecordStore.list_records``.
         prefix: The start of the keys.
         size: The number of items per page; ``PAGE`` by default.
+        after: Skip the keys up to and including this one.
         ends_at_short_page: Stop after a page with fewer than ``size`` items, instead of reading until a page is empty.
             This saves a query, but misses items if a custom store returns a short page before the end.
     """
     size = size or PAGE
-    after = ""
     while page := await read(prefix, after, size):
         yield page
         if ends_at_short_page and len(page) < size:
