@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import ipaddress
 from dataclasses import dataclass, field
 
 from zmqagents._input import listen_address, split_endpoints, strip_quotes
 from zmqagents._secrets import quoted
 from zmqagents.config import DEFAULT_ZMTP_HEARTBEAT_S, MAX_HEARTBEAT_S, warn_of_literal_name
+from zmqagents.endpoints import IPAddress, ip_or_none
 from zmqagents.errors import ConfigError
 from zmqagents.keys import check_key, curve_secret
 
@@ -93,7 +93,7 @@ class ForwarderSettings:
         return tuple(curve_secret(key, self.cluster) for key in dict.fromkeys(keys))
 
 
-def parse_bind(endpoint: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int]:
+def parse_bind(endpoint: str) -> tuple[IPAddress, int]:
     """Return the address and port of ``tcp://ADDRESS:PORT``. Raises ConfigError."""
     if endpoint.startswith(_SCHEME):
         parsed = _address_and_port(endpoint[len(_SCHEME) :])
@@ -113,13 +113,12 @@ def parse_health(text: str) -> tuple[str, int]:
     return str(parsed[0]), parsed[1]
 
 
-def _address_and_port(text: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int] | None:
+def _address_and_port(text: str) -> tuple[IPAddress, int] | None:
     host, colon, port = text.rpartition(":")
     if not colon or not (port.isascii() and port.isdigit()) or len(port) > 5 or int(port) > _MAX_PORT:
         return None
     bracketed = host.startswith("[") and host.endswith("]")
-    try:
-        address = ipaddress.ip_address(host[1:-1] if bracketed else host)
-    except ValueError:
+    address = ip_or_none(host[1:-1] if bracketed else host)
+    if address is None:
         return None
     return (address, int(port)) if bracketed == (address.version == 6) and not address.is_multicast else None

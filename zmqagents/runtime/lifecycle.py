@@ -176,8 +176,7 @@ class Lifecycle:
 
     async def close(self) -> None:
         """Stop, refuse the messages that wait for a start, and close the agents."""
-        if self.started:
-            await self.stop()
+        await self._stop_if_started()
         self._closed = True
         closing = self._close(self._stopping)
         if self._stopping is None:

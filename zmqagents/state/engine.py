@@ -103,10 +103,6 @@ class Engine(Store, RecordStore):
         self._held.discard(key)
         self.chunks.release(key)
 
-    def needs_rewrite(self, key: str) -> bool:
-        """Return whether the row is in chunks although it no longer may be."""
-        return self.chunks.needs_rewrite(key)
-
     async def register(self, cluster: str) -> list[str]:
         """Prove that the store is writable, and return the other clusters that use it."""
         now_ms = self.clock.now_us() // 1_000

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from zmqagents._logging import get_logger
-from zmqagents._tasks import create_task, raise_if_interrupted
+from zmqagents._tasks import create_task, raise_if_interrupted, try_set_exception
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state.batching import Batches, Method, StoreRequest, expected_bytes
 from zmqagents.state.clock import host_now_us
@@ -414,8 +414,7 @@ class GroupCommit(Store, RecordStore):
             logger.error("%s: %s", self.name, error)
         if isinstance(error, ConfigError) and has_never_opened:  # a mistake in the URL that only the server reveals
             for request in batch + self._awaiting_open:
-                if not request.future.done():
-                    request.future.set_exception(ConfigError(f"state={self.name!r}: {error}"))
+                try_set_exception(request.future, ConfigError(f"state={self.name!r}: {error}"))
         committed = error.committed if isinstance(error, StoreError) else None
         if not self._is_open:  # opening has failed, so the batch was never sent
             committed = False

@@ -586,7 +586,7 @@ class StateManager:
         self._note_size(activation, state)
         digest = hash(state)
         engine = self.store.engine
-        is_new = digest != activation.digest or (engine is not None and engine.needs_rewrite(activation.key))
+        is_new = digest != activation.digest or (engine is not None and engine.chunks.needs_rewrite(activation.key))
         if engine is not None and not is_new and not activation.was_saved:  # the engine has the bytes that it loaded
             engine.chunks.share(activation.key, state)
         for write in self._attached.get(activation.key, {}).values():

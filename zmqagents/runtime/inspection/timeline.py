@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import datetime, timedelta, timezone
 from typing import TypeAlias
 
 from msgspec.structs import replace
@@ -18,6 +17,7 @@ from zmqagents.runtime.durable.core.message import (
     Wait,
 )
 from zmqagents.runtime.durable.core.transitions import CANCELLED_LATE, CLEANUP_FAILED
+from zmqagents.runtime.durable.jobs.handle import time_of
 from zmqagents.runtime.durable.store.journal_records import JobHistory
 from zmqagents.runtime.inspection.reports import (
     NOT_RETRIED,
@@ -28,7 +28,6 @@ from zmqagents.runtime.schema import (
 )
 from zmqagents.runtime.serialization import json_text
 
-_EPOCH = datetime.fromtimestamp(0, timezone.utc)
 _NOT_FAILURES = ("suspended", "interrupted", "cancelled", "blocked", "late signal")
 _WAIT_STATUSES = {"done": "done", "timeout": "timed out", "abandoned": "abandoned"}
 
@@ -197,4 +196,4 @@ def describe_wait(wait: Wait) -> str:
 
 def iso_time(time_ms: int) -> str:
     """Format milliseconds since 1970 in ISO 8601."""
-    return (_EPOCH + timedelta(milliseconds=min(time_ms, NEVER_MS))).isoformat(timespec="milliseconds")
+    return time_of(min(time_ms, NEVER_MS)).isoformat(timespec="milliseconds")

@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
+from itertools import accumulate
 from operator import add
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -322,9 +323,5 @@ def _plain(name: str) -> str:
 
 
 def _cumulative(times: Durations) -> list[tuple[str, int]]:
-    found = []
-    count = 0
-    for bound, more in zip([*map(str, BOUNDS_S), "+Inf"], times.buckets, strict=True):
-        count += more
-        found.append((bound, count))
-    return found
+    bounds = [*map(str, BOUNDS_S), "+Inf"]
+    return list(zip(bounds, accumulate(times.buckets), strict=True))
