@@ -223,7 +223,7 @@ MUTANTS = {
     "user_is_lost_in_replay": Mutant(attempt.Attempt, "_delivery_of", forget_user, saga("sleep")),
     "interrupted_job_loses_place": Mutant(Interrupted, "happen", requeue_at_the_end, saved("interrupted_job")),
     "replaced_step_runs": Mutant(steps, "decide_patch", replace_nothing, seeds("revisions", "rollback", 2)),
-    "redo_keeps_later_steps": Mutant(redo, "_seen_by", returning(-1), seeds("revisions", "kill")),
+    "redo_keeps_later_steps": Mutant(redo, "seen_by", returning(-1), seeds("revisions", "kill")),
 }
 
 CHANGES = {

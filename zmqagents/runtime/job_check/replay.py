@@ -27,7 +27,7 @@ from zmqagents.runtime.durable.attempt.attempt import Attempt
 from zmqagents.runtime.durable.attempt.handler import AttemptHandler
 from zmqagents.runtime.durable.attempt.record import AttemptServices
 from zmqagents.runtime.durable.core.endings import Interruption
-from zmqagents.runtime.durable.core.entries import Entry, EntryKind, label_of
+from zmqagents.runtime.durable.core.entries import Entry, EntryKind, label_of, seen_by
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.warnings import FATAL, WarningKind
 from zmqagents.runtime.durable.introspection import Site, is_application
@@ -99,7 +99,7 @@ class DryRun(AttemptHandler):
         self.runner_class = _DrySteps
         self._job, self._timeout_s, self.stand_in = job, timeout_s, stand_in
         self._reruns = [entry for entry in entries if entry.is_rerun and len(entry.path) == 1]
-        self.horizon = max(map(_seen_by, entries))
+        self.horizon = max(map(seen_by, entries))
         """The index of the last outcome that a stored entry follows."""
         self.missing = {(entry.kind, entry.path): entry for entry in expected_of(entries)}
         """The expected entries that the handler has not asked for yet."""
@@ -217,7 +217,7 @@ class DryRun(AttemptHandler):
     async def reached(self, stored: Entry) -> None:
         """Tick a stored entry off. Parks the caller if it is the last."""
         self._quiet_s = 0
-        self._progress = max(self._progress, _seen_by(stored))
+        self._progress = max(self._progress, seen_by(stored))
         self.missing.pop((stored.kind, stored.path), None)
         # The job may have been cut off in its patch's first step. Only the next step shows whether it is blocked.
         precedes_patch = any(patch.replaced_steps and patch.index > stored.index for patch in self._unasked_patches())
@@ -248,7 +248,7 @@ class DryRun(AttemptHandler):
             return False
         if self._job.was_suspended and any(map(_is_open_wait, self.missing.values())):
             return True
-        unexplained = sum(_seen_by(request.entry) >= self._progress for request in self.passed)
+        unexplained = sum(seen_by(request.entry) >= self._progress for request in self.passed)
         return unexplained < len(ahead) and ahead[unexplained].index <= self.horizon
 
     def _ahead(self) -> list[Entry]:
@@ -293,7 +293,7 @@ class DryRun(AttemptHandler):
     def _added_or_renamed(self, new: list[_Request], missing: list[Entry]) -> list[JobFinding]:
         """Return the findings of a replay that has both new and missing entries."""
         stored = label_of(missing[0])
-        entry, site = next((request for request in new if _seen_by(request.entry) >= _seen_by(missing[0])), new[-1])
+        entry, site = next((request for request in new if seen_by(request.entry) >= seen_by(missing[0])), new[-1])
         label = label_of(entry)
         if not missing[0].seen:
             text = f"{label} is new, or else release 0.3.0 has not stored it, as it stores no failure"
@@ -325,7 +325,7 @@ class DryRun(AttemptHandler):
     def _follows_rerun(self, entry: Entry) -> bool:
         """Return whether the entry followed a failure that was released, so that unchanged code may not reach it."""
         return any(
-            (rerun.index if rerun.replaces is None else rerun.replaces) <= _seen_by(entry)
+            (rerun.index if rerun.replaces is None else rerun.replaces) <= seen_by(entry)
             and entry.index < (rerun.released or rerun.index)
             for rerun in self._reruns
         )
@@ -439,11 +439,6 @@ class _DryIdentities(Identities):
 
 _NEW = Entry("step", (("", 0),), 0, outcome="done", index=-1)
 """The placeholder for the stored entry that a new step lacks."""
-
-
-def _seen_by(entry: Entry) -> int:
-    """Return the index of the last outcome that the handler had when the entry began. Release 0.3.0 stores none."""
-    return entry.seen[0] if entry.seen else entry.index - 1
 
 
 def _labels_if_repeated(entry: Entry) -> list[str]:

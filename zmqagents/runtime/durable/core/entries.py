@@ -255,11 +255,18 @@ class EntryIndex:
     def final_timeouts(self) -> list[Entry]:
         """Return the timed-out signal waits after which the job began no step or wait."""
         entries = [entry for entry in self.within(()) if entry.kind != "note"]
-        # Entries of release 0.3.0 don't say what they have seen.
-        seen = max((entry.seen[0] if entry.seen else entry.index - 1 for entry in entries), default=-1)
+        seen = max(map(seen_by, entries), default=-1)
         return [
             entry for entry in entries if entry.kind == "signal" and entry.outcome == "timeout" and entry.index > seen
         ]
+
+
+def seen_by(entry: Entry) -> int:
+    """Return the index of the last outcome that the handler had received when the entry began.
+
+    Release 0.3.0 doesn't store it, so its entries give the latest index that is possible.
+    """
+    return entry.seen[0] if entry.seen else entry.index - 1
 
 
 def label_of(entry: Entry) -> str:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from zmqagents._text import abridged, closest_first
 from zmqagents.errors import JobError
-from zmqagents.runtime.durable.core.entries import Entry, FromStep, label_of, unused_failures
+from zmqagents.runtime.durable.core.entries import Entry, FromStep, label_of, seen_by, unused_failures
 from zmqagents.runtime.durable.core.message import DurableMessage
 
 
@@ -44,11 +44,11 @@ def cut_at(job: DurableMessage, entries: Sequence[Entry], start: FromStep, *, ha
             f" replaces={job.id!r}"
         )
     cancelled_at = min((entry.index for entry in entries if entry.kind == "cancel"), default=job.entries)
-    step = _step_of(job, [entry for entry in entries if _seen_by(entry) < cancelled_at], start)
+    step = _step_of(job, [entry for entry in entries if seen_by(entry) < cancelled_at], start)
     # If the step has failed before, its first outcome counts. Later items of a loop have taken their numbers since.
     first_end = step.index if step.outcome not in ("", "retrying") else job.entries
     cut_index = min(first_end if step.replaces is None else step.replaces, cancelled_at)
-    later = [entry for entry in entries if entry.kind == "cancel" or _seen_by(entry) >= cut_index]
+    later = [entry for entry in entries if entry.kind == "cancel" or seen_by(entry) >= cut_index]
     indexes = {entry.index for entry in (step, *later, *(inner for inner in entries if _is_inside(inner, step)))}
     # A decision of ``patched`` doesn't record what it has followed, and is stored again when it gains ``replaces``. It
     # must stay if a remaining step began after it, or the job could take the other branch too.
@@ -78,11 +78,6 @@ def _step_of(job: DurableMessage, entries: Sequence[Entry], start: FromStep) -> 
     return next((entry for entry in steps if entry.path == ((start.name, start.number - 1),)), by_name[wanted])
 
 
-def _seen_by(entry: Entry) -> int:
-    """Return the index of the last outcome that the handler had received when the entry began, or the latest bound."""
-    return entry.seen[0] if entry.seen else entry.index - 1
-
-
 def _is_inside(entry: Entry, step: Entry) -> bool:
     """Return whether the outermost ``step`` has made the entry."""
     if entry.kind != "job":
@@ -93,7 +88,7 @@ def _is_inside(entry: Entry, step: Entry) -> bool:
 
 def _reinstated(entry: Entry, step: Entry) -> Entry:
     """Undo the release of a failure that has led to ``step``. Otherwise the job might not get to that step again."""
-    has_led_to_step = len(entry.path) == 1 and entry.index <= _seen_by(step)
+    has_led_to_step = len(entry.path) == 1 and entry.index <= seen_by(step)
     return replace(entry, released=0) if entry.released and has_led_to_step else entry
 
 
