@@ -41,7 +41,7 @@ from zmq import Event
 
 from zmqagents.transport.zeromq.curve import KeyPair
 from zmqagents.transport.zeromq.monitor import MONITOR_EVENT, open_monitor
-from zmqagents.transport.zeromq.options import HANDSHAKE_FAILURES, get_int
+from zmqagents.transport.zeromq.options import HANDSHAKE_FAILURES, KEY_ADVICE, MECHANISM_MISMATCH, get_int
 
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"  # fixed by RFC 27
 _ZAP_VERSION = b"1.0"
@@ -49,10 +49,7 @@ _ZAP_PARTS = 7  # version, request id, domain, address, identity, mechanism, and
 
 _WATCHED = Event.ACCEPTED | Event.DISCONNECTED | Event.HANDSHAKE_FAILED_PROTOCOL | Event.HANDSHAKE_FAILED_AUTH
 
-_MISMATCH = int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH)
 _CRYPTOGRAPHIC = int(zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC)
-
-_ADVICE = "give both the same cluster_key (ZMQAGENTS_CLUSTER_KEY)"
 
 _REPORT_DELAY_S = 3.0  # time for the peer to try its next key: a round trip or two, unless it is very busy
 _UNKNOWN_HOST = "an address that was gone before it could be seen"
@@ -216,11 +213,11 @@ class Admission:
 
     def _explain(self, event: int, value: int) -> str:
         if event == Event.HANDSHAKE_FAILED_AUTH or value == _CRYPTOGRAPHIC:
-            return f"it has another cluster key than this process, or another cluster's name; {_ADVICE} and cluster"
-        if value == _MISMATCH and self._keyed:
-            return f"it has no cluster key, and this process has one; {_ADVICE}"
-        if value == _MISMATCH:
-            return f"it has a cluster key, and this process has none; {_ADVICE}"
+            return f"it has another cluster key than this process, or another cluster's name; {KEY_ADVICE} and cluster"
+        if value == MECHANISM_MISMATCH and self._keyed:
+            return f"it has no cluster key, and this process has one; {KEY_ADVICE}"
+        if value == MECHANISM_MISMATCH:
+            return f"it has a cluster key, and this process has none; {KEY_ADVICE}"
         return f"what it sent is not valid ZMTP (error {value:#x}): it is another program"
 
     def _send_due_reports(self) -> None:

@@ -38,17 +38,25 @@ from zmq import Event
 from zmqagents.config import SLOW_LINK_ADVICE
 from zmqagents.endpoints import Endpoint
 from zmqagents.transport.zeromq.curve import KeyPair, secure_dialled
-from zmqagents.transport.zeromq.options import HANDSHAKE_FAILURES, HANDSHAKE_MS, get_int, use_family
+from zmqagents.transport.zeromq.options import (
+    HANDSHAKE_FAILURES,
+    HANDSHAKE_MS,
+    KEY_ADVICE,
+    MECHANISM_MISMATCH,
+    get_int,
+    use_family,
+)
 from zmqagents.transport.zeromq.refusal import RefusalProbe
 
 _NO_FD = -1
 
-_ADVICE = "give both the same cluster_key (ZMQAGENTS_CLUSTER_KEY)"
-_OTHER_KEY = f"ended the handshake: it has another cluster key, or none, or is another program; {_ADVICE} and cluster"
-_NOT_KEYED = f"has no cluster key, and this process has one; {_ADVICE}"
-_KEYED = f"has a cluster key, and this process has none; {_ADVICE}"
+_OTHER_KEY = (
+    f"ended the handshake: it has another cluster key, or none, or is another program; {KEY_ADVICE} and cluster"
+)
+_NOT_KEYED = f"has no cluster key, and this process has one; {KEY_ADVICE}"
+_KEYED = f"has a cluster key, and this process has none; {KEY_ADVICE}"
 _KEYED_PERHAPS = (
-    f"ended the handshake: it has a cluster key and this process has none, or it is another program; {_ADVICE}"
+    f"ended the handshake: it has a cluster key and this process has none, or it is another program; {KEY_ADVICE}"
 )
 _SILENT = (
     "accepts connections, but does not respond like a zmqagents process in time: another program listens there, the"
@@ -58,7 +66,6 @@ _ENDED_LATE = f"ended a slow handshake: round trips take too long for it, or the
 
 _TIMED_OUT = 0.9  # of a handshake's time limit; libzmq doesn't say whether either side has given up
 
-_MISMATCH = int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH)
 
 # Waits after the first failed handshakes, in which each key is tried, then the first and the longest of the later
 # waits. After five failures, the other side has most likely noticed the mismatch, too; only one side can be first.
@@ -166,8 +173,8 @@ class Connection:
     def _handshake_failed(self, event: int, value: int) -> None:
         taken_ms = 1_000 * (self._loop.time() - self._connected_s)
         if event == Event.HANDSHAKE_FAILED_AUTH:
-            self._rejection = f"does not admit this process's cluster key; {_ADVICE}"
-        elif event == Event.HANDSHAKE_FAILED_PROTOCOL and value == _MISMATCH:
+            self._rejection = f"does not admit this process's cluster key; {KEY_ADVICE}"
+        elif event == Event.HANDSHAKE_FAILED_PROTOCOL and value == MECHANISM_MISMATCH:
             self._rejection = self._mismatch = _NOT_KEYED if self._pairs else _KEYED
         elif event == Event.HANDSHAKE_FAILED_PROTOCOL:
             self._report_once(event, f"breaks ZMTP (error {value:#x})")

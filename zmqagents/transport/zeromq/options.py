@@ -147,6 +147,8 @@ def use_family(socket: zmq.Socket[bytes], *, ipv6: bool) -> None:
     socket.set(zmq.IPV6, int(ipv6))
 
 
+MECHANISM_MISMATCH = int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH)
+KEY_ADVICE = "give both the same cluster_key (ZMQAGENTS_CLUSTER_KEY)"
 HANDSHAKE_FAILURES = frozenset({
     zmq.Event.HANDSHAKE_FAILED_NO_DETAIL, zmq.Event.HANDSHAKE_FAILED_PROTOCOL, zmq.Event.HANDSHAKE_FAILED_AUTH,
 })  # fmt: skip
