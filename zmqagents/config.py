@@ -35,7 +35,6 @@ SLOW_LINK_ADVICE = (
 )
 DEFAULT_MESSAGE_BYTES = 128 << 20
 DEFAULT_IDLE_BYTES = 32 << 20  # in memory they take two to three times as much, which suits a container of 512 MiB
-DEFAULT_RETENTION_S = float(86_400)  # compared by identity, to tell an omitted retention_s from an explicit day
 MAX_MESSAGE_BYTES = 1 << 62  # the limit of libzmq: a signed 64-bit number
 
 MAX_WEIGHT = 1_000_000  # a record could hold more; a share below a millionth means "nothing", so write 0

@@ -21,7 +21,6 @@ from zmqagents._secrets import masked
 from zmqagents.cli.output import print_note
 from zmqagents.cli.session import FAILED, USAGE_ERROR
 from zmqagents.cli.target import Target
-from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.endpoints import ip_or_none, is_loopback, split_bind
 from zmqagents.errors import ConfigError, ZmqAgentsError
 
@@ -77,9 +76,15 @@ class ServeOptions:
         int, typer.Option(metavar="N", min=1, max=1_000, help="How often a job or turn may raise before it fails.")
     ] = 1
     retention: Annotated[
-        float,
-        typer.Option(metavar="S", min=0.001, max=1e10, help="Seconds to retain finished jobs and idempotency keys."),
-    ] = DEFAULT_RETENTION_S
+        float | None,
+        typer.Option(
+            metavar="S",
+            min=0.001,
+            max=1e10,
+            help="Seconds to retain finished jobs and idempotency keys.",
+            show_default="a day",
+        ),
+    ] = None
     state: Annotated[
         str | None, typer.Option(metavar="URL", help="The hosts' store, to accept jobs while their type has no host.")
     ] = None

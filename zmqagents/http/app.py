@@ -15,7 +15,6 @@ from starlette.routing import BaseRoute, Route
 
 from zmqagents._extras import importing_extra
 from zmqagents._logging import protect_loggers
-from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.errors import ConfigError
 from zmqagents.http.ag_ui.routes import AgUiRoutes
 from zmqagents.http.agents import TYPE_HEADER, AgentRoutes
@@ -49,7 +48,7 @@ def create_app(
     max_bytes_per_user: int | None = None,
     timeout_s: float = 300.0,
     retry: Retry | None = None,
-    retention_s: float = DEFAULT_RETENTION_S,
+    retention_s: float | None = None,
     allow_delete_me: bool = False,
 ) -> Starlette:
     """Return an ASGI app that serves these agents, alone or mounted in another app.
@@ -71,7 +70,7 @@ def create_app(
         max_bytes_per_user: How much one user may have in the store: conversations, states and retained jobs.
         timeout_s: How long a request waits for an agent's response.
         retry: Which exceptions of jobs and turns are retried; by default none.
-        retention_s: How long finished jobs are retained, and with them idempotency keys.
+        retention_s: How long finished jobs are retained, and with them idempotency keys; by default one day.
         allow_delete_me: Whether ``DELETE /me`` deletes all that is stored for its user. It needs ``authenticate``.
 
     Raises:

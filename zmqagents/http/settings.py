@@ -11,7 +11,7 @@ from typing import TypeAlias
 from starlette.requests import Request
 
 from zmqagents._secrets import quoted
-from zmqagents.config import DEFAULT_RETENTION_S, check_number
+from zmqagents.config import check_number
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.api.jobs import Retry
 from zmqagents.runtime.api.users import User
@@ -43,7 +43,7 @@ class AppSettings:
     max_bytes_per_user: int | None = None
     timeout_s: float = 300.0
     retry: Retry | None = None
-    retention_s: float = DEFAULT_RETENTION_S
+    retention_s: float | None = None
     allow_delete_me: bool = False
 
     @property
@@ -72,7 +72,7 @@ class AppSettings:
             *(limit for limit in _USER_LIMITS if getattr(self, limit) is not None),
         ):
             check_number(name, getattr(self, name), 1, math.inf, "write a whole number above 0", whole=True)
-        for name in ("timeout_s", "retention_s"):
+        for name in ("timeout_s",) if self.retention_s is None else ("timeout_s", "retention_s"):
             check_number(name, getattr(self, name), 0.001, 1e10, "write a number of seconds above 0")
 
     def _check_deletion(self) -> None:
