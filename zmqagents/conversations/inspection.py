@@ -46,34 +46,35 @@ class _AskingTurn(Struct):
     response: _AskingResponse
 
 
-class _ListedPhase(Struct):
-    """A phase with open requests, whose members are skipped."""
+class _ListedTranscript(Struct):
+    latest_turns: list[_ListedTurn] = []
 
 
-class _ListedTranscript(Struct, Generic[T]):
-    latest_turns: list[T] = []
-    waiting: _ListedPhase | None = None
+class _AskingTranscript(Struct):
+    latest_turns: list[_AskingTurn] = []
+    waiting: Any = None
 
 
 class _ListedState(Struct, Generic[T]):
-    transcript: _ListedTranscript[T] = msgspec.field(name=TRANSCRIPT_KEY)
+    transcript: T = msgspec.field(name=TRANSCRIPT_KEY)
 
 
-def _transcript_in(state: bytes, form: type[_ListedState[T]]) -> _ListedTranscript[T]:
+def _transcript_in(state: bytes, form: type[T]) -> T:
     """Decode a part of ``Transcript.stored``. The result is empty for another agent's state, or a damaged one."""
+    whole = _ListedState[form]  # type: ignore[valid-type]
     try:
-        return msgspec.json.decode(state, type=form).transcript
+        return msgspec.json.decode(state, type=whole).transcript
     except msgspec.ValidationError:
-        return _ListedTranscript()
+        return form()
     except ValueError:  # it may have a lone surrogate or NaN, which only Python's parser takes
         with suppress(ValueError):
-            return msgspec.convert(json.loads(state), form).transcript
-    return _ListedTranscript()
+            return msgspec.convert(json.loads(state), whole).transcript
+    return form()
 
 
 def summary_of(state: bytes) -> tuple[str, str]:
     """Return the time of a conversation's last turn, and the start of its first text. Both are empty without turns."""
-    turns = _transcript_in(state, _ListedState[_ListedTurn]).latest_turns
+    turns = _transcript_in(state, _ListedTranscript).latest_turns
     first = next((turn.input.text for turn in reversed(turns) if turn.input.text and not turn.cancelled), "")
     title = " ".join(first[: 4 * MAX_TITLE_CHARS].split())[:MAX_TITLE_CHARS]
     return turns[0].finished if turns else "", title.encode(errors="replace").decode()
@@ -81,7 +82,7 @@ def summary_of(state: bytes) -> tuple[str, str]:
 
 def owners_requests(agent: str, state: bytes) -> list[RequestSummary]:
     """Return a conversation's open requests that have no approvers."""
-    transcript = _transcript_in(state, _ListedState[_AskingTurn])
+    transcript = _transcript_in(state, _AskingTranscript)
     if transcript.waiting is None or not transcript.latest_turns:
         return []
     requests = transcript.latest_turns[0].response.requests
@@ -90,7 +91,7 @@ def owners_requests(agent: str, state: bytes) -> list[RequestSummary]:
 
 def kept_turns(state: bytes) -> set[str]:
     """Return the ids of a conversation's turns that were stopped with ``keep=True``."""
-    return {turn.id for turn in _transcript_in(state, _ListedState[_ListedTurn]).latest_turns if turn.stopped}
+    return {turn.id for turn in _transcript_in(state, _ListedTranscript).latest_turns if turn.stopped}
 
 
 # -- a turn's job --------------------------------------------------------------------------------------------------

@@ -1,5 +1,6 @@
 """The readers that inspection uses understand the states that conversations write."""
 
+import asyncio
 import math
 
 import pytest
@@ -29,6 +30,18 @@ async def test_title_and_open_request_are_read_whatever_the_state_holds(hosted, 
     await ann.send("Shoes")
     assert [request.text for request in inspection.owners_requests(agent, await state())] == ["Which size?"]
     assert inspection.summary_of(await state())[1] == "Hi"
+
+
+async def test_request_for_the_owner_is_read_beside_one_for_approvers(hosted, there):
+    async def respond(turn):
+        await asyncio.gather(ask("Which size?"), ask("In stock?", approvers="managers"))
+
+    ann = await hosted(respond)
+    agent = str(await ann.agent_id())
+    assert len((await ann.send("Shoes", user="ann")).requests) == 2
+    [row] = await internals_of(there).records().store.rows(agent, "", 1)
+    assert [request.text for request in inspection.owners_requests(agent, row.value)] == ["Which size?"]
+    assert inspection.summary_of(row.value)[1] == "Shoes"
 
 
 @pytest.mark.parametrize("state", [b"", b"{", b"[]", b'{"count":1}', b'{"conversation":["Hi"]}'])
