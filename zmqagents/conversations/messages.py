@@ -246,6 +246,8 @@ class TurnEnded:
     """Whom the turn has worked for; if it has not succeeded, who has submitted it."""
     requests: tuple[InputRequest, ...] = ()
     """The requests that the turn has left open, also by failing to answer them. They may have been answered since."""
+    refusal: str | None = None
+    """The response's ``refusal``."""
 
 
 @dataclass(frozen=True)

@@ -56,6 +56,7 @@ async def test_refused_turn_is_reported_as_succeeded(chat, ended):
     await chat.send("hi", turn_id="2")
     await eventually(lambda: len(ended) == 2)
     assert {event.outcome for event in ended} == {"succeeded"}
+    assert {event.turn_id: event.refusal for event in ended} == {"1": GUARDRAIL, "2": None}
 
 
 async def test_shortened_turn_retains_its_refusal(cluster):

@@ -350,10 +350,10 @@ class ConversationAgent(LoadedConversation):
         self._publish(turn["id"], old.phase.requester)
         return TurnOutcome(response)
 
-    def _publish(self, turn_id: str, user: User | None) -> None:
+    def _publish(self, turn_id: str, user: User | None, refusal: str | None = None) -> None:
         """Report the turn's success once the snapshot is committed. The runtime reports any other end of a job."""
         if self._options.publish_to is not None or self._options.on_turn_ended is not None:
-            report = OutcomeReport(str(self.id), turn_id, "succeeded", self._transcript.requests)
+            report = OutcomeReport(str(self.id), turn_id, "succeeded", self._transcript.requests, refusal)
             internals_of(self._cluster).report_with_state(report, user)
 
     def _state_before(self) -> Any:
@@ -413,7 +413,7 @@ class ConversationAgent(LoadedConversation):
         finally:
             self._is_in_turn = False
         written = self._finish_run(request, start, turn, result, is_paused=is_paused)
-        self._publish(turn.identity.id, start.user)
+        self._publish(turn.identity.id, start.user, result.response.refusal)
         if request.id and request.native is not None and request.native.is_cached and native is not None:
             self._recent.add(request.id, request.native.digest, native)
         return TurnOutcome(written, native)

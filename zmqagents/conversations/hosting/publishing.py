@@ -49,7 +49,8 @@ class TurnPublisher(RoutedAgent):
             if not is_turn(job):
                 return
             requests = await _left_open_by(job, runtime)
-        event = TurnEnded(self._name, agent.key, message.id, cast("Any", message.outcome), current_user(), requests)
+        outcome = cast("Any", message.outcome)
+        event = TurnEnded(self._name, agent.key, message.id, outcome, current_user(), requests, message.refusal)
         await self._deliver(event, ctx.message_id)
 
     async def _deliver(self, event: TurnEnded, message_id: str) -> None:

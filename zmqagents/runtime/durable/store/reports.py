@@ -31,6 +31,8 @@ class OutcomeReport:
     id: str
     outcome: str
     details: list[Any] = field(default_factory=list)
+    refusal: str | None = None
+    """What has refused work that counts as succeeded. It is stored only if it is set."""
 
 
 def reporter_type(agent_type: str) -> str:
@@ -55,7 +57,7 @@ def report_key(job: DurableMessage) -> str:
 
 def reminder_of(report: OutcomeReport, name: str, trace: dict[str, str] | None, now_us: int) -> DurableMessage:
     """Return the reminder that delivers a report at once."""
-    payload = json_text.encode(vars(report))
+    payload = json_text.encode({name: value for name, value in vars(report).items() if value is not None})
     return DurableMessage(
         Kind.REMINDER,
         _reporter_of(report.agent),
