@@ -10,7 +10,7 @@ deploy that renames one or adds a field with a default.
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from types import SimpleNamespace
@@ -21,6 +21,9 @@ from pydantic import BaseModel, PydanticUserError, TypeAdapter
 from zmqagents.conversations.objects import copied
 from zmqagents.errors import ConfigError, SerializationError
 from zmqagents.runtime.api.serialization import decode_state, encode_state
+
+PERSISTED = "persisted_fields"
+"""The member of a built-in adapter's state that has their values."""
 
 
 class PersistedFields:
@@ -61,6 +64,20 @@ class PersistedFields:
     def saved(self, target: Any) -> dict[str, Any]:
         """Return copies of the fields' values, as data that a state can hold. Raises SerializationError."""
         return {name: _saved(target, name) for name in self.names}
+
+    def state_members(self, target: Any, earlier: Mapping[str, Any] | None) -> dict[str, Any]:
+        """Return what to add to the next state: the fields of the ``earlier`` state, updated from a target if given."""
+        # A field that this host doesn't list stays, since a host of the next deploy may have stored it.
+        values = {**(earlier or {}).get(PERSISTED, {}), **({} if target is None else self.saved(target))}
+        return {PERSISTED: values} if values else {}
+
+
+async def migrate_without_fields(state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
+    """Convert a state, and carry its persisted fields over without showing them to ``convert``."""
+    if PERSISTED not in state:
+        return await convert(state)
+    shown = {key: value for key, value in state.items() if key != PERSISTED}
+    return {**await convert(shown), PERSISTED: state[PERSISTED]}
 
 
 def fields_in(cls: Any) -> Collection[str] | None:

@@ -14,6 +14,7 @@ import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
+from weakref import ref
 
 import agents
 from agents.sandbox import SandboxAgent
@@ -21,21 +22,20 @@ from agents.sandbox import SandboxAgent
 from zmqagents._tasks import setting
 from zmqagents.conversations import Adapter, File, InputRequest, TurnContext, TurnInput, TurnResponse, TurnResult
 from zmqagents.conversations.messages import base64_of, to_json
+from zmqagents.conversations.persisted_fields import PERSISTED, migrate_without_fields
 from zmqagents.openai_agents import copies
 from zmqagents.openai_agents.history import TurnSession, kept_items
 from zmqagents.openai_agents.parts import RootRun, parsed
-from zmqagents.openai_agents.runs import Attempt, current_run
+from zmqagents.openai_agents.runs import TRIPWIRES, Attempt, current_run, guardrail_name
 
 _OWN_ARGUMENTS = ("input", "session", "conversation_id", "previous_response_id", "auto_previous_response_id")
-_PERSISTED = "persisted_fields"
 
 
 class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
     """The adapter for OpenAI's Agents SDK. The host's ``options`` are further arguments of ``Runner.run``.
 
     **Parts.** Function tools, MCP tools and hand-offs appear as tool calls. A call that was declined, or rejected by
-    its input guardrail, doesn't appear. The SDK treats an error that an MCP server returns as an ordinary result, so
-    HTTP clients see its text.
+    its input guardrail, doesn't appear, nor do hosted and local tools.
 
     **A replay loses the following:**
 
@@ -53,13 +53,15 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
     **Stopping.** If a stopped turn has to be replayed, that ends at the first local tool or hand-built ``Handoff``. The
     model then learns which function tools had finished later, but not their results.
 
-    A model's checkpoint, as in persistent reasoning, fails the turn.
+    A turn fails at a model's checkpoint, as in persistent reasoning, and with an ``OpenAIHostedMultiAgentModel``.
     """
 
     can_keep = True
 
     _run: RootRun | None = None
-    """The latest run, for ``stopped``. A turn can be stopped until its commit."""
+    """The unfinished run, for ``stopped``."""
+    _completed: tuple[ref[TurnContext], Any] | None = None
+    """The latest complete turn, and the state after it. It can still be stopped until its commit."""
 
     @classmethod
     def accepts(cls, agent: object) -> bool:
@@ -109,20 +111,23 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
         session = TurnSession(turn.identity.conversation, state["items"])
         run = RootRun(attempt, options.get("context"), agent, config, session)
         turn.persisted_fields.check_is_new(run.context)
-        turn.persisted_fields.restore(run.context, state.get(_PERSISTED, {}))
+        turn.persisted_fields.restore(run.context, state.get(PERSISTED, {}))
         self._run = run
         options.update(session=session, run_config=config, hooks=run.hooks_after(options.get("hooks")))
         copies.record_nested_runs()
         async with attempt.cleanup:
             with setting(current_run, run):
                 response = await _respond(run, agent, options)
-        run.accepted = session.items
         if response.refusal is not None:  # nobody has answered
             run.speaker = agent.name
-        return TurnResult(_state_after(turn, state, session.items, run), response)
+        state = _state_after(turn, state, session.items, run)
+        self._run, self._completed = None, (ref(turn), state)
+        return TurnResult(state, response)
 
     async def stopped(self, turn: TurnContext) -> Any:
         """Return the state with the turn's message, and with what has finished and passed the guardrails."""
+        if self._completed is not None and self._completed[0]() is turn:
+            return self._completed[1]
         state = self._state_before(turn)
         run = self._run if self._run is not None and self._run.turn is turn else None
         added = run.accepted[len(state["items"]) :] if run else []
@@ -137,10 +142,7 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
 
     async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
         """Return the converted state. ``migrate`` doesn't get the persisted fields, so it can't drop them."""
-        if _PERSISTED not in state:
-            return await convert(state)
-        shown = {key: value for key, value in state.items() if key != _PERSISTED}
-        return {**await convert(shown), _PERSISTED: state[_PERSISTED]}
+        return await migrate_without_fields(state, convert)
 
     def _state_before(self, turn: TurnContext) -> dict[str, Any]:
         if turn.state is not None and "items" not in turn.state:
@@ -160,10 +162,8 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
 
 
 def _state_after(turn: TurnContext, before: dict[str, Any], items: list[Any], run: RootRun | None) -> dict[str, Any]:
-    state = {"items": items, "agent": (run and run.speaker) or before["agent"]}
-    if persisted := {**before.get(_PERSISTED, {}), **(turn.persisted_fields.saved(run.context) if run else {})}:
-        state[_PERSISTED] = persisted
-    return state
+    fields = turn.persisted_fields.state_members(run and run.context, before)
+    return {"items": items, "agent": (run and run.speaker) or before["agent"], **fields}
 
 
 async def _respond(run: RootRun, agent: agents.Agent[Any], options: dict[str, Any]) -> TurnResponse:
@@ -172,12 +172,11 @@ async def _respond(run: RootRun, agent: agents.Agent[Any], options: dict[str, An
     try:
         while (result := await agents.Runner.run(agent, given, **options)).interruptions:
             await run.release_texts()
+            run.watcher.uncertain.clear()  # no tool was cut off, so none will run again
             given = result.to_state()
             await asyncio.gather(*(_ask(run, given, call) for call in result.interruptions))
-    except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered) as error:
-        return TurnResponse("", refusal=error.guardrail_result.guardrail.get_name())
-    except (agents.ToolInputGuardrailTripwireTriggered, agents.ToolOutputGuardrailTripwireTriggered) as error:
-        return TurnResponse("", refusal=error.guardrail.get_name())
+    except TRIPWIRES as tripwire:
+        return TurnResponse("", refusal=guardrail_name(tripwire))
     if getattr(result, "checkpoint_reason", None):
         raise agents.UserError("the model has paused at a checkpoint, which a hosted agent can't store")
     text, output = (result.final_output, None) if type(result.final_output) is str else ("", result.final_output)

@@ -37,6 +37,8 @@ def recorded_model(model: Any) -> Any:
     """Return a model whose calls are steps. A name or None stays as it is, for the provider."""
     if not isinstance(model, agents.Model) or is_proxy(model):
         return model
+    if any(cls.__name__ == "OpenAIHostedMultiAgentModel" for cls in type(model).__mro__):  # its module is experimental
+        raise TypeError("an OpenAIHostedMultiAgentModel can't be hosted: no replay could restore its open response")
     return overriding(
         model, get_response=partial(_get_response, model), stream_response=partial(_stream_response, model)
     )
@@ -44,11 +46,12 @@ def recorded_model(model: Any) -> Any:
 
 async def _get_response(model: agents.Model, *positional: Any, **named: Any) -> Any:
     run = current_run.get()
-    # Only nested runs are concurrent, and the outermost one has a long prompt.
-    key = None if isinstance(run, RootRun) else [*positional[:2], *map(named.get, _POSITIONAL[:2])]
-    async with run.turn.open_step(f"model {run.speaker}", dump=_dump, load=_load, usage=_usage_of, key=key) as step:
-        if not step.is_replayed and isinstance(run, RootRun) and run.awaits_model and run.turn.is_streaming:
-            step.result = await _read_stream(model, run, named)
+    root = run if isinstance(run, RootRun) and run.awaits_model else None
+    # The outermost run's calls are only numbered. If a replay starts at another agent, it must not plan anew.
+    name, key = ("model", None) if root else (f"model {run.speaker}", _prompt_in(positional, named))
+    async with run.turn.open_step(name, dump=_dump, load=_load, usage=_usage_of, key=key) as step:
+        if not step.is_replayed and root and run.turn.is_streaming:
+            step.result = await _read_stream(model, root, named)
         elif not step.is_replayed:
             step.result = await model.get_response(*positional, **named)
     return step.result
@@ -67,10 +70,7 @@ async def _read_stream(model: Any, run: RootRun, named: dict[str, Any]) -> Any:
             if not event.type.endswith(".delta"):
                 events.append(event)
             await run.stream(event)
-    response = _response_in(events, has_raw_usage=settings.preserve_raw_usage)
-    if not response.usage.total_tokens:
-        warn_of_missing_usage(run.turn)
-    return response
+    return _response_in(events, has_raw_usage=settings.preserve_raw_usage)
 
 
 async def _stream_response(model: Any, *positional: Any, **named: Any) -> AsyncIterator[Any]:
@@ -81,7 +81,7 @@ async def _stream_response(model: Any, *positional: Any, **named: Any) -> AsyncI
         dump=_as_json,
         load=lambda events: _Stream.construct(events=events).events,
         usage=lambda events: _usage_of(_response_in(events)),
-        key=[*positional[:2], *map(named.get, _POSITIONAL[:2])],
+        key=_prompt_in(positional, named),
     ) as step:
         if not step.is_replayed:
             step.result = []
@@ -94,11 +94,18 @@ async def _stream_response(model: Any, *positional: Any, **named: Any) -> AsyncI
         yield event
 
 
+def _prompt_in(positional: tuple[Any, ...], named: dict[str, Any]) -> list[Any]:
+    """Return a call's instructions and input, which tell the concurrent runs of one agent apart."""
+    return [*positional[:2], *map(named.get, _POSITIONAL[:2])]
+
+
 def _response_in(events: list[Any], *, has_raw_usage: bool = False) -> Any:
     """Return the response that a stream's events amount to. Raises ModelBehaviorError if it is incomplete."""
     end = next((event for event in reversed(events) if event.type == "response.completed"), None)
     if end is None:
         raise agents.ModelBehaviorError("the model's stream has ended without a complete response")
+    if end.response.usage is None:
+        warn_of_missing_usage(current_run.get().turn, "set include_usage=True in its ModelSettings, or don't stream")
     return compat.new_response(
         # Some providers don't repeat the items at the end.
         output=end.response.output or [event.item for event in events if event.type == "response.output_item.done"],

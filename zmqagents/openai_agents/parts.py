@@ -116,7 +116,9 @@ class RootRun(Run):
         if isinstance(tool, FunctionTool):
             is_error = context.tool_call_id not in self.successful_calls
             part = ToolResult(context.tool_call_id, tool.name, result, is_error, self.speaker)
-            self._held_results.append((part, ItemHelpers.tool_call_output_item(context.tool_call, result)))
+            schema = None if isinstance(result, str) else tool.output_json_schema  # an error's text needn't fit it
+            item = ItemHelpers.tool_call_output_item(context.tool_call, result, output_json_schema=schema)
+            self._held_results.append((part, item))
         if not self._has_output_guardrails or self._agent.tool_use_behavior == "run_llm_again":
             await self._release_results()
 

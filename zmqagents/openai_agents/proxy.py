@@ -14,7 +14,7 @@ T = TypeVar("T")
 class _Proxy:
     """Passes for another object, also in ``isinstance``, and shares all attributes but its own with it."""
 
-    __class__ = property(lambda self: self._proxied.__class__)  # type: ignore[assignment]
+    __class__ = property(lambda self: self._proxied.__class__)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_proxied"), name)

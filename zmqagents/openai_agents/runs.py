@@ -6,19 +6,21 @@ The copies of agents, tools and models serve all runs of a turn. Each finds the 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
+import agents
 from agents import Agent, FunctionTool, RunContextWrapper, RunHooks, Tool
 
 from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext
 from zmqagents.conversations.messages import to_json
 from zmqagents.conversations.replay.deps import DepsWatcher
+from zmqagents.conversations.replay.threads import ThreadedCalls
 from zmqagents.conversations.replay.values import add_services, pack, unpack
 from zmqagents.conversations.turn import digest_of
 from zmqagents.openai_agents.proxy import overriding
@@ -28,7 +30,19 @@ T = TypeVar("T")
 
 current_run: ContextVar[Run] = ContextVar("zmqagents_openai_agents_run")
 
+TRIPWIRES = (
+    agents.InputGuardrailTripwireTriggered,
+    agents.OutputGuardrailTripwireTriggered,
+    agents.ToolInputGuardrailTripwireTriggered,
+    agents.ToolOutputGuardrailTripwireTriggered,
+)
+
 add_services(Agent)
+
+
+def guardrail_name(tripwire: Any) -> str:
+    """Return the name of the guardrail that has raised one of the ``TRIPWIRES``."""
+    return vars(tripwire).get("refusal") or getattr(tripwire, "guardrail_result", tripwire).guardrail.get_name()
 
 
 @dataclass
@@ -56,7 +70,8 @@ class Run:
         """The name of the agent whose model was called last."""
         self.successful_calls: set[str] = set()
         """The ids of the speaker's tool calls that have neither raised nor timed out."""
-        self._watcher = DepsWatcher({"context": self.context})
+        self.watcher = DepsWatcher({"context": self.context})
+        self._threads = ThreadedCalls()
 
     def hooks_after(self, given: RunHooks[Any] | None) -> RunHooks[Any]:
         """Return hooks that call the application's, and then those of this run."""
@@ -72,7 +87,7 @@ class Run:
         """Note the speaker, and forget the tools of the previous response."""
         self.speaker = agent.name
         self.successful_calls.clear()
-        self._watcher.uncertain.clear()
+        self.watcher.uncertain.clear()
 
     async def on_tool_start(self, _context: Any, _agent: object, tool: Tool) -> None:
         """Warn of a tool that is not recorded. The step also keeps the replay of a stopped turn from running it."""
@@ -86,8 +101,10 @@ class Run:
     async def step(
         self,
         name: str,
-        function: Callable[[], Awaitable[T] | T],
+        function: Callable[[], Any],
         simplify: Callable[[T], T] = lambda result: result,
+        *,
+        is_threaded: bool = False,
         **options: Any,
     ) -> T:
         """Run the application's code as a step, whose replay also restores its changes to the context.
@@ -96,21 +113,26 @@ class Run:
             name: As for ``TurnContext.step``.
             function: A sync or async function.
             simplify: Returns a substitute for a result that a replay can't rebuild, or the result if it is plain data.
+            is_threaded: Whether the SDK runs the code in a thread, which no cancellation stops.
             options: Further arguments of ``TurnContext.step``.
         """
         changes: list[dict[str, Any]] = []
 
         async def call() -> T:
-            self._watcher.begin()
+            self.watcher.begin()
             try:
                 # If the code calls a model directly, that is not this run's response.
                 with setting(current_run, Run(self.attempt, self.context, self.root_call_id)):
                     returned = function()
                     result: T = await returned if inspect.isawaitable(returned) else returned
-                changes.extend(self._watcher.take_changes())
+            except TRIPWIRES as tripwire:  # from a nested run; a replayed exception has only its plain attributes
+                tripwire.refusal = guardrail_name(tripwire)
+                raise
+            else:
+                changes.extend(self.watcher.take_changes())
                 return result
             finally:
-                self._watcher.end()
+                self.watcher.end()
 
         def dump(result: T) -> dict[str, Any]:
             record = {"changes": changes}
@@ -121,13 +143,19 @@ class Run:
             return record
 
         def load(record: dict[str, Any]) -> Any:
-            self._watcher.apply(record["changes"])
+            self.watcher.apply(record["changes"])
             with suppress(LookupError, ValueError):  # it is missing, or a deploy has changed its class
                 return unpack(record["result"])
             warn_of_tool_change(f"the result of {name} can't be rebuilt, so it is replayed in a plain form")
             return unpack(record["substitute"])
 
-        return await self.turn.step(name, call, dump=dump, load=load, **options)
+        try:
+            with self._threads.around(is_synchronous=is_threaded):
+                return await self.turn.step(name, call, dump=dump, load=load, **options)
+        except Exception:
+            if self.turn.may_be_continued:
+                await self._threads.settle(name)
+            raise
 
     async def decide(self, name: str, subject: Any, function: Callable[[], Any], simplify: Callable[[Any], Any]) -> Any:
         """Run a check as a step. Its verdict holds only for this subject, since a retry may ask the model again."""

@@ -58,6 +58,7 @@ class RecordedInvoker(compat.ToolInvoker):
             f"tool {name} {call_id}",
             partial(self._perform, context, arguments),
             self._simplify,
+            is_threaded=getattr(self._invoke, compat.SYNCHRONOUS_FLAG, False),
             key=arguments,
             is_tool=self._tool._agent_instance is None,
             placeholder=lambda text: (text, [compat.DEFAULT_FAILURE_FLAG]),  # which exempts it from an output schema

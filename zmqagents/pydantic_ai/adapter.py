@@ -39,7 +39,7 @@ from zmqagents.conversations import (
 )
 from zmqagents.conversations.history.blocks import Block, blocks_of
 from zmqagents.conversations.messages import to_json
-from zmqagents.conversations.persisted_fields import fields_in
+from zmqagents.conversations.persisted_fields import PERSISTED, fields_in, migrate_without_fields
 from zmqagents.conversations.replay.values import Packed, pack, unpack
 from zmqagents.conversations.shared_state import check_fields
 from zmqagents.errors import ConfigError
@@ -55,7 +55,6 @@ from zmqagents.runtime.api.serialization import JsonList, is_json
 
 _URLS: dict[str, Any] = {"audio": AudioUrl, "image": ImageUrl, "video": VideoUrl}
 _OWN_ARGUMENTS = {"message_history", "infer_name"}
-_PERSISTED = "persisted_fields"  # the member of the state that has their values
 
 
 class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
@@ -154,7 +153,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             if "state" in turn.persisted_fields.names:
                 raise ConfigError("persisted_fields= can't list 'state', which shared_state= shares with clients")
             deps = deps_with_state(self.agent.deps_type, deps, _shared_after(turn))
-        turn.persisted_fields.restore(deps, (turn.state or {}).get(_PERSISTED, {}))
+        turn.persisted_fields.restore(deps, (turn.state or {}).get(PERSISTED, {}))
         return deps
 
     async def replay(self, turn: TurnContext) -> None:
@@ -190,10 +189,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
 
     async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
         """Return the converted state. ``migrate`` doesn't get the persisted fields, so it can't drop them."""
-        if _PERSISTED not in state:
-            return await convert(state)
-        shown = {key: value for key, value in state.items() if key != _PERSISTED}
-        return {**await convert(shown), _PERSISTED: state[_PERSISTED]}
+        return await migrate_without_fields(state, convert)
 
     def _history(self, state: Any) -> list[ModelMessage]:
         if state is None:
@@ -215,10 +211,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         state: dict[str, Any] = {"messages": cls(chain.from_iterable(forms))}
         if shared := _shared_after(turn):
             state["shared"] = shared
-        # A field that this host doesn't list stays, since a host of the next deploy may have stored it.
-        changed = {} if self._deps is None else turn.persisted_fields.saved(self._deps)
-        if persisted := {**(earlier or {}).get(_PERSISTED, {}), **changed}:
-            state[_PERSISTED] = persisted
+        state |= turn.persisted_fields.state_members(self._deps, earlier)
         self._deps = None
         self._state = state
         return state

@@ -32,11 +32,12 @@ from zmqagents.conversations import ReasoningDelta, TextDelta, ToolCall, ToolRes
 from zmqagents.conversations.messages import TextEdit
 from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.recording import LOST_RESULT
+from zmqagents.conversations.replay.threads import ThreadedCalls
 from zmqagents.conversations.replay.values import add_services, fields_of, pack, unpack
 from zmqagents.errors import ConfigError, MessageTooLargeError
 from zmqagents.pydantic_ai import delegates, effects
 from zmqagents.pydantic_ai.approvals import ask_for
-from zmqagents.pydantic_ai.compat import STATE_CLASS
+from zmqagents.pydantic_ai.compat import STATE_CLASS, is_synchronous
 from zmqagents.pydantic_ai.hooks import StepsBelowHooks, ToolHooks, tool_step
 from zmqagents.pydantic_ai.losses import Losses, note_loss, watching_states
 from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
@@ -48,7 +49,6 @@ from zmqagents.pydantic_ai.outputs import (
     may_reject_text,
 )
 from zmqagents.pydantic_ai.records import SIGNALS, ToolOutcome, dump_outcome, load_outcome, outcome_without_effects
-from zmqagents.pydantic_ai.threads import ThreadedCalls
 from zmqagents.pydantic_ai.waiting import WaitableCall
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 from zmqagents.runtime.api.replay import add_run_contexts
@@ -189,7 +189,7 @@ class StepRecorder(AbstractCapability[Any]):
         record = partial(self._tool_step, ctx, call, name, decided)
         try:
             with (
-                self._threads.around(ctx, call.tool_name),
+                self._threads.around(is_synchronous=is_synchronous(ctx, call.tool_name)),
                 nullcontext() if self.is_delegate else delegates.within(call),
             ):
                 if not self.hooks.are_replayed:

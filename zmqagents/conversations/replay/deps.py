@@ -113,7 +113,8 @@ class DepsWatcher:
         if self.uncertain:
             paths = ", ".join(self.uncertain)
             warn_of_tool_change(
-                f"a tool that runs again may change {paths} twice: make tools that change it sequential=True"
+                f"a tool that runs again may change {paths} twice: run the tools that change it one at a time"
+                " (in Pydantic AI, with sequential=True)"
             )
         if not self._running:
             self._last = _Snapshot.of(self._roots, earlier=self._last)

@@ -9,15 +9,11 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
-
-from pydantic_ai import RunContext
 
 from zmqagents.conversations.context import MAX_SETTLE_S
-from zmqagents.pydantic_ai.compat import is_synchronous
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 
-_enclosing: ContextVar[tuple[ThreadedCalls, ...]] = ContextVar("zmqagents_pydantic_ai_enclosing_runs", default=())
+_enclosing: ContextVar[tuple[ThreadedCalls, ...]] = ContextVar("zmqagents_enclosing_runs", default=())
 
 
 class ThreadedCalls:
@@ -28,13 +24,13 @@ class ThreadedCalls:
         self._endings: set[asyncio.Future[None]] = set()
 
     @contextmanager
-    def around(self, ctx: RunContext[Any], tool_name: str) -> Iterator[None]:
+    def around(self, *, is_synchronous: bool) -> Iterator[None]:
         """Track a tool call of any kind. The block must include the storing of its step."""
         loop = self._loop = asyncio.get_running_loop()
         # A delegate that ``run_sync`` has started has another event loop. Its thread is that of an enclosing call.
         runs = [run for run in (*_enclosing.get(), self) if run._loop is loop]  # noqa: SLF001
         ending = loop.create_future()
-        waiting = [run._endings for run in runs] if is_synchronous(ctx, tool_name) else []  # noqa: SLF001
+        waiting = [run._endings for run in runs] if is_synchronous else []  # noqa: SLF001
         for endings in waiting:
             endings.add(ending)
         previous = _enclosing.set(tuple(runs))
@@ -55,5 +51,5 @@ class ThreadedCalls:
         if self._endings:
             warn_of_tool_change(
                 f"a tool was still running {MAX_SETTLE_S:g} s after {failed} had failed, so a retry repeats it:"
-                " give it an idempotency key, or sequential=True"
+                " give it an idempotency key, or run it alone (in Pydantic AI, with sequential=True)"
             )
