@@ -7,7 +7,6 @@ import asyncio
 from agents import Agent, set_tracing_disabled
 from agents.testing import ScriptedModel, assistant_message
 
-from examples.other_frameworks.openai_adapter import OpenAIAgentsAdapter
 from zmqagents import ZmqAgentRuntime
 from zmqagents.conversations import host
 
@@ -18,7 +17,7 @@ set_tracing_disabled(disabled=True)  # traces would go to OpenAI, and need a key
 
 async def main() -> None:
     runtime = ZmqAgentRuntime()
-    await host(runtime, agent, name="openai_agents", adapter=OpenAIAgentsAdapter)
+    await host(runtime, agent, name="openai_agents")
     await runtime.start()
     print("openai_agents: started")
     await runtime.wait_until_stopped()

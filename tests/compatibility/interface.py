@@ -31,6 +31,7 @@ MODULES = [
     "zmqagents.http",
     "zmqagents.langgraph",
     "zmqagents.migration",
+    *(["zmqagents.openai_agents"] if find_spec("agents") else []),
     "zmqagents.pydantic_ai",
     "zmqagents.state",
     "zmqagents.state.store",

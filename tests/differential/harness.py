@@ -128,7 +128,7 @@ class Run:
         self.usage += response.usage
         requests = [to_json([one.kind, one.tool, one.arguments]) for one in response.requests]
         outcome = {"text": response.text, "output": to_json(response.output), "files": list(response.files)}
-        self.outcomes.append(outcome | {"requests": sorted(requests, key=repr)})
+        self.outcomes.append(outcome | {"requests": sorted(requests, key=repr), "refusal": response.refusal})
         return response.requests
 
 

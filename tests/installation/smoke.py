@@ -24,6 +24,7 @@ MODULES = {
     "agentchat": "zmqagents.agentchat",
     "grpc": "zmqagents.gateway.gateway",
     "langgraph": "zmqagents.langgraph",
+    "openai-agents": "zmqagents.openai_agents",
     "postgresql": "zmqagents.state.postgresql",
     "pydantic-ai": "zmqagents.pydantic_ai",
     "redis": "zmqagents.state.redis",

@@ -15,7 +15,7 @@ from tests.timeouts import DEADLINE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak, pytest.mark.timeout(900)]
 
-EXTRAS = ("agent-framework", "agentchat", "langgraph", "pydantic-ai")
+EXTRAS = ("agent-framework", "agentchat", "langgraph", "openai-agents", "pydantic-ai")
 
 HARMLESS = {
     "_arun_one gets a keyword",

@@ -36,6 +36,7 @@ def test_wheel_carries_every_module_and_data_file(wheel):
         pytest.param(
             "3.10", "lowest-direct", ("langgraph", "pydantic-ai"), None, id="lowest frameworks", marks=pytest.mark.soak
         ),
+        pytest.param("3.10", "lowest-direct", ("openai-agents",), None, id="lowest openai", marks=pytest.mark.soak),
         pytest.param("3.14", "highest", (), None, id="newest"),
         # AutoGen pins a grpcio that has no wheel for Python 3.14.
         pytest.param(

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings(r"ignore:only 
 
 DOCS = Path(__file__).parents[3] / "docs"
 ANN = AgentId("app", "ann")
-FRAMEWORKS = ["agentchat", "agent_framework", "langgraph", "pydantic_ai"]
+FRAMEWORKS = ["agentchat", "agent_framework", "langgraph", "openai_agents", "pydantic_ai"]
 
 
 class PaymentService(BaseHTTPRequestHandler):
@@ -50,6 +50,8 @@ def clerk(framework, payments, *, has_key):
     """Return the setup of an agent whose blocking tool pays over HTTP after an approval."""
     if framework == "agent_framework":
         pytest.importorskip(framework, reason="needs Python 3.11")
+    if framework == "openai_agents":
+        pytest.importorskip("agents", reason="is installed only from Python 3.11")
     build, _ = import_module(f"zmqagents.cli.checks.probes.{framework}").TURNS["approval"]
 
     def pay() -> str:
@@ -57,7 +59,8 @@ def clerk(framework, payments, *, has_key):
         payments.post("/", headers={"Idempotency-Key": current_turn().idempotency_key} if has_key else {})
         return "paid"
 
-    tool = (lambda: asyncio.to_thread(pay)) if framework == "agentchat" else pay  # that agent's own tool awaits it
+    is_awaited = framework in ("agentchat", "openai_agents")  # by that agent's own tool
+    tool = (lambda: asyncio.to_thread(pay)) if is_awaited else pay
     shop = SimpleNamespace(
         needs_approval=True, counts={"questions": 0}, plan=lambda: "pay", pay=tool, reply=lambda: "done"
     )

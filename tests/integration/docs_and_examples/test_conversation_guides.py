@@ -79,7 +79,23 @@ async def old_agent_framework_chat(prompts):
     return agent, {"session": session}
 
 
+async def old_openai_agents_chat(prompts):
+    from agents import Agent, Runner, set_tracing_disabled
+    from agents.testing import ModelStep, ScriptedModel, assistant_message
+
+    def respond(call):
+        prompts.append(
+            [item["content"] if item["role"] == "user" else item["content"][0]["text"] for item in call.input]
+        )
+        return [assistant_message("OK", item_id=f"m{len(prompts)}")]
+
+    set_tracing_disabled(disabled=True)
+    agent = Agent("support", model=ScriptedModel([ModelStep.respond(respond)] * 3))
+    return agent, {"result": await Runner.run(agent, "Old")}
+
+
 OLD_CHATS = {
+    "OpenAI Agents SDK": old_openai_agents_chat,
     "Pydantic AI": old_pydantic_ai_chat,
     "AgentChat": old_agentchat_chat,
     "Agent Framework": old_agent_framework_chat,

@@ -1,24 +1,28 @@
-from agents import Agent, Model, function_tool, set_tracing_disabled
+import uuid
+
+from agents import Agent, Model, ModelResponse, Usage, function_tool, set_tracing_disabled
 from agents.mcp import MCPServerStdio
 from agents.testing import assistant_message, function_call
 from openai.types.responses import Response, ResponseCompletedEvent, ResponseTextDeltaEvent
 
-from examples.other_frameworks.openai_adapter import OpenAIAgentsAdapter
 from tests.integration.conversations.conformance import script
 
-ADAPTER = OpenAIAgentsAdapter
+ADAPTER = None
 set_tracing_disabled(disabled=True)
 
 
 class Scripted(Model):
-    async def get_response(self, *args, **options):
-        raise AssertionError("a hosted agent streams its model")
+    async def get_response(self, **options):
+        events = [
+            event async for event in self.stream_response("", options["input"], None, [], options["output_schema"])
+        ]
+        return ModelResponse(events[-1].response.output, Usage(), None)
 
     async def stream_response(self, instructions, items, settings, tools, output_schema, *args, **options):
         said, results, text, calls = [], [], "", []
         for item in items:
             if item.get("role") == "user":
-                said, results = [*said, item["content"][0]["text"]], []
+                said, results = [*said, item["content"]], []
             elif item.get("type") == "function_call_output":
                 results.append(item["output"])
         async for item in script.respond(said, results, is_structured=output_schema is not None):
@@ -27,7 +31,9 @@ class Scripted(Model):
                 yield ResponseTextDeltaEvent.construct(type="response.output_text.delta", delta=item)
             elif isinstance(item, script.Call):
                 calls.append(function_call(item.name, item.arguments, call_id=item.id))
-        response = Response.construct(id="response", output=calls or [assistant_message(text)])
+        response = Response.construct(
+            id="response", output=[assistant_message(text, item_id=uuid.uuid4().hex), *calls] if text else calls
+        )
         yield ResponseCompletedEvent.construct(type="response.completed", response=response)
 
 
