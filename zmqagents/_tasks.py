@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Coroutine, Iterable, Iterator
 from contextlib import aclosing, contextmanager, nullcontext
 from contextvars import Context, ContextVar, Token, copy_context
 from itertools import count
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 T = TypeVar("T")
 
@@ -142,3 +142,12 @@ def result_or_exit(result: T | Exit) -> T:
     if isinstance(result, Exit):
         raise result.error
     return result
+
+
+async def gather_all(requests: Iterable[Awaitable[T]]) -> list[T]:
+    """Gather the results, but wait for all requests to end before raising the first error."""
+    results = await asyncio.gather(*requests, return_exceptions=True)
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+    return cast("list[T]", results)

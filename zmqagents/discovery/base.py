@@ -9,10 +9,11 @@ Whether peers are alive is the failure detector's business, so nothing here repo
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
+
+from zmqagents._tasks import gather_all
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,14 +80,14 @@ class CombinedDiscovery:
     async def start(self, own: Advertisement, found: Found) -> None:
         """Start all discoveries. If one raises, all are stopped, and the first error is raised."""
         try:
-            await _all([part.start(own, found) for part in self._parts])
+            await gather_all([part.start(own, found) for part in self._parts])
         except BaseException:
             await self.stop()
             raise
 
     async def settled(self) -> None:
         """Wait until all discoveries have settled."""
-        await _all([part.settled() for part in self._parts])
+        await gather_all([part.settled() for part in self._parts])
 
     def clues(self) -> list[str]:
         """Return the clues of all discoveries."""
@@ -94,17 +95,9 @@ class CombinedDiscovery:
 
     async def stop(self) -> None:
         """Stop all discoveries, even if one raises."""
-        await _all([part.stop() for part in self._parts])
+        await gather_all([part.stop() for part in self._parts])
 
     def close_now(self) -> None:
         """Close all discoveries without awaiting."""
         for part in self._parts:
             part.close_now()
-
-
-async def _all(calls: Sequence[Awaitable[None]]) -> None:
-    """Await the calls concurrently, then raise the first error, if any."""
-    outcomes = await asyncio.gather(*calls, return_exceptions=True)
-    for outcome in outcomes:
-        if isinstance(outcome, BaseException):
-            raise outcome

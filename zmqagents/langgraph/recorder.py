@@ -522,9 +522,8 @@ def _ending_of(task: Task, request_ids: Iterable[str]) -> tuple[str, str]:
     if isinstance(task.error, Exception):
         text = redacted(traceback.format_exception_only(task.error)[0].strip())
         return "failed", printable(abridged(text, MAX_ERROR_CHARS), lines=True)
-    if any(
-        request_id.startswith(f"{task.name}/") for request_id in request_ids
-    ):  # ``ask`` pauses a turn by cancelling it
+    # ``ask`` pauses a turn by cancelling it.
+    if any(request_id.startswith(f"{task.name}/") for request_id in request_ids):
         return "paused", ""
     has_returned = task.error is None and task.run_id is None
     return "not recorded" if has_returned else "cut off", ""

@@ -21,7 +21,7 @@ from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.recorded import Path, is_in
 from zmqagents.errors import MessageTooLargeError, PeerLost, StoreError
-from zmqagents.runtime.api.serialization import match_as
+from zmqagents.runtime.api.serialization import match_as, members_of, reachable
 
 Unsettled = set[Path]
 Kind = Literal["model", "tool", "other"]
@@ -218,12 +218,8 @@ def _chain_of(
     error: BaseException, cause_of: Callable[[BaseException], BaseException | None]
 ) -> Iterator[BaseException]:
     """Yield the exception, its causes, and the members of exception groups."""
-    seen: set[int] = set()
-    pending: list[object] = [error]
-    while pending:
-        current = pending.pop()
-        if isinstance(current, BaseException) and id(current) not in seen:
-            seen.add(id(current))
-            yield current
-            members = getattr(current, "exceptions", ())
-            pending += [cause_of(current), *(members if isinstance(members, tuple) else ())]
+
+    def origins_of(raised: BaseException) -> list[BaseException]:
+        return [origin for origin in (cause_of(raised), *members_of(raised)) if origin is not None]
+
+    return reachable(error, origins_of)

@@ -30,7 +30,8 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import ANY_MESSAGE, IN_MEMORY, HostedType, Release
 from zmqagents.runtime.activations.persistence import has_state, snapshot_interval_s, state_version_of
-from zmqagents.runtime.serialization.names import describe, is_class
+from zmqagents.runtime.serialization.annotations import is_class
+from zmqagents.runtime.serialization.names import describe
 
 logger = logging.getLogger("zmqagents")
 AgentClassT = TypeVar("AgentClassT", bound=type[Agent])

@@ -2,12 +2,13 @@
 
 from zmqagents.runtime.durable.store.approvals import to_json
 from zmqagents.runtime.serialization import CborSerializer, JsonSerializer, MsgpackSerializer, content_types, json_text
+from zmqagents.runtime.serialization.annotations import is_class, reachable
 from zmqagents.runtime.serialization.content_types import JSON, PROTOBUF, TAGGED_JSON, read_as
 from zmqagents.runtime.serialization.exceptions import RemoteTraceback, match_as, wire_text
-from zmqagents.runtime.serialization.failures import dump_failure, load_failure
+from zmqagents.runtime.serialization.failures import dump_failure, load_failure, members_of
 from zmqagents.runtime.serialization.json_codecs import TaggedJsonSerializer
 from zmqagents.runtime.serialization.json_text import LongText
-from zmqagents.runtime.serialization.names import class_key, is_class, loaded_by_key, loaded_subclass
+from zmqagents.runtime.serialization.names import class_key, loaded_by_key, loaded_subclass
 from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
 from zmqagents.runtime.serialization.state import (
     FrozenState,
@@ -50,6 +51,8 @@ __all__ = [
     "loaded_by_key",
     "loaded_subclass",
     "match_as",
+    "members_of",
+    "reachable",
     "read_as",
     "simplified",
     "split_state",

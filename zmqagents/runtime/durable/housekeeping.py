@@ -29,6 +29,7 @@ from functools import partial
 from itertools import takewhile
 from typing import NamedTuple
 
+from zmqagents._tasks import gather_all
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Record
@@ -40,7 +41,7 @@ from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.events.records import EventRecords
 from zmqagents.runtime.durable.events.relay import EventRelay
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, hosted_types
-from zmqagents.runtime.durable.retention import delete_unused_agent, gather_all, purge
+from zmqagents.runtime.durable.retention import delete_unused_agent, purge
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.reader import Backlogs
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler

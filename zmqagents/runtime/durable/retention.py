@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from itertools import accumulate, compress
-from typing import TypeVar, cast
 
 import msgspec
 
+from zmqagents._tasks import gather_all
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import belongs_to, user_prefix
@@ -58,19 +58,8 @@ from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
 from zmqagents.state.store import Change, Row, Store
 
-T = TypeVar("T")
-
 PURGE_PAGE = 256  # records
 LARGE_PURGE_PAGE = 4_096  # a page takes a few round trips, and in each the work may finish hundreds of jobs
-
-
-async def gather_all(requests: Iterable[Awaitable[T]]) -> list[T]:
-    """Gather the results, but wait for all requests to end before raising the first error."""
-    results = await asyncio.gather(*requests, return_exceptions=True)
-    for result in results:
-        if isinstance(result, BaseException):
-            raise result
-    return cast("list[T]", results)
 
 
 # -- what an agent owns --------------------------------------------------------------------------------------------

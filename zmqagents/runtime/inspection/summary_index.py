@@ -12,11 +12,11 @@ from functools import partial
 
 import msgspec
 
+from zmqagents._tasks import gather_all
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.summaries import StateSummary, Summarize, place_of, summary_writes
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.hosts.backfill import Backfiller, Total
-from zmqagents.runtime.durable.retention import gather_all
 from zmqagents.runtime.durable.store.storage import PAGE, Position, by_due_time
 from zmqagents.runtime.schema import (
     CHANGED_SUMMARIES,

@@ -7,7 +7,7 @@ import inspect
 import sys
 import types
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import (
     Annotated,
@@ -15,6 +15,7 @@ from typing import (
     Final,
     NewType,
     Optional,
+    TypeGuard,
     TypeVar,
     Union,
     get_args,
@@ -26,13 +27,16 @@ from pydantic import BaseModel, Discriminator, SerializeAsAny, Tag
 from pydantic.fields import FieldInfo
 from typing_extensions import NotRequired, ReadOnly, Required, TypeAliasType, is_typeddict
 
-from zmqagents.runtime.serialization.names import is_class
-
 # -- reading the annotations of fields -----------------------------------------------------------------------------
 
 _WRAPPERS = (Final, Required, NotRequired, ReadOnly)
 # Metadata for choosing or validating in pydantic, which doesn't change the JSON.
 _NEUTRAL_METADATA = (SerializeAsAny, Discriminator, Tag, FieldInfo)
+
+
+def is_class(candidate: object) -> TypeGuard[type[Any]]:
+    """Return whether it is a class. ``list[int]`` isn't one, though Python 3.10 says so."""
+    return isinstance(candidate, type) and not isinstance(candidate, types.GenericAlias)
 
 
 def is_union(annotation: Any) -> bool:
@@ -167,6 +171,18 @@ def children(value: Any) -> Iterable[tuple[Any, Any]]:
 def sent_fields(cls: Any) -> tuple[str, ...]:
     """Return the names of a model's fields, without the excluded ones."""
     return tuple(name for name, info in cls.model_fields.items() if not info.exclude)
+
+
+def reachable(root: Any, neighbors: Callable[[Any], Iterable[Any]]) -> Iterator[Any]:
+    """Yield an object and all that ``neighbors`` leads to, depth first, and each once."""
+    seen: dict[int, object] = {}  # by identity, since even a class may be unhashable
+    pending = [root]
+    while pending:
+        current = pending.pop()
+        if id(current) not in seen:
+            seen[id(current)] = current
+            yield current
+            pending.extend(neighbors(current))
 
 
 def find(value: Any, matches: Callable[[Any], object]) -> list[str] | None:

@@ -35,7 +35,8 @@ from zmqagents._text import printable, traceback_of
 from zmqagents.config import SLOW_LINK_ADVICE
 from zmqagents.errors import CallTimeoutError, ConfigError, PeerLost, RemoteCallError, SerializationError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
-from zmqagents.runtime.serialization.names import is_class, loaded_by_key, may_have_moved
+from zmqagents.runtime.serialization.annotations import is_class
+from zmqagents.runtime.serialization.names import loaded_by_key, may_have_moved
 
 ErrorT = TypeVar("ErrorT", bound=BaseException)
 

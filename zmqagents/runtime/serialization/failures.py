@@ -16,9 +16,10 @@ from typing import Any
 from pydantic import ValidationError
 
 from zmqagents.protocol.wire.frames import Error, ErrorCode
+from zmqagents.runtime.serialization.annotations import is_class
 from zmqagents.runtime.serialization.exceptions import ORIGINAL_TEXT, ExceptionRegistry, RemoteTraceback
 from zmqagents.runtime.serialization.http_errors import dump_http, involves_http, load_http, masker_of
-from zmqagents.runtime.serialization.names import describe, is_class, loaded_by_key, may_have_moved, subclasses
+from zmqagents.runtime.serialization.names import describe, loaded_by_key, may_have_moved, subclasses
 from zmqagents.runtime.serialization.tagged.compiler import reading_own
 from zmqagents.runtime.serialization.values import VALUE_SERIALIZERS
 

@@ -12,7 +12,7 @@ from msgspec import convert, inspect, json, to_builtins
 from pydantic_core import from_json
 
 from zmqagents.protocol.wire.frames import Part
-from zmqagents.runtime.serialization.annotations import admits_none, field_annotations, initvars
+from zmqagents.runtime.serialization.annotations import admits_none, field_annotations, initvars, reachable
 from zmqagents.runtime.serialization.json_text import LongText
 
 # -- dataclasses that msgspec can read and write by itself ---------------------------------------------------------
@@ -45,19 +45,7 @@ def msgspec_reads(cls: type[Any]) -> bool:
         json.Decoder(cls)
     except (TypeError, ValueError, NameError, AttributeError, SyntaxError):  # raised by msgspec for an unsupported type
         return False
-    return all(map(_is_simple, type_nodes(root)))
-
-
-def type_nodes(root: Any) -> Iterator[Any]:
-    """Yield the type as msgspec describes it, and each type in it."""
-    seen: set[int] = set()
-    pending: list[Any] = [root]
-    while pending:
-        node = pending.pop()
-        if id(node) not in seen:
-            seen.add(id(node))
-            yield node
-            pending.extend(_children(node))
+    return all(map(_is_simple, reachable(root, _children)))
 
 
 def _is_simple(node: Any) -> bool:
@@ -155,7 +143,7 @@ def _write_text(fields: dict[str, Any], name: str, encode: Callable[[Any], bytes
 
 def reader(cls: type[Any], decode: Callable[[Part], Any]) -> Callable[[Part], Any]:
     """Return a function that reads instances of a dataclass like ``decode``, msgspec's own."""
-    is_supported = all(isinstance(node, _PARSED_IDENTICALLY) for node in type_nodes(inspect.type_info(cls)))
+    is_supported = all(isinstance(node, _PARSED_IDENTICALLY) for node in reachable(inspect.type_info(cls), _children))
     return TextReader(cls, decode) if is_supported and _text_names(cls) else decode
 
 

@@ -23,8 +23,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from pathlib import PurePath
-from types import GenericAlias
-from typing import Any, TypeGuard, cast
+from typing import Any, cast
 
 from autogen_core import BaseAgent
 from google.protobuf.message import Message
@@ -32,6 +31,7 @@ from pydantic import BaseModel
 
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import content_types
+from zmqagents.runtime.serialization.annotations import is_class, reachable
 from zmqagents.runtime.serialization.shape import UnfitError
 
 # -- type names and class keys -------------------------------------------------------------------------------------
@@ -56,11 +56,6 @@ def type_name(cls: type[Any]) -> str:
 def describe(cls: type[Any]) -> str:
     """Return the class's ``module.qualname``, for error messages."""
     return f"{cls.__module__}.{cls.__qualname__}"
-
-
-def is_class(candidate: object) -> TypeGuard[type[Any]]:
-    """Return whether it is a class. ``list[int]`` isn't one, though Python 3.10 says so."""
-    return isinstance(candidate, type) and not isinstance(candidate, GenericAlias)
 
 
 def is_structured(cls: object) -> bool:
@@ -189,14 +184,7 @@ def loaded_subclass(declared: type[Any], key: str) -> type[Any] | None:
 
 def subclasses(declared: type[Any]) -> Iterator[type[Any]]:
     """Yield the class and all its loaded subclasses, at any depth."""
-    seen: dict[int, type[Any]] = {}  # by identity: a metaclass may define equality, and make its classes unhashable
-    pending = [declared]
-    while pending:
-        cls = pending.pop()
-        if id(cls) not in seen:
-            seen[id(cls)] = cls
-            pending.extend(type.__subclasses__(cls))
-            yield cls
+    return reachable(declared, type.__subclasses__)
 
 
 # -- finding a loaded message class by its type name ---------------------------------------------------------------

@@ -46,6 +46,7 @@ from zmqagents.runtime.autogen_compat import (
     extra_handled_types,
 )
 from zmqagents.runtime.serialization import content_types, json_text
+from zmqagents.runtime.serialization.annotations import is_class
 from zmqagents.runtime.serialization.fast import LARGE, TextReader
 from zmqagents.runtime.serialization.json_codecs import JsonSerializer, StructuredSerializer, TaggedJsonSerializer
 from zmqagents.runtime.serialization.json_text import LongText, TextAssembler
@@ -53,7 +54,6 @@ from zmqagents.runtime.serialization.names import (
     autogen_class,
     class_key,
     describe,
-    is_class,
     is_current,
     is_message_class,
     is_structured,

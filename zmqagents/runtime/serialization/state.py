@@ -38,7 +38,8 @@ from autogen_core import AgentId, TopicId
 from pydantic import SecretBytes, SecretStr
 
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.serialization.names import choose, class_key, is_class, loaded_by_key, may_have_moved, subclasses
+from zmqagents.runtime.serialization.annotations import is_class
+from zmqagents.runtime.serialization.names import choose, class_key, loaded_by_key, may_have_moved, subclasses
 from zmqagents.runtime.serialization.shape import UnfitError, bounded, kind_of, python_scalar
 
 _TREE_START = re.compile(r'\{("(?:[^"\\]|\\.)*"): \{"\$types": ')

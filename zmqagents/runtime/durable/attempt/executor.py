@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from zmqagents._platform import environment
-from zmqagents._tasks import create_task
+from zmqagents._tasks import create_task, gather_all
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
@@ -40,7 +40,6 @@ from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import Interrupted
 from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, Liveness, RunnerStatus
 from zmqagents.runtime.durable.parts import JOB_PARTS
-from zmqagents.runtime.durable.retention import gather_all
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
 from zmqagents.runtime.operations.requests import NO_RESPONSE, Handler, Operations, OperationSpec
 from zmqagents.runtime.schema import key_of, split_key

@@ -19,7 +19,7 @@ from zmqagents.runtime.serialization import json_text
 
 
 class AdapterNotes:
-    """The journal operations that framework adapters call through ``jobs/steps.py``."""
+    """The journal operations that framework adapters call through ``api/current_job.py``."""
 
     def __init__(self, journal: Journal, outcomes: OutcomeCodec, control: Control) -> None:
         self._journal = journal

@@ -16,6 +16,7 @@ from zmqagents.runtime.durable.core.message import Payload, RetryPolicy, encode
 from zmqagents.runtime.durable.store.journal_records import FAILURE, StepOutput, decode_output
 from zmqagents.runtime.durable.store.storage import Codec, check_fits
 from zmqagents.runtime.serialization import json_text
+from zmqagents.runtime.serialization.annotations import reachable
 from zmqagents.runtime.serialization.content_types import JSON
 from zmqagents.runtime.serialization.exceptions import ancestry_of
 from zmqagents.runtime.serialization.failures import dump_failure, load_failure, members_of
@@ -148,14 +149,10 @@ class StoredJournal:
 
 def raised_from(error: BaseException) -> Iterator[BaseException]:
     """Yield ``error`` and, recursively, its causes and the members of exception groups."""
-    pending, seen = [error], set[int]()
-    while pending:
-        if id(current := pending.pop()) in seen:
-            continue
-        seen.add(id(current))
-        yield current
-        pending += members_of(current)
-        # Python 3.10 gives the awaiter of a cancelled task a new exception, with the task's own as its context.
-        origin = current.__context__ if isinstance(current, asyncio.CancelledError) else current.__cause__
-        if origin is not None:
-            pending.append(origin)
+    return reachable(error, _origins_of)
+
+
+def _origins_of(error: BaseException) -> list[BaseException]:
+    # Python 3.10 gives the awaiter of a cancelled task a new exception, with the task's own as its context.
+    cause = error.__context__ if isinstance(error, asyncio.CancelledError) else error.__cause__
+    return members_of(error) if cause is None else [*members_of(error), cause]

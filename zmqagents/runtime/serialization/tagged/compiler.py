@@ -30,6 +30,7 @@ from zmqagents.runtime.serialization import content_types, json_text, pydantic_m
 from zmqagents.runtime.serialization.annotations import (
     alias_value,
     dataclass_annotations,
+    is_class,
     is_special,
     is_union,
     union_members,
@@ -40,7 +41,6 @@ from zmqagents.runtime.serialization.names import (
     choose,
     class_key,
     how_to_register,
-    is_class,
     is_structured,
     latest,
     loaded_by_key,

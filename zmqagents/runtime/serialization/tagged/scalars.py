@@ -17,8 +17,8 @@ from msgspec import json
 from pydantic import ConfigDict, Field, PydanticUserError, SecretBytes, TypeAdapter, ValidationError
 from typing_extensions import is_typeddict
 
-from zmqagents.runtime.serialization.annotations import children
-from zmqagents.runtime.serialization.names import class_key, is_class
+from zmqagents.runtime.serialization.annotations import children, is_class
+from zmqagents.runtime.serialization.names import class_key
 from zmqagents.runtime.serialization.pydantic_models import declares_secret, dump_revealed
 from zmqagents.runtime.serialization.shape import (
     Dumped,
