@@ -55,7 +55,9 @@ logger = logging.getLogger("zmqagents")
 # second queue, so that small events for other agents can pass. Later events for its own agents follow it there.
 
 
-class _Waiting(Struct):
+class WaitingEvent(Struct):
+    """An event that waits for room in a window."""
+
     event: Event
     unsent: list[Event]
     """A list that the events of one message share, and that shrinks by one as each is sent."""
@@ -84,9 +86,9 @@ class EventQueues:
         unsent = [event for _, event in events]
         for node_id, event in events:
             if self._queues.must_wait(node_id, self._all):
-                self._queues.wait(node_id, self._all, _Waiting(event, unsent, []), last)
+                self._queues.wait(node_id, self._all, WaitingEvent(event, unsent, []), last)
             else:
-                self._send_or_set_aside(node_id, _Waiting(event, unsent, []), last)
+                self._send_or_set_aside(node_id, WaitingEvent(event, unsent, []), last)
         self._order.unsent[last] = [event for _, event in events]  # messages that they caused must keep waiting
         try:
             await last
@@ -97,7 +99,7 @@ class EventQueues:
         is_blocked = bool(self._blocked) and any(key in self._blocked for key in event.recipients)
         return (is_blocked or weight_of_event(event) > SMALL_BYTES) and self._queues.must_wait(node_id, self._aside)
 
-    def _send_or_set_aside(self, node_id: NodeId, waiting: _Waiting, last: Sender) -> None:
+    def _send_or_set_aside(self, node_id: NodeId, waiting: WaitingEvent, last: Sender) -> None:
         if not self._goes_aside(node_id, waiting.event):
             self._send(node_id, waiting, last)
             return
@@ -106,7 +108,7 @@ class EventQueues:
         last.add_done_callback(lambda _: self._unblock(waiting))
         self._queues.wait(node_id, self._aside, waiting, last)
 
-    def _send(self, _node_id: NodeId, waiting: _Waiting, last: Sender) -> None:
+    def _send(self, _node_id: NodeId, waiting: WaitingEvent, last: Sender) -> None:
         if waiting.blocked:
             self._unblock(waiting)
         self._deliver(waiting.event)
@@ -114,7 +116,7 @@ class EventQueues:
         if not waiting.unsent:
             last.set_result(None)
 
-    def _unblock(self, waiting: _Waiting) -> None:
+    def _unblock(self, waiting: WaitingEvent) -> None:
         while waiting.blocked:
             key = waiting.blocked.pop()
             self._blocked[key] -= 1

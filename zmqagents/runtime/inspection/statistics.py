@@ -22,6 +22,7 @@ from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.calls.client import Call
 from zmqagents.runtime.cluster.presence import MemberRecord
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
+from zmqagents.runtime.events.publisher import WaitingEvent
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.operations.flow_control import SendQueues, StartupQueue
@@ -170,5 +171,4 @@ def _type_of(message: Any) -> str:
     """Return the agent type that a queued message is for (an event's first), or "" if it is for a process."""
     if isinstance(message, Call):
         return message.recipient.type
-    event = message[0] if isinstance(message, tuple) else None
-    return "" if event is None else agent_type_of(event.recipients[0])
+    return agent_type_of(message.event.recipients[0]) if isinstance(message, WaitingEvent) else ""

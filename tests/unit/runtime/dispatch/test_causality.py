@@ -205,6 +205,17 @@ async def test_message_waits_for_a_cause_that_a_full_window_holds_back(scene, tr
     assert scene.handled[-2:] == [("b", "b"), ("b",)]
 
 
+async def test_event_that_a_full_window_holds_back_is_counted_for_its_agent_type(scene, trio):
+    script, _, b = trio
+    node_of(script)._state.peers[node_of(b).node_id].outbox._limits = EventLimits(window_events=1)
+    await publish(script, "b", "model")
+    publishing = asyncio.create_task(publish(script, "b"))
+    await eventually(lambda: node_of(script).order.unsent)
+    assert [(queue.to, queue.why, queue.count) for queue in (await script.stats()).waiting] == [("b", "room", 1)]
+    scene.model.set()
+    await within(publishing)
+
+
 async def test_wait_for_a_cause_is_bounded(scene, trio, monkeypatch):
     monkeypatch.setattr("zmqagents.protocol.causality.order.MAX_WAIT_S", 0.1)
     script, _, b = trio
