@@ -20,8 +20,8 @@ from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext
 from zmqagents.conversations.messages import to_json
 from zmqagents.conversations.replay.deps import DepsWatcher
-from zmqagents.conversations.replay.threads import ThreadedCalls
 from zmqagents.conversations.replay.values import add_services, pack, unpack
+from zmqagents.conversations.threads import ThreadedCalls
 from zmqagents.conversations.turn import digest_of
 from zmqagents.openai_agents.proxy import overriding
 from zmqagents.runtime.api.current_job import warn_of_tool_change

@@ -32,8 +32,8 @@ from zmqagents.conversations import ReasoningDelta, TextDelta, ToolCall, ToolRes
 from zmqagents.conversations.messages import TextEdit
 from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.recording import LOST_RESULT
-from zmqagents.conversations.replay.threads import ThreadedCalls
 from zmqagents.conversations.replay.values import add_services, fields_of, pack, unpack
+from zmqagents.conversations.threads import ThreadedCalls
 from zmqagents.errors import ConfigError, MessageTooLargeError
 from zmqagents.pydantic_ai import delegates, effects
 from zmqagents.pydantic_ai.approvals import ask_for
