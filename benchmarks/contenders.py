@@ -181,6 +181,8 @@ _ALL = (
         imports=_AGENTCHAT,
     ),
     Contender("agentchat", "AgentChat alone, with save_state", _CONVERSATIONS, {}, _ALONE, imports=_AGENTCHAT),
+    Contender("hosted-openai", "zmqagents, hosted", "openai_turns", {"hosted": True}, imports=("agents",)),
+    Contender("openai-agents", "Runner.run_streamed with a SQLiteSession", "openai_turns", imports=("agents",)),
     Contender("zmqagents-local", "zmqagents, in one process", "local_runtimes", {"runtime": "zmqagents"}, _ALONE),
     Contender("zmqagents-10-subscriptions", "zmqagents, 10 others", _TABLES, {"others": 10}, _ALONE),
     Contender("zmqagents-10k-subscriptions", "zmqagents, 10,000 others", _TABLES, {"others": 10_000}, _ALONE),

@@ -459,6 +459,15 @@ _ALL = (
         goals=(Goal("zmqagents-hosted", "agentchat", must=2, aim=1.3),),
     ),
     Row(
+        "openai-turn",
+        "CPU of a submitted turn with a tool in OpenAI's Agents SDK, on SQLite",
+        "µs",
+        LESS,
+        ("hosted-openai", "openai-agents"),
+        chat_measures.submitted_turn,
+        goals=(Goal("hosted-openai", "openai-agents", must=2),),
+    ),
+    Row(
         "turn-bytes",
         f"bytes that a turn writes to SQLite, the worst of 20, 200 and {chat_measures.LONG_MESSAGES:,} messages",
         "KB",
