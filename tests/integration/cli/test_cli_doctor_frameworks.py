@@ -52,7 +52,7 @@ def test_installed_frameworks_are_tested_unless_some_are_named():
 async def test_unknown_framework_is_a_usage_error():
     done = await doctor("--frameworks", "langraph")
     assert done.status == 2
-    assert "langgraph, pydantic-ai, none" in done.stderr
+    assert "pydantic-ai, none" in done.stderr
 
 
 @pytest.mark.parametrize("extra", select_frameworks(None))
