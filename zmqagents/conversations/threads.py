@@ -23,6 +23,11 @@ class ThreadedCalls:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._endings: set[asyncio.Future[None]] = set()
 
+    @property
+    def are_running(self) -> bool:
+        """Whether any call is in a thread."""
+        return bool(self._endings)
+
     @contextmanager
     def around(self, *, is_synchronous: bool) -> Iterator[None]:
         """Track a tool call of any kind. The block must include the storing of its step."""

@@ -26,7 +26,7 @@ from zmqagents.conversations.persisted_fields import PERSISTED, migrate_without_
 from zmqagents.openai_agents import copies
 from zmqagents.openai_agents.history import TurnSession, kept_items
 from zmqagents.openai_agents.parts import RootRun, parsed
-from zmqagents.openai_agents.runs import TRIPWIRES, Attempt, current_run, guardrail_name
+from zmqagents.openai_agents.runs import TRIPWIRES, TurnAttempt, current_run, guardrail_name
 
 _OWN_ARGUMENTS = ("input", "session", "conversation_id", "previous_response_id", "auto_previous_response_id")
 
@@ -95,7 +95,7 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
 
     async def run(self, turn: TurnContext) -> TurnResult:
         """Run the agent until it responds, or a guardrail refuses."""
-        options, state, attempt = dict(turn.options), self._state_before(turn), Attempt(turn)
+        options, state, attempt = dict(turn.options), self._state_before(turn), TurnAttempt(turn)
         if state.get("paused"):
             raise ValueError(
                 "this conversation holds a RunState of the example adapter: settle its open requests with that adapter"

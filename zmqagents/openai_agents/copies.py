@@ -23,7 +23,7 @@ from zmqagents.openai_agents import compat
 from zmqagents.openai_agents.models import recorded_model
 from zmqagents.openai_agents.parts import RootRun
 from zmqagents.openai_agents.proxy import is_proxy, overriding
-from zmqagents.openai_agents.runs import Attempt, Run, current_run
+from zmqagents.openai_agents.runs import SdkRun, TurnAttempt, current_run, unrecorded_hooks
 from zmqagents.openai_agents.tools import recorded_guardrails, recorded_tool
 
 # ruff: noqa: SLF001 - compat.py checks these names
@@ -47,7 +47,7 @@ def _target_of(given: Any) -> Any:
     return given._agent_ref and given._agent_ref() if isinstance(given, Handoff) else given
 
 
-def recorded_agent(attempt: Attempt, original: Agent[Any]) -> Agent[Any]:
+def recorded_agent(attempt: TurnAttempt, original: Agent[Any]) -> Agent[Any]:
     """Return the attempt's copy of an agent. Raises TypeError for a ``SandboxAgent``."""
     if isinstance(original, SandboxAgent):
         raise TypeError(NO_SANDBOX.format(original.name))
@@ -59,6 +59,7 @@ def recorded_agent(attempt: Attempt, original: Agent[Any]) -> Agent[Any]:
     # Before a call, the SDK checks ``is_enabled`` again, but only for the very objects in this list.
     agent.tools = list(map(recorded_tool, agent.tools))
     agent.handoffs = [_recorded_handoff(attempt, given) for given in agent.handoffs]
+    agent.hooks = agent.hooks and unrecorded_hooks(agent.hooks)
     agent.input_guardrails = recorded_guardrails(agent.input_guardrails)
     agent.output_guardrails = recorded_guardrails(agent.output_guardrails)
     return agent
@@ -70,7 +71,7 @@ async def _prepare_model_call(agent: Agent[Any], get_all_tools: Any, context: ob
     return list(map(recorded_tool, await get_all_tools(context)))
 
 
-def _recorded_handoff(attempt: Attempt, given: Any) -> Handoff[Any, Any]:
+def _recorded_handoff(attempt: TurnAttempt, given: Any) -> Handoff[Any, Any]:
     original = given if isinstance(given, Handoff) else handoff(given)
     recorded = copy.copy(original)
     recorded.on_invoke_handoff = partial(_hand_off, original)
@@ -94,7 +95,7 @@ async def _hand_off(original: Handoff[Any, Any], context: Any, arguments: str) -
     return recorded_agent(run.attempt, target)
 
 
-def recorded_config(attempt: Attempt, given: Any) -> RunConfig:
+def recorded_config(attempt: TurnAttempt, given: Any) -> RunConfig:
     """Return a copy of a run's ``run_config``, with recorded models and guardrails."""
     original, owns_provider = compat.normalize_config(given)
     config, provider = copy.copy(original), original.model_provider
@@ -134,7 +135,7 @@ def _nested(agent: Agent[Any], given: Any, options: dict[str, Any]) -> Iterator[
         return
     context = options.get("context")
     is_resumed = context is None and isinstance(given, RunState)
-    run = Run(outer.attempt, given._context if is_resumed else context, outer.root_call_id)
+    run = SdkRun(outer.attempt, given._context if is_resumed else context, outer.root_call_id)
     if outer.turn is current_context():  # else this task has outlived the turn
         agent = recorded_agent(run.attempt, agent)
         options["run_config"] = recorded_config(run.attempt, options.get("run_config"))

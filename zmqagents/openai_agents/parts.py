@@ -19,7 +19,7 @@ from agents import Agent, FunctionTool, ItemHelpers, ModelResponse, RunConfig, T
 from zmqagents.conversations.messages import ReasoningDelta, TextDelta, TextEdit, ToolCall, ToolResult, to_json
 from zmqagents.conversations.turn import digest_of
 from zmqagents.openai_agents.history import TurnSession
-from zmqagents.openai_agents.runs import Attempt, Run
+from zmqagents.openai_agents.runs import SdkRun, TurnAttempt
 
 Delta = TextDelta | ReasoningDelta
 
@@ -30,11 +30,11 @@ _DELTAS: dict[str, type[Delta]] = {
 }
 
 
-class RootRun(Run):
+class RootRun(SdkRun):
     """The run of the hosted agent itself."""
 
     def __init__(
-        self, attempt: Attempt, context: Any, agent: Agent[Any], config: RunConfig, session: TurnSession
+        self, attempt: TurnAttempt, context: Any, agent: Agent[Any], config: RunConfig, session: TurnSession
     ) -> None:
         super().__init__(attempt, context)
         self.session = session
@@ -112,7 +112,7 @@ class RootRun(Run):
             )
 
     async def on_tool_end(self, context: Any, _agent: object, tool: Tool, result: Any) -> None:
-        """Emit a result that has passed the tool's guardrails, unless it may be a checked output."""
+        """Emit a tool's result, or hold it if an output guardrail may still reject it as the final output."""
         if isinstance(tool, FunctionTool):
             is_error = context.tool_call_id not in self.successful_calls
             part = ToolResult(context.tool_call_id, tool.name, result, is_error, self.speaker)

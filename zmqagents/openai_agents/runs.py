@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 import agents
 from agents import Agent, FunctionTool, RunContextWrapper, RunHooks, Tool
+from agents.lifecycle import AgentHooksBase, RunHooksBase
 
 from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext
@@ -24,11 +25,12 @@ from zmqagents.conversations.replay.values import add_services, pack, unpack
 from zmqagents.conversations.threads import ThreadedCalls
 from zmqagents.conversations.turn import digest_of
 from zmqagents.openai_agents.proxy import overriding
+from zmqagents.runtime.api.agents import Stepwise
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 
 T = TypeVar("T")
 
-current_run: ContextVar[Run] = ContextVar("zmqagents_openai_agents_run")
+current_run: ContextVar[SdkRun] = ContextVar("zmqagents_openai_agents_run")
 
 TRIPWIRES = (
     agents.InputGuardrailTripwireTriggered,
@@ -45,8 +47,21 @@ def guardrail_name(tripwire: Any) -> str:
     return vars(tripwire).get("refusal") or getattr(tripwire, "guardrail_result", tripwire).guardrail.get_name()
 
 
+def unrecorded_hooks(hooks: T) -> T:
+    """Return a run's or an agent's hooks, whose changes to the context stay out of the steps that run beside them.
+
+    A replay runs the hooks again, so it would make those changes twice.
+    """
+
+    async def call(name: str, *args: Any, **kwargs: Any) -> Any:
+        return await Stepwise(getattr(hooks, name)(*args, **kwargs).__await__(), current_run.get().pause_watching)
+
+    base = RunHooksBase if isinstance(hooks, RunHooksBase) else AgentHooksBase
+    return overriding(hooks, **{name: partial(call, name) for name in dir(base) if name.startswith("on_")})
+
+
 @dataclass
-class Attempt:
+class TurnAttempt:
     """The data that all runs of one attempt at a turn share."""
 
     turn: TurnContext
@@ -57,10 +72,10 @@ class Attempt:
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
 
 
-class Run:
+class SdkRun:
     """One call of the runner. Its methods that begin with ``on_`` are hooks of the SDK."""
 
-    def __init__(self, attempt: Attempt, context: Any = None, root_call_id: str = "") -> None:
+    def __init__(self, attempt: TurnAttempt, context: Any = None, root_call_id: str = "") -> None:
         self.attempt = attempt
         self.turn = attempt.turn
         self.context = context.context if isinstance(context, RunContextWrapper) else context
@@ -75,13 +90,17 @@ class Run:
 
     def hooks_after(self, given: RunHooks[Any] | None) -> RunHooks[Any]:
         """Return hooks that call the application's, and then those of this run."""
-        hooks = RunHooks() if given is None else given
+        hooks = RunHooks() if given is None else unrecorded_hooks(given)
 
         async def call_both(name: str, *arguments: Any) -> None:
             await getattr(hooks, name)(*arguments)
             await getattr(self, name)(*arguments)
 
         return overriding(hooks, **{name: partial(call_both, name) for name in dir(self) if name.startswith("on_")})
+
+    def pause_watching(self) -> Callable[[], None] | None:
+        """Pause the watcher, unless a tool in a thread may change the context meanwhile."""
+        return None if self._threads.are_running else self.watcher.pause()
 
     async def on_llm_start(self, _context: object, agent: Agent[Any], *_prompt: object) -> None:
         """Note the speaker, and forget the tools of the previous response."""
@@ -122,7 +141,7 @@ class Run:
             self.watcher.begin()
             try:
                 # If the code calls a model directly, that is not this run's response.
-                with setting(current_run, Run(self.attempt, self.context, self.root_call_id)):
+                with setting(current_run, SdkRun(self.attempt, self.context, self.root_call_id)):
                     returned = function()
                     result: T = await returned if inspect.isawaitable(returned) else returned
             except TRIPWIRES as tripwire:  # from a nested run; a replayed exception has only its plain attributes

@@ -424,6 +424,46 @@ async def test_declined_call_does_not_run_although_the_limit_has_risen(there, sh
     assert ((await answer(chat, False)).text, shop.paid) == ("Fine", [])
 
 
+@pytest.mark.parametrize("owner", ["run", "agent"])
+@pytest.mark.parametrize("beside", ["guardrail", "tools", "threads"])
+@pytest.mark.parametrize("is_job", [False, True])
+async def test_hook_that_changes_the_context_beside_a_step_counts_once(there, shop, caplog, owner, beside, is_job):
+    class Counting(agents.RunHooks if owner == "run" else agents.AgentHooks):
+        async def count(self, ctx, *_):
+            await asyncio.sleep(0)
+            ctx.context.visits += 1
+
+        on_llm_start = on_tool_start = on_tool_end = count
+
+    async def check(ctx, *_):
+        ctx.context.items.append(0)
+        await eventually(lambda: shop.requests)
+        return GuardrailFunctionOutput(None, False)
+
+    async def look(ctx: RunContextWrapper, until: int):
+        await eventually(lambda: ctx.context.visits >= until)
+        ctx.context.items.append(until)
+
+    def look_in_thread(ctx: RunContextWrapper, until: int):
+        asyncio.run(look(ctx, until))
+
+    tool = function_tool(look_in_thread if beside == "threads" else look, name_override="look")
+    agent = shop.agent(
+        [call("look", until=4), call("look", until=3)],  # the first ends after the hook of the second
+        pay(),
+        tools=[tool, shop.tool(needs_approval=True)],
+        input_guardrails=[agents.InputGuardrail(check)] if beside == "guardrail" else [],
+        hooks=Counting() if owner == "agent" else None,
+    )
+    hooks = Counting() if owner == "run" else None
+    chat = await chat_with(there, agent, options=lambda _: {"context": Cart(), "hooks": hooks})
+    await (recorded(chat) if is_job else chat.send("Go"))
+    await answer(chat, True)
+    items = [0, 3, 4, 7] if beside == "guardrail" else [3, 4, 7]
+    assert shop.requests[-1]["instructions"] == f"Cart(items={items}, visits=9)"  # 2 model calls, 3 tools, and pay
+    assert not caplog.text
+
+
 async def test_agent_that_is_renamed_during_the_wait_repeats_nothing(there, shop, caplog):
     agent = shop.agent([pay(1), pay(2), pay(500)], tools=[shop.tool(needs_approval=is_large)])
     chat = await chat_with(there, agent, **WITH_CART)

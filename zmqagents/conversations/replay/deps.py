@@ -10,7 +10,7 @@ their original order, so the changes add up all the same, unless one that was cu
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from types import ModuleType
@@ -103,6 +103,8 @@ class DepsWatcher:
         self._changed_objects = current_changed_objects()
         self._running = 0
         self._last = _Snapshot(None, {}, None)
+        self._untaken: list[dict[str, Any]] = []
+        """The changes that running tools had made before a ``pause``."""
         self.uncertain: list[str] = []
         """The replayed changes that any tool of the current response may have made."""
         self.changed: set[tuple[str, ...]] = set()
@@ -117,12 +119,20 @@ class DepsWatcher:
                 " (in Pydantic AI, with sequential=True)"
             )
         if not self._running:
-            self._last = _Snapshot.of(self._roots, earlier=self._last)
+            self._untaken = []
+            self._skip_changes()
         self._running += 1
 
     def end(self) -> None:
         """Stop watching a tool, however it has ended."""
         self._running -= 1
+
+    def pause(self) -> Callable[[], None] | None:
+        """Ignore changes until the returned function is called. No tool may make progress in between."""
+        if not self._running:
+            return None
+        self._untaken = self.take_changes()
+        return self._skip_changes
 
     def has_own_changes(self) -> bool:
         """Return whether there are changes that no tool but the calling one could take."""
@@ -135,7 +145,8 @@ class DepsWatcher:
         self._note(changes)
         if changes and (aliases := aliases_in(self._roots, {tuple(change["path"]) for change in changes})):
             changes[-1]["aliases"] = [list(map(list, places)) for places in aliases]
-        return [{**change, "is_uncertain": self._running > 1 and "lost" not in change} for change in changes]
+        earlier, self._untaken = self._untaken, []
+        return earlier + [{**change, "is_uncertain": self._running > 1 and "lost" not in change} for change in changes]
 
     def apply(self, changes: list[dict[str, Any]]) -> None:
         """Make the changes of a replayed tool."""
@@ -152,7 +163,10 @@ class DepsWatcher:
             for place, first in change.get("aliases", ()):
                 restore_alias(self._roots, place, first)
         if changes and self._running:
-            self._last = _Snapshot.of(self._roots, earlier=self._last)
+            self._skip_changes()
+
+    def _skip_changes(self) -> None:
+        self._last = _Snapshot.of(self._roots, earlier=self._last)
 
     def _note(self, changes: list[dict[str, Any]]) -> None:
         self.changed.update(tuple(change["path"]) for change in changes if "lost" not in change)
