@@ -341,7 +341,7 @@ def _note_waiting_workflows(session: AgentSession, workflows: Mapping[str, Any] 
 
 
 def _waiting_workflows(session: AgentSession) -> Mapping[str, Any] | None:
-    """Return the checkpoints in the session, if any, unless a host of an earlier release has continued it since."""
+    """Return a session's workflow checkpoints, or None if they are missing or an older host has outdated them."""
     noted = session.state.get(_WAITING_KEY)
     is_current = noted is not None and noted["length"] == _history_length(session)
     return decode_state(noted["state"].encode()) if noted is not None and is_current else None

@@ -44,7 +44,7 @@ class Versions:
         self.is_older = not self.is_newer and any(installed < tested for installed, tested in releases)
         self.installed = " with ".join(f"{name} {version}" for name, version in found.items()) or distribution
         self.tested = " ".join(f"{name}=={version}" for name, version in pins.items())
-        """As arguments for pip; empty if no version is pinned."""
+        """The tested versions, as arguments for pip; empty if no version is pinned."""
 
 
 def installed_version(distribution: str) -> str | None:
@@ -56,12 +56,12 @@ def installed_version(distribution: str) -> str | None:
 
 
 def _release(version: str) -> list[int]:
-    """The major, minor and patch numbers. A pre-release counts as its release."""
+    """Return the major, minor and patch numbers. A pre-release counts as its release."""
     return [int(number) for number in re.findall(r"\d+", version)[:3]]
 
 
 def version_advice(distribution: str) -> str:
-    """What to do if the installed version of a distribution doesn't work."""
+    """Return what to do if the installed version of a distribution doesn't work."""
     versions = Versions(distribution)
     if not versions.tested:
         return f"upgrade zmqagents and {distribution}"

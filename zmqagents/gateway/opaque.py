@@ -27,7 +27,7 @@ class OpaquePayloads(PayloadRegistry):
         self._content_types = content_types
 
     def readable(self) -> dict[str, tuple[str, ...]]:
-        """Return the final reader's content types, for messages of any type."""
+        """Return the content types that the gRPC worker reads, which are the same for all message types."""
         return {"*": self._content_types} if self._content_types else {}
 
     def name_of_message(self, message: Any) -> str:

@@ -53,7 +53,7 @@ class Shop:
         self._outages = script.counts["outages"]
 
     def plan(self) -> str:
-        """The first model call. Returns the name of the tool to call."""
+        """Make the first model call, and return the name of the tool to call."""
         self.counts["plans"] += 1
         return "pay"
 
@@ -63,7 +63,7 @@ class Shop:
         return "paid"
 
     def reply(self) -> str:
-        """The last model call. Raises ConnectionError for each outage in the script."""
+        """Make the last model call. Raises ConnectionError for each outage in the script."""
         if self.counts["outages"] < self._outages:
             self.counts["outages"] += 1
             raise ConnectionError("a scripted outage")
@@ -78,7 +78,8 @@ def main(package: str) -> None:
 
 
 def _refuse_network(event: str, _arguments: object) -> None:
-    """A release may check for updates or send telemetry by default. Windows needs ``connect`` for its socket pairs."""
+    """Refuse network access, since a release may check for updates or send telemetry by default."""
+    # Windows needs ``connect`` for its socket pairs.
     is_connecting = event == "socket.connect" and sys.platform != "win32"
     if is_connecting or event in ("socket.getaddrinfo", "socket.gethostbyname", "socket.sendto"):
         raise PermissionError("zmqagents doctor allows no network access")
