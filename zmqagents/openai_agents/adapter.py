@@ -42,6 +42,7 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
     - With a warning: changes in the context that aren't data, and a result that is too large to store.
     - With a warning: the class of a result that can't be rebuilt. The model gets the same text, and a guardrail's
       ``output_info`` becomes None.
+    - Changes to the context's private attributes, and those of a ``step`` inside a tool that was cut off.
     - The changes of a tool or callback that has timed out, or whose exception has left it.
     - The share of a finished agent tool in the SDK's ``context.usage``. The turn's ``usage`` has it.
 
@@ -52,6 +53,9 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
 
     **Stopping.** If a stopped turn has to be replayed, that ends at the first local tool or hand-built ``Handoff``. The
     model then learns which function tools had finished later, but not their results.
+
+    As in ``Runner.run_streamed``, a Chat Completions stream that ends in good order counts as complete, even without a
+    ``finish_reason``. ``host(stream=False)`` avoids streams.
 
     A turn fails at a model's checkpoint, as in persistent reasoning, and with an ``OpenAIHostedMultiAgentModel``.
     """
@@ -191,6 +195,7 @@ async def _ask(run: RootRun, state: agents.RunState[Any], call: agents.ToolAppro
     # A shell's commands and a patch are not among the ``arguments``.
     arguments = to_json(call.raw_item) if call.arguments is None else parsed(call.arguments)
     request = InputRequest("", "approval", "", call.name, arguments, turn.approvers.get(call.name or ""))
+    run.attempt.note_asked(call.name, call.call_id, arguments)
     is_approved, decision = await turn.ask(request)
     if is_approved:
         run.attempt.cleared_calls.add((call.name, call.call_id))

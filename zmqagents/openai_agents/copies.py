@@ -24,7 +24,7 @@ from zmqagents.openai_agents.models import recorded_model
 from zmqagents.openai_agents.parts import RootRun
 from zmqagents.openai_agents.proxy import is_proxy, overriding
 from zmqagents.openai_agents.runs import SdkRun, TurnAttempt, current_run, unrecorded_hooks
-from zmqagents.openai_agents.tools import recorded_guardrails, recorded_tool
+from zmqagents.openai_agents.tools import recorded_guardrails, recorded_switch, recorded_tool
 
 # ruff: noqa: SLF001 - compat.py checks these names
 
@@ -55,9 +55,9 @@ def recorded_agent(attempt: TurnAttempt, original: Agent[Any]) -> Agent[Any]:
         return attempt.copies[id(original)][1]
     agent = copy.copy(original)
     attempt.copies[id(original)] = attempt.copies[id(agent)] = original, agent
-    vars(agent)["get_all_tools"] = partial(_prepare_model_call, agent, agent.get_all_tools)
+    vars(agent)["get_all_tools"] = partial(_prepare_model_call, attempt, agent, agent.get_all_tools)
     # Before a call, the SDK checks ``is_enabled`` again, but only for the very objects in this list.
-    agent.tools = list(map(recorded_tool, agent.tools))
+    agent.tools = [recorded_tool(attempt, tool) for tool in agent.tools]
     agent.handoffs = [_recorded_handoff(attempt, given) for given in agent.handoffs]
     agent.hooks = agent.hooks and unrecorded_hooks(agent.hooks)
     agent.input_guardrails = recorded_guardrails(agent.input_guardrails)
@@ -65,16 +65,19 @@ def recorded_agent(attempt: TurnAttempt, original: Agent[Any]) -> Agent[Any]:
     return agent
 
 
-async def _prepare_model_call(agent: Agent[Any], get_all_tools: Any, context: object) -> list[Tool]:
+async def _prepare_model_call(
+    attempt: TurnAttempt, agent: Agent[Any], get_all_tools: Any, context: object
+) -> list[Tool]:
     """Return the agent's tools, including those of MCP servers. A hook may have changed them, or the model."""
     agent.model = recorded_model(agent.model)
-    return list(map(recorded_tool, await get_all_tools(context)))
+    return [recorded_tool(attempt, tool) for tool in await get_all_tools(context)]
 
 
 def _recorded_handoff(attempt: TurnAttempt, given: Any) -> Handoff[Any, Any]:
     original = given if isinstance(given, Handoff) else handoff(given)
     recorded = copy.copy(original)
     recorded.on_invoke_handoff = partial(_hand_off, original)
+    recorded.is_enabled = recorded_switch(original.tool_name, original.is_enabled)
     if (target := _target_of(original)) is not None:  # a run that continues after an approval follows these
         recorded._agent_ref = weakref.ref(recorded_agent(attempt, target))
     return recorded

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import Any
 
 from zmqagents.conversations.objects import copied
-from zmqagents.conversations.replay.recording import LOST_RESULT
+from zmqagents.conversations.replay.recording import LOST_RESULT, NO_RESULT
 from zmqagents.conversations.turn import digest_of
 
 
@@ -17,10 +18,16 @@ class TurnSession:
     def __init__(self, session_id: str, items: list[Any]) -> None:
         self.session_id = session_id
         self.items = list(items)
+        self._was_read = False
 
     async def get_items(self, limit: int | None = None) -> list[Any]:
         """Return the latest items; by default all."""
         start = 0 if limit is None or limit < 0 else max(len(self.items) - limit, 0)
+        # The first read is for the prompt, in which the API refuses a call without its reasoning. That turn would be
+        # rolled back, so the next one would get the same items. Later reads compare an exact number of items.
+        if start and not self._was_read:
+            start = _with_reasoning(self.items, start)
+        self._was_read = True
         return list(map(copied, self.items[start:]))
 
     async def add_items(self, items: list[Any]) -> None:
@@ -36,6 +43,16 @@ class TurnSession:
         self.items.clear()
 
 
+def _is_of_model(item: Any) -> bool:
+    return item.get("role", "assistant") == "assistant" and not item.get("type", "").endswith("_output")
+
+
+def _with_reasoning(items: list[Any], start: int) -> int:
+    """Return the index of the reasoning that the item at ``start`` follows in its response, or else ``start``."""
+    response = takewhile(_is_of_model, reversed(items[: start + 1])) if start < len(items) else ()
+    return next((start - back for back, item in enumerate(response) if item.get("type") == "reasoning"), start)
+
+
 def kept_items(items: list[Any], log: list[Any], turn_id: str) -> list[Any]:
     """Return a stopped turn's items in a form that a message can follow.
 
@@ -44,15 +61,20 @@ def kept_items(items: list[Any], log: list[Any], turn_id: str) -> list[Any]:
     """
     answered = {item.get("call_id") for item in items if item.get("type", "").endswith("_output")}
     answered |= {item.get("approval_request_id") for item in items}
-    kept: list[Any] = []
+    # The API wants a finished call's reasoning, and the item after that, so an unfinished call in between stays too.
+    finished = [index for index, item in enumerate(items) if item.get("call_id") in answered - {None}]
+    needed = [item for index in finished for item in items[_with_reasoning(items, index) : index]]
+    stopped = sorted({item["call_id"] for item in needed if item.get("type") == "function_call"} - answered)
+    kept: list[Any] = [{"type": "function_call_output", "call_id": call_id, "output": NO_RESULT} for call_id in stopped]
     is_kept = False
     for item in reversed(items):
         call_id = item.get("id" if item.get("type") == "mcp_approval_request" else "call_id")
         if item.get("type") != "reasoning":  # which shares the fate of the next item
-            is_kept = call_id is None or call_id in answered
+            is_kept = call_id is None or call_id in answered or call_id in stopped
         if is_kept:
             kept.insert(0, item)
-    lost = {f"call_{digest_of([turn_id, entry])}": entry for entry in log if entry["within"] not in answered}
+    unanswered = (entry for entry in log if "within" in entry and entry["within"] not in answered)
+    lost = {f"call_{digest_of([turn_id, entry])}": entry for entry in unanswered}
     for call_id, entry in lost.items():
         kept += [
             {"type": "function_call", "call_id": call_id, "name": entry["name"], "arguments": entry["arguments"]},

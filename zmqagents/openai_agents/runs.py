@@ -71,6 +71,15 @@ class TurnAttempt:
     """The tool's name and the id of each call that an answer has approved, or that ``needs_approval`` has exempted."""
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
 
+    def asked_calls(self, tool: str | None) -> list[Any]:
+        """Return the id and the arguments of each call of the tool that has asked, also in the paused turn."""
+        return [entry["asked"] for entry in self.turn.notes.log if "asked" in entry and entry["name"] == tool]
+
+    def note_asked(self, tool: str | None, call_id: str | None, arguments: Any) -> None:
+        """Log that a call asks for approval."""
+        if [call_id, arguments] not in self.asked_calls(tool):
+            self.turn.log({"name": tool, "asked": [call_id, arguments]})
+
 
 class SdkRun:
     """One call of the runner. Its methods that begin with ``on_`` are hooks of the SDK."""
@@ -85,7 +94,7 @@ class SdkRun:
         """The name of the agent whose model was called last."""
         self.successful_calls: set[str] = set()
         """The ids of the speaker's tool calls that have neither raised nor timed out."""
-        self.watcher = DepsWatcher({"context": self.context})
+        self.watcher = DepsWatcher({"context": self.context}, own_fields=self.turn.persisted_fields.names)
         self._threads = ThreadedCalls()
 
     def hooks_after(self, given: RunHooks[Any] | None) -> RunHooks[Any]:

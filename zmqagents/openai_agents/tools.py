@@ -13,7 +13,7 @@ from agents.tool_context import ToolContext
 from zmqagents.conversations.messages import to_json
 from zmqagents.openai_agents import compat
 from zmqagents.openai_agents.parts import RootRun
-from zmqagents.openai_agents.runs import current_run
+from zmqagents.openai_agents.runs import TurnAttempt, current_run
 from zmqagents.runtime.api.serialization import is_json
 
 # ruff: noqa: SLF001 - compat.py checks these names
@@ -94,7 +94,7 @@ def _flag_error(report: Any, tool: object, error: Exception, arguments: str, con
     report(tool, error, arguments, context)
 
 
-def recorded_tool(original: agents.Tool) -> agents.Tool:
+def recorded_tool(attempt: TurnAttempt, original: agents.Tool) -> agents.Tool:
     """Return a recorded copy of a function tool, or any other tool as it is."""
     if not isinstance(original, agents.FunctionTool) or isinstance(original.on_invoke_tool, RecordedInvoker):
         return original
@@ -102,19 +102,34 @@ def recorded_tool(original: agents.Tool) -> agents.Tool:
     tool.on_invoke_tool = RecordedInvoker(original, tool)
     tool.tool_input_guardrails = recorded_guardrails(tool.tool_input_guardrails)
     tool.tool_output_guardrails = recorded_guardrails(tool.tool_output_guardrails)
-    if callable(tool.needs_approval):
+    tool.is_enabled = recorded_switch(tool.name, tool.is_enabled)
+    if callable(tool.needs_approval) or (not tool.needs_approval and attempt.asked_calls(tool.name)):
         tool.needs_approval = partial(_needs_approval, original)
     return tool
 
 
 async def _needs_approval(tool: Any, context: object, arguments: object, call_id: str) -> bool:
-    """Decide only once. If a limit rose during the wait, the replay would otherwise skip a declined request."""
-    run = current_run.get()
-    check = partial(tool.needs_approval, context, arguments, call_id)
+    """Decide only once. If the rule changed during the wait, the replay would otherwise run a declined call."""
+    run, rule = current_run.get(), tool.needs_approval
+
+    def check() -> Any:
+        # A constant rule stores no verdict, and a deploy may have replaced one.
+        has_asked = [call_id, to_json(arguments)] in run.attempt.asked_calls(tool.name)
+        return has_asked or (rule and rule(context, arguments, call_id))
+
     is_needed = bool(await run.decide(f"needs_approval {tool.name}", [call_id, arguments], check, bool))
     if not is_needed:
         run.attempt.cleared_calls.add((tool.name, call_id))
     return is_needed
+
+
+def recorded_switch(name: str, is_enabled: Any) -> Any:
+    """Make the verdicts of an ``is_enabled`` function steps, since a replay needs the tools that the model chose."""
+
+    async def check(*arguments: Any) -> Any:
+        return await current_run.get().step(f"is_enabled {name}", partial(is_enabled, *arguments), bool, is_tool=False)
+
+    return check if callable(is_enabled) else is_enabled
 
 
 def recorded_guardrails(originals: list[Any] | None) -> list[Any]:

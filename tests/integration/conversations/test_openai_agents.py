@@ -40,7 +40,7 @@ from zmqagents.conversations import (
     current_turn,
     host,
 )
-from zmqagents.conversations.replay.recording import LOST_RESULT
+from zmqagents.conversations.replay.recording import LOST_RESULT, NO_RESULT
 from zmqagents.testing import crash_test, effect
 
 pytestmark = pytest.mark.integration
@@ -462,6 +462,55 @@ async def test_hook_that_changes_the_context_beside_a_step_counts_once(there, sh
     items = [0, 3, 4, 7] if beside == "guardrail" else [3, 4, 7]
     assert shop.requests[-1]["instructions"] == f"Cart(items={items}, visits=9)"  # 2 model calls, 3 tools, and pay
     assert not caplog.text
+
+
+@pytest.mark.parametrize("rule", [False, is_large])
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(("verdict", "paid"), [(False, [8]), (True, [7, 8])])
+async def test_answer_holds_although_a_deploy_has_relaxed_the_rule(there, shop, rule, is_nested, verdict, paid):
+    tool = shop.tool(needs_approval=True)
+    agent = shop.agent(pay(7), pay(8), tools=[tool])
+    if is_nested:
+        agent = shop.agent(call("clerk", input="?"), name="manager", tools=[agent.as_tool("clerk", "")])
+    await recorded(chat := await chat_with(there, agent))
+    tool.needs_approval = rule
+    assert ((await answer(chat, verdict)).text, shop.paid) == ("Fine", paid)
+
+
+async def test_replay_has_the_tool_and_the_handoff_that_have_been_disabled_since(there, shop):
+    def is_open(*_):
+        return not shop.paid
+
+    tools = [shop.tool(is_enabled=is_open), shop.tool(name_override="tip", needs_approval=True)]
+    billing = shop.agent(pay(), call("tip", amount=1), name="billing", tools=tools)
+    triage = shop.agent(call("transfer_to_billing"), handoffs=[agents.handoff(billing, is_enabled=is_open)])
+    await recorded(chat := await chat_with(there, triage))
+    assert ((await answer(chat, True)).text, shop.paid) == ("Fine", [7, 1])
+    assert [tool["name"] for tool in shop.requests[-1]["tools"]] == ["tip"]
+
+
+async def test_changes_are_restored_although_the_new_context_has_other_defaults(there, shop, caplog):
+    carts = iter([Cart([1], visits=10), Cart([2], visits=20)])
+    agent = shop.agent(pay(), pay(500), tools=[shop.tool(needs_approval=is_large)])
+    chat = await chat_with(there, agent, options=lambda _: {"context": next(carts)}, persisted_fields=["items"])
+    await recorded(chat)
+    await answer(chat, True)
+    assert (shop.requests[-1]["instructions"], caplog.text) == ("Cart(items=[1, 7, 500], visits=12)", "")
+
+
+@pytest.mark.parametrize(("limit", "first"), [(0, []), (1, ["Fine"]), (4, ["reasoning"]), (5, ["reasoning"])])
+async def test_limit_does_not_separate_calls_from_their_reasoning(there, shop, limit, first):
+    config = RunConfig(session_settings=agents.SessionSettings(limit=limit))
+    agent = shop.agent([reasoning("Hm"), pay(1), pay(2)])
+    await recorded(chat := await chat_with(there, agent, options=lambda _: {"run_config": config}))
+    assert (await shop.memory_of(chat))[:1] == first
+
+
+async def test_keep_does_not_separate_a_finished_call_from_its_reasoning(there, shop):
+    agent = shop.agent([reasoning("Hm"), pay(500), pay(), pay(600)], tools=[shop.tool(needs_approval=is_large)])
+    await recorded(chat := await chat_with(there, agent))
+    await within(chat.dismiss(keep=True))
+    assert (await shop.memory_of(chat))[1:] == ["reasoning", "pay", "pay", "paid 7", NO_RESULT]
 
 
 async def test_agent_that_is_renamed_during_the_wait_repeats_nothing(there, shop, caplog):

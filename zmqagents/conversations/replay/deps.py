@@ -10,7 +10,7 @@ their original order, so the changes add up all the same, unless one that was cu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from types import ModuleType
@@ -96,10 +96,16 @@ class _Difference(NamedTuple):
 
 
 class DepsWatcher:
-    """Watches the objects in ``roots``, which have the names under which a tool finds them."""
+    """Watches the objects in ``roots``, which have the names under which a tool finds them.
 
-    def __init__(self, roots: dict[str, Any]) -> None:
+    A replay skips a change, with a warning, if it finds another value than the tool did: others may share that object.
+    If the roots belong to this turn, pass ``own_fields``. An assignment to a root's field is then always made again,
+    and so is any change within the listed fields.
+    """
+
+    def __init__(self, roots: dict[str, Any], *, own_fields: Collection[str] | None = None) -> None:
         self._roots = roots
+        self._own_fields = own_fields
         self._changed_objects = current_changed_objects()
         self._running = 0
         self._last = _Snapshot(None, {}, None)
@@ -155,7 +161,7 @@ class DepsWatcher:
             if change["is_uncertain"]:
                 self.uncertain.append(".".join(change["path"]))
             try:
-                _apply(self._roots, change, self._changed_objects)
+                _apply(self._roots, change, self._changed_objects, overwrites=self._owns(change))
             except (LookupError, ValueError) as error:
                 warn_of_tool_change(
                     f"a replayed tool's change of {'.'.join(change['path'])} is not made again: {error}"
@@ -164,6 +170,12 @@ class DepsWatcher:
                 restore_alias(self._roots, place, first)
         if changes and self._running:
             self._skip_changes()
+
+    def _owns(self, change: dict[str, Any]) -> bool:
+        within_root = change["path"][1:]
+        if self._own_fields is None or not within_root:
+            return False
+        return within_root[0] in self._own_fields or (len(within_root) == 1 and not change["is_in_place"])
 
     def _skip_changes(self) -> None:
         self._last = _Snapshot.of(self._roots, earlier=self._last)
@@ -229,7 +241,7 @@ def _record_of(difference: _Difference, changed_objects: ChangedObjects) -> dict
     return change
 
 
-def _apply(roots: dict[str, Any], change: dict[str, Any], changed_objects: ChangedObjects) -> None:
+def _apply(roots: dict[str, Any], change: dict[str, Any], changed_objects: ChangedObjects, *, overwrites: bool) -> None:
     """Apply a recorded change to ``roots``. Raises LookupError or ValueError if it can't."""
     *outer, name = change["path"]
     owner: Any = roots
@@ -243,7 +255,8 @@ def _apply(roots: dict[str, Any], change: dict[str, Any], changed_objects: Chang
     digests = _digests_of(current, len(change["path"]))
     if change["after"] in digests:
         return
-    if change["before"] not in digests or owner is _ABSENT:
+    has_place = owner is not None and (isinstance(current, MUTABLE_CONTAINERS) or not change["is_in_place"])
+    if owner is _ABSENT or not (change["before"] in digests or (overwrites and has_place)):
         raise LookupError("its value is not the one that the tool had found")
     if change["is_in_place"]:
         refill(current, unpack_items(change["value"]))

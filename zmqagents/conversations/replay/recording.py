@@ -33,6 +33,7 @@ from zmqagents.runtime.api.replay import step_prefix
 
 T = TypeVar("T")
 
+NO_RESULT = "The user stopped the turn before this call returned a result."
 LOST_RESULT = "The tool has finished, but its result is no longer available."
 
 
