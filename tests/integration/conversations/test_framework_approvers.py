@@ -166,6 +166,23 @@ async def test_host_looks_into_the_subagents_of_a_deep_agent(there):
     await host(there, create({"interrupt_on": {"refund": True}}), name="careful", approvers=APPROVERS)
 
 
+async def test_approvers_name_a_tool_of_nested_toolsets_as_the_model_sees_it(there):
+    from pydantic_ai.toolsets import CombinedToolset, FunctionToolset
+
+    refunds = FunctionToolset([script.refund]).approval_required().renamed({"repay": "refund"})
+    toolset = CombinedToolset([refunds, FunctionToolset([script.work])]).prefixed("shop")
+    agents = scripted("pydantic_ai")
+    agent = agents.Agent(agents.FunctionModel(stream_function=agents.stream), toolsets=[toolset])
+    for tool, problem in ("refund", "has such a function tool"), ("shop_work", "never asks for approval"):
+        with pytest.raises(ConfigError, match=problem):
+            await host(there, agent, name="shop", approvers={tool: "managers"})
+
+    await host(there, agent, name="shop", approvers={"shop_repay": "managers"})
+    chat = Conversation(there, "shop", "c")
+    await within(chat.send(plan("one", [call("shop_repay", order=7)]), user=ANN))
+    assert await approved(there, chat) == "Heard one <refunded 7>"
+
+
 async def test_handler_of_deferred_calls_never_approves_for_the_approvers(there):
     from pydantic_ai.capabilities import HandleDeferredToolCalls
 

@@ -1,6 +1,8 @@
 """The agents and workflows of Agent Framework are persisted, replayed and closed."""
 
+import asyncio
 from dataclasses import dataclass
+from threading import Lock
 
 import pytest
 
@@ -29,12 +31,13 @@ from agent_framework.orchestrations import (
     MagenticBuilder,
     SequentialBuilder,
 )
+from autogen_core import DefaultInterventionHandler
 
 from tests.integration.clusters import eventually, within
 from tests.integration.conversations.test_framework_turns import CALL, Model, agent, refund, workflow
 from zmqagents import Retry, agent_framework
 from zmqagents.agent_framework import RemoteAgent
-from zmqagents.conversations import Conversation, ToolCall, ToolResult, host
+from zmqagents.conversations import Conversation, TextDelta, ToolCall, ToolResult, host
 
 pytestmark = pytest.mark.integration
 
@@ -193,6 +196,56 @@ async def test_turn_that_was_submitted_before_any_host_ran_is_taken(cluster, the
 
     assert [(await within(one.result())).text for one in (ann.turn("m1"), turn)] == ["A", "A"]
     assert [entry.text for entry in await ann.history()] == ["one", "A"]
+
+
+async def test_turns_that_were_sent_before_any_host_ran_are_answered(cluster):
+    recipients = []
+
+    class Watcher(DefaultInterventionHandler):
+        async def on_send(self, message, *, message_context, recipient):
+            recipients.append(recipient.type)
+            return message
+
+    caller = await cluster.host(intervention_handlers=[Watcher()])
+
+    async def streamed():
+        parts = Conversation(caller, "desk", "bob").stream("one")
+        return "".join([part.text async for part in parts if isinstance(part, TextDelta)])
+
+    ann = Conversation(caller, "desk", "ann")
+    turns = asyncio.gather(ann.send("one"), streamed())
+    await eventually(lambda: recipients == ["desk", "desk"])
+    await host(await cluster.host(), agent(Model("A")))
+
+    response, text = await within(turns)
+    assert (response.text, text) == ("A", "A")
+    assert [entry.text for entry in await ann.history()] == ["one", "A"]
+
+
+@pytest.mark.parametrize(
+    ("name", "unstorable", "warning"),
+    [("copyable", object(), "is lost when its host stops"), ("locked", Lock(), "can't be saved or rolled back")],
+    ids=["copyable", "locked"],
+)
+async def test_workflow_with_an_unstorable_state_continues_and_warns_once(there, caplog, name, unstorable, warning):
+    class Tally(Executor):
+        turns = 0
+
+        @handler
+        async def count(self, messages: list[Message], ctx: WorkflowContext[str, str]) -> None:
+            self.turns += 1
+            await ctx.yield_output(str(self.turns))
+
+        async def on_checkpoint_save(self):
+            return {"turns": self.turns, "client": unstorable}
+
+        async def on_checkpoint_restore(self, state):
+            self.turns = state["turns"]
+
+    await host(there, lambda: WorkflowBuilder(start_executor=Tally("tally")).build().as_agent(name=name))
+    chat = Conversation(there, name, "ann")
+    assert [(await within(chat.send(text))).text for text in ("one", "two")] == ["1", "2"]
+    assert caplog.text.count(f"the state of workflow {name!r} {warning}") == 1
 
 
 @pytest.mark.filterwarnings("ignore:.*experimental")

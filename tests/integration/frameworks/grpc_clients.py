@@ -45,10 +45,10 @@ class Client:
         with contextlib.suppress(grpc.aio.AioRpcError):  # a refusal may come before this returns, or after
             await within(self._stream.wait_for_connection())
 
-    async def ask(self, method: str, request: Message) -> None:
-        """Call another method of the service."""
+    async def ask(self, method: str, request: Message) -> bytes:
+        """Call another method of the service, and return its encoded response."""
         call = self._channel.unary_unary(f"{_PATH}{method}", request_serializer=type(request).SerializeToString)
-        await within(call(request, metadata=self._metadata))
+        return bytes(await within(call(request, metadata=self._metadata)))
 
     async def write(self, raw: bytes) -> None:
         """Send a message."""

@@ -115,6 +115,19 @@ async def test_dotnet_worker_is_sent_nothing_that_would_end_its_connection(
         assert await dotnet.call("shout", "hi") == "HI"
 
 
+async def test_worker_lists_only_its_own_subscriptions(gateway: GatewayOfTest) -> None:
+    exact = pb2.TypeSubscription(topic_type="news", agent_type="reader")
+    by_prefix = pb2.TypePrefixSubscription(topic_type_prefix="sport.", agent_type="fan")
+    own = [pb2.Subscription(id="1", typeSubscription=exact), pb2.Subscription(id="2", typePrefixSubscription=by_prefix)]
+    await gateway.start()
+    async with opened(DotnetClient(gateway.address)) as worker, opened(DotnetClient(gateway.address)) as other:
+        await other.register("other", "weather")
+        for subscription in own:
+            await worker.ask("AddSubscription", pb2.AddSubscriptionRequest(subscription=subscription))
+        response = await worker.ask("GetSubscriptions", pb2.GetSubscriptionsRequest())
+    assert list(pb2.GetSubscriptionsResponse.FromString(response).subscriptions) == own
+
+
 # -- who comes back ----------------------------------------------------------------------------------------------------
 
 

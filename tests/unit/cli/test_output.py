@@ -11,7 +11,7 @@ import typer
 from rich.text import Text
 
 from zmqagents.cli import session
-from zmqagents.cli.output import print_json, print_table
+from zmqagents.cli.output import print_json, print_table, progress
 from zmqagents.cli.session import CommandError, HintedError
 from zmqagents.errors import ConfigError, RemoteCallError
 
@@ -84,3 +84,15 @@ def test_command_failure_is_reported_and_sets_the_exit_status(
     printed = capsys.readouterr()
     assert printed.err.startswith(said)
     assert printed.out == ""
+
+
+def test_progress_on_a_terminal_stays_out_of_the_standard_output(capsys, monkeypatch):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    monkeypatch.setenv("TERM", "xterm")
+    with progress("exported") as advance:
+        sys.stdout.write("a record\n")
+        advance(1_000)
+        advance(200)
+    printed = capsys.readouterr()
+    assert printed.out == "a record\n"
+    assert "exported 1,200" in printed.err

@@ -1,10 +1,10 @@
-"""What ``top`` draws in a terminal of 80 columns."""
+"""What ``top`` draws in a terminal of 80 columns, and prints without one."""
 
 import pytest
 from rich.console import Console
 
 from zmqagents.admin.monitor import ClusterSummary, ProcessSummary, QueueSummary, TrafficSummary
-from zmqagents.cli.top import _render
+from zmqagents.cli.top import _print, _render
 
 LONG = "chat-backend-worker-deployment-7d9f8b6c5d"
 
@@ -38,3 +38,19 @@ def test_blocked_work_is_named_below_the_title():
 def test_queue_has_its_depth_waiting_times_and_jobs():
     queue = QueueSummary("support", 192, 8, 8, 31.0, 12.0, 29.0, 3, 40, 75.0)
     assert "support 8/8 192 31 s 12 s 29 s 3 40 75 s" in screen(ClusterSummary([], [], [], [queue]))
+
+
+def test_tables_are_printed_apart_from_the_notes_without_a_terminal(capsys):
+    process = ProcessSummary(LONG, "", "up", TrafficSummary())
+    queue = QueueSummary("support", 0, 0, 0, 0.0, 0.0, 0.0, 0, 0, 0.0, blocked=12)
+    _print(ClusterSummary([process], [], [], [queue]), "shop", as_json=False)
+    tables, notes = capsys.readouterr()
+    assert [LONG, "up"] in [line.split()[:2] for line in tables.splitlines()]
+    assert "support has 12 blocked messages" in notes
+
+
+def test_empty_cluster_is_explained_without_a_terminal(capsys):
+    _print(ClusterSummary([], [], []), "shop", as_json=False)
+    tables, notes = capsys.readouterr()
+    assert not tables
+    assert "no processes found in cluster 'shop'" in notes

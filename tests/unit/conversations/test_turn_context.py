@@ -2,6 +2,9 @@
 
 import pydoc
 import re
+from itertools import count
+
+import pytest
 
 from zmqagents.conversations import TurnContext, TurnInput
 from zmqagents.conversations.context import HOST_MEMBERS
@@ -17,3 +20,25 @@ def test_help_omits_the_members_for_the_host():
 async def test_members_for_the_host_keep_their_names():
     turn = TurnContext(Turn("support", "c", "1"), TurnInput("Hello"), None, TurnToken())
     assert [name for name in HOST_MEMBERS if not hasattr(turn, name)] == []
+
+
+@pytest.mark.parametrize(("is_declined", "expected"), [(False, [1, 1]), (True, [1, 2])])
+async def test_store_step_of_release_0_3_0_replays_a_step_unless_it_was_declined(is_declined, expected):
+    stored, receipts = {}, count(1)
+
+    async def store_step(name, function):
+        if name not in stored:
+            stored[name] = await function()
+        return stored[name]
+
+    async def attempt():
+        turn = TurnContext(Turn("support", "c", "1"), TurnInput("Pay"), None, TurnToken(), store_step=store_step)
+
+        async def pay():
+            if is_declined:
+                turn.decline(None)
+            return next(receipts)
+
+        return await turn.step("pay", pay)
+
+    assert [await attempt(), await attempt()] == expected

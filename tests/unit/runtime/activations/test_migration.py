@@ -56,3 +56,19 @@ async def test_no_more_states_are_saved_while_many_are_in_transit(
     await within(stopping)
     assert sorted(Saving.saved) == ["a", "b", "c", "d", "e"]
     assert not running.handoff.packers
+
+
+async def test_agent_whose_state_is_too_large_migrates_without_it_and_logs_the_loss(wired, caplog):
+    limit_bytes = 1 << 20
+
+    class Hoarder(Counter):
+        async def save_state(self):
+            return {**await super().save_state(), "hoard": "x" * limit_bytes}
+
+    host = await wired.host(Hoarder, max_message_bytes=limit_bytes)
+    await within(host.send_message(Number(5), agent("hoarder")))
+    heir = await wired.host(Hoarder)
+    await within(host.wait_for_agents("hoarder", 2))
+    await within(host.stop())
+    assert "the state of hoarder/default is lost on its way to another process: it has 1,048," in caplog.text
+    assert await within(heir.send_message(Number(1), agent("hoarder"))) == Number(1)

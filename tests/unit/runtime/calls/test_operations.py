@@ -1,10 +1,11 @@
 """What a caller gets that can do without an operation's result."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
-from tests.integration.clusters import eventually, joined_peers, node_of
+from tests.integration.clusters import eventually, joined_peers, node_of, within
 from tests.internals import lifecycle_of
 from tests.timeouts import NEVER_S
 from zmqagents.errors import CallTimeoutError, PeerLost, StoreError
@@ -54,3 +55,27 @@ async def test_try_ask_returns_the_result(try_ask):
 )
 async def test_try_ask_returns_why_there_is_no_result(try_ask, behaviour, error):
     assert isinstance((await try_ask(behaviour)).error, error)
+
+
+async def test_cancelled_wait_ends_at_the_peer_and_leaves_the_others_of_its_poll(wired):
+    server, caller = await wired.pair()
+    waiting, gate = set(), asyncio.Event()
+
+    async def count(word):
+        waiting.add(word)
+        try:
+            await gate.wait()
+        finally:
+            waiting.remove(word)
+        return len(word)
+
+    lifecycle_of(server).running.operations.serve([COUNT.served_by(count)])
+    ask = partial(lifecycle_of(caller).running._long_polls.ask, node_of(server).node_id, COUNT)
+    first, unsent, sent, last = (asyncio.create_task(ask(word)) for word in ("first", "unsent", "sent", "last"))
+    await asyncio.sleep(0)
+    unsent.cancel()
+    await eventually(lambda: waiting == {"first", "sent", "last"})
+    sent.cancel()
+    await eventually(lambda: waiting == {"first", "last"})
+    gate.set()
+    assert await within(asyncio.gather(first, last)) == [5, 4]

@@ -14,8 +14,9 @@ from tests.internals import lifecycle_of, registry_of
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.books import BOOK, DESK, NOTES, Book, Desk, Mailer, Note, SerialBook
 from tests.unit.runtime.durable.workers import gates, started
-from zmqagents import SerializationError, StateError
+from zmqagents import MsgpackSerializer, SerializationError, StateError
 from zmqagents.runtime.durable.core import transitions as t
+from zmqagents.runtime.durable.events.records import event_of
 from zmqagents.runtime.durable.store.storage import MessageStore, message_of
 from zmqagents.runtime.runtime import internals_of
 from zmqagents.runtime.schema import MESSAGE
@@ -74,6 +75,22 @@ async def test_stored_event_reaches_a_subscriber_without_a_store(wired, start_ho
     started.clear()
     gates["model"].set()
     await start_host(Desk)
+    await wired.host(Mailer)
+    await eventually(lambda: is_settled(data))
+    assert started == [1]
+
+
+async def test_stored_event_reaches_a_new_host_that_does_not_read_its_content_type(wired, start_host, data, crash):
+    mailer, desk = await wired.host(Mailer), await start_host(Desk)
+    for runtime in (mailer, desk):
+        runtime.add_message_serializer(MsgpackSerializer(Note))
+    await asyncio.sleep(1)  # in virtual time, until each knows what the other reads
+    await within(desk.send_message(Note(1, "model"), DESK))
+    assert [event_of(message).content_type for message in stored(data)] == [MsgpackSerializer(Note).data_content_type]
+    await crash(mailer, desk)
+    started.clear()
+    gates["model"].set()
+    (await start_host(Desk)).add_message_serializer(MsgpackSerializer(Note))
     await wired.host(Mailer)
     await eventually(lambda: is_settled(data))
     assert started == [1]

@@ -9,13 +9,13 @@ from contextlib import asynccontextmanager
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, event, rpc
 
-from tests.integration.clusters import eventually, joined_peers, node_of
+from tests.integration.clusters import eventually, instance_of, joined_peers, node_of, within
 from tests.internals import lifecycle_of, limit_scheduler, registry_of
 from tests.timeouts import NEVER_S
 from tests.twins.clock import block_loop, wall_s
-from tests.twins.records import MemoryRecordStore
+from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, done_by, gates, started
-from zmqagents import StateError, concurrency
+from zmqagents import StateError, concurrency, persistent
 from zmqagents.errors import StoreError
 from zmqagents.runtime.dispatch import failures, inbox
 from zmqagents.runtime.durable import withdrawal
@@ -359,3 +359,24 @@ async def test_event_waits_without_running_again_while_store_is_full(wired, data
     store.is_full = False
     await eventually(lambda: data.rows["listener/1"].value)
     assert (json.loads(data.rows["listener/1"].value)["done"], host.dead_letters_count) == (["a"], 0)
+
+
+async def test_host_that_has_lost_the_store_gets_its_rate_permits_from_another(wired, data):
+    @persistent(False)
+    @concurrency(per_minute=60)
+    class Metered(Worker):
+        pass
+
+    store = MemoryRecordStore(data)
+    cut_off = await wired.host(Metered, state=store)
+    metered = AgentId("metered", "1")
+    await within(cut_off.send_message(Work("first"), metered))
+    store.data = RecordData()
+    store.data.is_away = True
+    call = asyncio.create_task(cut_off.send_message(Work("second"), metered))
+    await asyncio.sleep(3)
+    assert started == ["first"]
+
+    await wired.host(Metered, state=MemoryRecordStore(data))
+    assert await within(call) == "SECOND"
+    assert instance_of(cut_off, "metered/1").done == ["first", "second"]

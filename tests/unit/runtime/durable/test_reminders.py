@@ -11,12 +11,15 @@ from msgspec.structs import replace
 from tests.integration.agents import Counter, agent
 from tests.integration.clusters import eventually, joined_peers, within
 from tests.integration.messages import Number, Text
+from tests.internals import registry_of
 from tests.twins.clock import wall_s
 from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import StateError, ZmqAgentRuntime
 from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.reminders import RETRY
+from zmqagents.runtime.inspection.listing import list_page
+from zmqagents.runtime.inspection.reports import ListRequest
 from zmqagents.runtime.legacy import reminders
 
 DIARY = agent("diary")
@@ -172,3 +175,15 @@ async def test_forgotten_agent_starts_fresh(wired: WiredCluster, store: FaultySt
     await within(caller.forget(counter))
     assert not store.rows_by_key
     assert await within(host.send_message(Number(1), counter)) == Number(1)
+
+
+async def test_dashboard_lists_schedules_in_pages_and_skips_a_damaged_one(wired, store):
+    host = await wired.host(Diary, state=store)
+    for name in ("backup", "damaged", "report"):
+        await within(host.remind(DIARY, Number(1), in_s=HOUR_S, every_s=HOUR_S, name=name))
+    [key] = [key for key in store.rows_by_key if "damaged" in key]
+    store.rows_by_key[key] = store.rows_by_key[key]._replace(value=b"?")
+
+    first = await list_page(registry_of(host).store, ListRequest("schedules", limit=1))
+    rest = await list_page(registry_of(host).store, ListRequest("schedules", after=first.next))
+    assert [[message.id for message in page.messages] for page in (first, rest)] == [["backup"], ["report"]]

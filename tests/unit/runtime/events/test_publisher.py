@@ -155,6 +155,24 @@ async def test_publisher_learns_that_a_subscriber_uses_another_content_type(wire
     await eventually(lambda: recipients.known(NEWS, None) is None)
 
 
+async def test_custom_subscription_misses_only_the_events_for_which_its_owner_does_not_respond(wired, caplog):
+    class Custom(TypeSubscription):
+        def is_match(self, topic_id):
+            return topic_id == NEWS
+
+    owner, publisher = await wired.pair(Noting, call_timeout_s=0.1, zmtp_heartbeat_s=10.0)
+    await owner.add_subscription(Custom("news", "noting"))
+    await eventually(lambda: node_of(publisher).directory.opaque_owners)
+    wired.hub.freeze(node_of(owner).node_id)
+    await within(publisher.publish_message(Text("hi"), NEWS, message_id="missed"))
+    assert "could not be asked for its subscriptions" in caplog.text
+
+    wired.hub.thaw(node_of(owner).node_id)
+    await within(publisher.publish_message(Text("hi"), NEWS, message_id="received"))
+    await eventually(lambda: not node_of(publisher).unfinished_events)
+    assert instance_of(owner, "noting/default").ids == ["received"]
+
+
 async def test_handler_of_an_event_can_cancel_its_token(wired: WiredCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     host, other = await wired.pair(Cancelling)
     ByHand(host, other, monkeypatch).feed(event(0, "cancelling/default"))
