@@ -48,6 +48,7 @@ lease: ContextVar[Any] = ContextVar("zmqagents_lease", default=None)
 speaker: ContextVar[Any] = ContextVar("zmqagents_speaker", default=None)
 """The innermost agent that is responding, or the manager of a team."""
 
+_ITERATIONS_PER_TEAM = 32  # several times what a team needs to relay one event
 _IS_OWN = "_zmqagents_made_by_factory"
 _made_by_factories: WeakSet[type[Any]] = WeakSet()
 
@@ -60,6 +61,11 @@ class ChatToken(TurnToken):
         self.team_agents: set[SequentialRoutedAgent] = set()
         self.errors: list[Exception] = []
         """The exceptions that the teams' participants have raised."""
+
+    @property
+    def relay_iterations(self) -> int:
+        """The iterations of the event loop that an event may need to pass through the queues of all teams."""
+        return _ITERATIONS_PER_TEAM * sum(_is_a(agent, BaseGroupChatManager) for agent in self.team_agents)
 
     def cause_of(self, error: Exception) -> Exception:
         """Return the exception that a team has turned into the text of a RuntimeError; else ``error``."""

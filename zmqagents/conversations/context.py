@@ -110,6 +110,9 @@ class _HidesHostMembers(type):
 class TurnContext(metaclass=_HidesHostMembers):
     """One attempt at a turn. Its methods also work from the event loop of a synchronous tool's thread."""
 
+    _quiet_iterations = 0
+    """The iterations of the event loop for which a pause has been due, and no part has come."""
+
     def __init__(
         self,
         identity: Turn,
@@ -193,7 +196,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         self._recording = Recording(self._journal, self.notes, self._ledger, token, self.messages)
         self._loop = asyncio.get_running_loop()
         self._sent_earlier = Counter(self.notes.sent)
-        self._pausing: asyncio.TimerHandle | None = None
+        self._pausing: asyncio.Handle | None = None
         self._is_paused = False
 
     @property
@@ -258,6 +261,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         """
         if not self._is_on_loop():
             return await _run_on(self._loop, lambda: self.emit(part))
+        self._quiet_iterations = 0
         is_repeat = self.is_catching_up
         if isinstance(part, (TextDelta, ReasoningDelta)):
             if isinstance(part, ReasoningDelta) and not (self.shows_reasoning and part.text):
@@ -561,8 +565,11 @@ class TurnContext(metaclass=_HidesHostMembers):
             return
         running = [scope.path for scope in self._recording.running]
         is_settled = all(any(asking.startswith(path) for asking in self.requests) for path in running)
-        if is_settled or self._loop.time() >= deadline_s:
+        self._quiet_iterations = self._quiet_iterations + 1 if is_settled else 0
+        if self._quiet_iterations > self.token.relay_iterations or self._loop.time() >= deadline_s:
             self._is_paused = self.token.abort()
+        elif is_settled:  # parts may still be on their way: in a busy event loop, SETTLE_S can pass in one iteration
+            self._pausing = self._loop.call_soon(self._pause, deadline_s)
         else:
             self._pausing = self._loop.call_later(SETTLE_S, self._pause, deadline_s)
 

@@ -109,6 +109,11 @@ class TurnToken(CancellationToken):
         """Whether a task still works on the turn."""
         return bool(self._tasks)
 
+    @property
+    def relay_iterations(self) -> int:
+        """The iterations of the event loop that the framework may need to relay an event to the adapter."""
+        return 0
+
     def cancel(self) -> None:
         """Abort the turn."""
         if not self.is_cancelled():

@@ -105,6 +105,36 @@ async def test_answer_to_a_tool_does_not_repeat_the_text_that_a_member_has_strea
     assert [part async for part in answer.parts() if isinstance(part.message, TextDelta)] == []
 
 
+@pytest.mark.parametrize(("words", "depth"), [(1, 1), (300, 1), (1, 3)])
+async def test_team_relays_all_text_before_an_overdue_pause(there, in_dev, monkeypatch, words, depth):
+    monkeypatch.setattr("zmqagents.conversations.context.SETTLE_S", 0)  # as if the event loop had stalled
+
+    class Client(ReplayChatCompletionClient):
+        async def create_stream(self, *_, **__):
+            for _ in range(words):
+                yield "Hm."
+            calls, usage = [FunctionCall("1", "{}", "publish")], RequestUsage(1, 1)
+            yield CreateResult(finish_reason="stop", content=calls, usage=usage, cached=False, thought="Hm." * words)
+
+    async def publish() -> str:
+        return await ask("Publish?")
+
+    def team():
+        client = Client([])
+        client.model_info["function_calling"] = True
+        member = AssistantAgent("editor", client, tools=[publish], model_client_stream=True)
+        for level in range(depth):
+            member = RoundRobinGroupChat([member], name=f"team{level}", max_turns=1)
+        return member
+
+    await host(there, team, name="poets")
+    ann = Conversation(there, "poets", "ann")
+    parts = [part.message async for part in (await ann.submit("Go")).parts()]
+    [request] = await ann.pending()
+    assert await unstreamed(await ann.answer({request.id: "Done"})) == [("editor", "Done")]
+    assert "".join(part.text for part in parts if isinstance(part, TextDelta)) == "Hm." * words
+
+
 async def test_graph_reports_a_written_message_once_and_none_of_a_hidden_model(there, in_dev):
     async def secret(state):
         return {"messages": [await FakeListChatModel(responses=["PIN 1"], tags=["nostream"]).ainvoke("Go")]}
