@@ -79,6 +79,18 @@ def test_violated_guarantee_is_reported(name, change, violation):
     assert violation in "\n".join(audit(entries))
 
 
+@pytest.mark.parametrize(
+    ("events", "is_excused"),
+    [("began ended SIGKILL", True), ("began ended SIGTERM", False), ("began ended prompted SIGKILL", False)],
+)
+def test_streamed_result_may_be_replaced_only_if_its_tool_may_repeat(events, is_excused):
+    entries, named = approved_refund()
+    named["saw"]["receipts"] = ["receipt-lost", MAIL]
+    facts = named["mail"] | {"worker": "w", "receipt": "receipt-lost", "results": ["receipt-lost"]}
+    earlier = [facts | {"what": "fault" if "SIG" in event else event, "signal": event} for event in events.split()]
+    assert (list(audit(earlier + entries)) == []) == is_excused
+
+
 def test_discarded_turn_stays_if_and_only_if_its_approved_tool_has_finished():
     entries, named = approved_refund()
     named["saw"]["outcome"] = "discarded"

@@ -25,7 +25,8 @@ def audit(entries: Sequence[Entry]) -> Iterator[str]:
             index[entry["what"], entry[subject]].append(entry)
     for user in sorted({entry["user"] for entry in entries if entry["what"] == "reloaded"}):
         for reload in index["reloaded", user]:
-            yield from wrong_history(reload["turns"], [one for one in index["saw", user] if one["at"] < reload["at"]])
+            sights = [seen for seen in index["saw", user] if seen["at"] < reload["at"]]
+            yield from wrong_history(reload["turns"], sights, index)
         history = index["reloaded", user][-1]["turns"]
         yield from wrong_memory(history, index)
         yield from (f"on_turn_ended has missed {one['id']}" for one in history if not index["notified", one["id"]])
@@ -45,10 +46,10 @@ def _exchanges_in(history: Sequence[Entry]) -> dict[str, list[Entry]]:
 
 
 def repeated_tools(entries: Iterable[Entry]) -> Iterator[str]:
-    """A tool may run again only if a fault has cut it off, or a kill has come before anyone had its result.
+    """A tool may run again only if a fault has cut it off, or a kill has come before the model had its result.
 
     A worker that drains cancels its unfinished tools, but must store the results of the others. Once the store has had
-    an outage, any result that nobody has had may have failed to commit.
+    an outage, any result that the model has not had may have failed to commit.
     """
     latest: dict[tuple[str, str], Entry] = {}
     signals: dict[str, str] = {}
@@ -71,7 +72,7 @@ def repeated_tools(entries: Iterable[Entry]) -> Iterator[str]:
                 yield f"{' of '.join(run)} ran again on {entry['by']}, after it {before['what']} on {before['by']}"
 
 
-def wrong_history(history: Sequence[Entry], sights: Sequence[Entry]) -> Iterator[str]:
+def wrong_history(history: Sequence[Entry], sights: Sequence[Entry], index: Index) -> Iterator[str]:
     """The history has the messages that their user has not discarded, as she has seen them."""
     exchanges = _exchanges_in(history)
     # A Stop that comes after an approved tool has finished keeps the turn, even without ``keep``.
@@ -85,7 +86,11 @@ def wrong_history(history: Sequence[Entry], sights: Sequence[Entry]) -> Iterator
         for name in ("text", "photos", "reply") if is_whole else ("text", "photos"):
             if turn[name] != seen[name]:
                 yield f"{message} has the {name} {turn[name]!r} in the history, but its user saw {seen[name]!r}"
-        if lost := sorted(set(seen["receipts"]) - set(turn["receipts"])):
+        # A result may stream before it is stored, and a new attempt retracts it. ``repeated_tools`` judges the repeat.
+        runs = index["began", message]
+        latest = {run["tool"]: run for run in runs}
+        retracted = {run["receipt"] for run in runs if run is not latest[run["tool"]]}
+        if lost := sorted(set(seen["receipts"]) - retracted - set(turn["receipts"])):
             yield f"{message} lacks {lost} in the history, which its user saw"
         if not is_whole and not exchanges[message][-1]["stopped"]:  # a late Stop hits the turn with the answer
             yield f"{message} is not stopped in the history, but its user saw it {seen['outcome']}"
