@@ -199,7 +199,7 @@ async def new_lab() -> AsyncIterator[Lab]:
 
 def clean_environment() -> dict[str, str]:
     """The environment without settings of zmqagents."""
-    return {name: value for name, value in os.environ.items() if not name.startswith(("ZMQAGENTS_", "COVERAGE_"))}
+    return {name: value for name, value in os.environ.items() if not name.startswith("ZMQAGENTS_")}
 
 
 async def get(address: str, path: str, method: str = "GET") -> tuple[int, str]:

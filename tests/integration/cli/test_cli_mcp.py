@@ -78,7 +78,8 @@ class Painter(RoutedAgent):
 
 @pytest.fixture(params=["sdk_1", pytest.param("sdk_2", marks=pytest.mark.soak)])
 def env(request):
-    return None if request.param == "sdk_1" else {**os.environ, "PYTHONPATH": str(mcp_2())}
+    """The server's environment. The SDK's default would drop the variables that measure coverage."""
+    return dict(os.environ) if request.param == "sdk_1" else {**os.environ, "PYTHONPATH": str(mcp_2())}
 
 
 def arguments_for(runtime):
