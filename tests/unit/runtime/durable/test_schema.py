@@ -135,7 +135,7 @@ async def test_forgotten_subscriber_handles_its_events_again(books, start_host, 
 
 async def test_command_cancels_the_running_job_of_a_forgotten_agent(start_host, data, monkeypatch):
     limit_scheduler(monkeypatch, sweep_s=0.02)
-    monkeypatch.setattr(admin, "NOTICE_WAIT_S", 1.0)
+    monkeypatch.setattr("zmqagents.runtime.administration.messages.NOTICE_WAIT_S", 1.0)
     host = await start_host()
     job = await within(host.submit(Work("slow", gate="never"), WORKER))
     await eventually(lambda: started)
