@@ -106,6 +106,12 @@ class Fleet:
             if not view.is_split
         )
 
+    def is_overlooked(self, client):
+        """Return whether a worker that knows of no split lacks this client, which can store jobs, as a member."""
+        unaware = [view for view in _views_of(self.workers) if not view.is_split]
+        is_missing = any(not view.is_member(other.own) for view in unaware for other in _views_of([client]))
+        return self._settings.client_store and is_missing
+
     @property
     def has_events_in_memory(self):
         """Whether a worker has yet to handle or retry an event, which the store may no longer show."""

@@ -74,12 +74,17 @@ class Visitor:
         client, now_s = next(self._clients), self.world.kernel.now_s
         last_client, last_s = self.requests[-1] if self.requests else (client, now_s)
         may_swap = client is not last_client and self.world.incidents.may_hide_split(last_s, now_s)
-        if may_swap and self.world.fleet.has_unnoticed_split:
+        if may_swap and (self.world.fleet.has_unnoticed_split or self._is_hidden_by_outage(last_client)):
             self.oracle.check(False, "user stays with one client", self.story.id, unless=Waiver.UNNOTICED_SPLIT)
             client = last_client
         self.requests.append((client, now_s))
         await self.until(lambda: client.runtime is not None)
         return await client.process.perform(self.persevere(request, client.runtime))
+
+    def _is_hidden_by_outage(self, client):
+        """Return whether a worker overlooks a cut-off client just after an outage, which stopped its heartbeat."""
+        world, now_s = self.world, self.world.kernel.now_s
+        return bool(world.incidents.between(Harm.NO_STORE, now_s, now_s)) and world.fleet.is_overlooked(client)
 
     async def until(self, condition, poll_s=POLL_S):
         while not condition():
