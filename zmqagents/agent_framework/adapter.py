@@ -240,15 +240,19 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         for content in (content for message in response.messages for content in message.contents):
             call = content.function_call or content
             key = (content.id if content.function_call else content.call_id) or ""
+            # The calls of a provider's own MCP client are not streamed.
+            call_id = None if call.additional_properties.get("server_label") else call.call_id
             if content.type == "function_approval_request":
-                request = InputRequest(key, "approval", f"Run {call.name}?", call.name, steps.arguments_of(call))
+                request = InputRequest(
+                    key, "approval", f"Run {call.name}?", call.name, steps.arguments_of(call), tool_call_id=call_id
+                )
             elif content.type != "function_call":
                 continue
             elif content.name == WorkflowAgent.REQUEST_INFO_FUNCTION_NAME and checkpoints.is_waiting(self.agent):
                 data = steps.arguments_of(content).get("request_event", {}).get("data")
                 request = InputRequest(key, "question", data if isinstance(data, str) else "", None, data)
             elif content.user_input_request:
-                request = InputRequest(key, "question", "", call.name, steps.arguments_of(call))
+                request = InputRequest(key, "question", "", call.name, steps.arguments_of(call), tool_call_id=call_id)
             else:
                 continue
             yield key, (content, request)

@@ -28,7 +28,7 @@ from zmqagents.agent_framework.contents import agents_in_tool, workflows_with_hi
 from zmqagents.agent_framework.effects import Holder, StepEffects, dump_record, is_data, load_record
 from zmqagents.agent_framework.unfinished import counted_once
 from zmqagents.agent_framework.wire import to_dict
-from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.context import TurnContext, current_call_id
 from zmqagents.conversations.messages import ToolCall, ToolResult, Usage, shows_dialogue, unstreamed_message
 from zmqagents.conversations.model_streams import may_require_stream, warn_of_missing_usage
 from zmqagents.conversations.turn import digest_of
@@ -301,7 +301,11 @@ class _ToolCall:
     async def _outcome(self, live_tools: list[Any] | None) -> Content:
         call, invocations = self._call, self._count_invocations()
         try:
-            with setting(executors.source, call.name or ""), setting(guardrails.current_text, None):
+            with (
+                setting(executors.source, call.name or ""),
+                setting(guardrails.current_text, None),
+                setting(current_call_id, call.call_id),
+            ):
                 counters = [holder for _, holder in self._holders() if holder.includes is _is_counter]
                 result: Content = await counted_once(self._turn, counters, self._invoke(live_tools=live_tools))
         except MiddlewareTermination as termination:

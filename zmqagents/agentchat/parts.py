@@ -12,7 +12,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from autogen_agentchat.messages import (
@@ -66,6 +66,7 @@ class TurnParts:
         self._own_name = own_name
         self._thinkers = {agent.name for agent in agents if any(map(_has_extended_thinking, clients_of(agent)))}
         self._drafts: dict[str, _Draft] = defaultdict(_Draft)
+        self._call_ids: set[str] = set()
 
     async def send(self, event: BaseAgentEvent | BaseChatMessage) -> None:
         """Emit the parts for any event or message."""
@@ -77,13 +78,21 @@ class TurnParts:
             self._drafts[source].thought = event.content
         elif isinstance(event, BaseChatMessage | ToolCallRequestEvent | CodeGenerationEvent):
             parts = self._end_message(event, source)
+        if isinstance(event, ToolCallRequestEvent):
+            self._call_ids.update(call.id for call in event.content)
         for part in (*parts, *_tool_parts_of(event, source)):
             await self._turn.emit(part)
 
     def close(self) -> None:
-        """Keep unfinished messages out of the history. If a tool has asked, the turn that answers has them whole."""
+        """Keep unfinished messages out of the history, and the ids of unstreamed calls out of the requests.
+
+        If a tool has asked, the turn that answers has those messages whole.
+        """
         for source, draft in self._drafts.items():
             self._turn.messages.add(TextEdit(source=source, old="".join(draft.streamed)))
+        for request in self._turn.requests.values():
+            if request.tool_call_id not in self._call_ids:  # code that runs an inner agent needn't relay its events
+                self._turn.requests[request.id] = replace(request, tool_call_id=None)
 
     def _deltas_of(self, chunk: str, source: str) -> Iterator[TurnPart]:
         if source and source not in self._drafts:

@@ -20,11 +20,12 @@ from autogen_core.model_context import ChatCompletionContext
 from autogen_core.models import FunctionExecutionResult
 from autogen_core.tools import FunctionTool, StaticWorkbench
 
+from zmqagents._tasks import setting
 from zmqagents.agentchat import gaps, models
 from zmqagents.agentchat.compat import Participant, inner_agents, is_shipped, lease
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.tool_events import dump_events, load_events
-from zmqagents.conversations.context import TurnContext, current_context
+from zmqagents.conversations.context import TurnContext, current_call_id, current_context
 from zmqagents.conversations.objects import copied, referenced_by
 from zmqagents.runtime.api.agents import patch
 
@@ -79,7 +80,8 @@ def _recorded_tool_call(original: Callable[..., Any]) -> Callable[..., Any]:
         if arguments:  # from a subclass
             options = inspect.signature(original).bind(*arguments, **options).arguments
         try:
-            with turn.token.including_this_task():  # AgentChat starts this task, and never cancels it
+            # AgentChat starts this task, and never cancels it.
+            with turn.token.including_this_task(), setting(current_call_id, options["tool_call"].id):
                 return options["tool_call"], await _tool_step(turn, original, options)
         except BaseException:
             options["stream"].put_nowait(None)  # or the agent would wait for more events forever

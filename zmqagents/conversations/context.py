@@ -80,6 +80,8 @@ class OpenStep:
 
 
 _context: ContextVar[TurnContext | None] = ContextVar("zmqagents_turn_context", default=None)
+current_call_id: ContextVar[str | None] = ContextVar("zmqagents_tool_call_id", default=None)
+"""The id of the innermost running tool call, for its requests. An adapter sets None for a call that isn't streamed."""
 
 
 class PausedError(Exception):
@@ -507,7 +509,8 @@ class TurnContext(metaclass=_HidesHostMembers):
             return result
 
         async def run_in_scope() -> T:
-            with self.token.sharing(_context, self):
+            # The turn may have inherited the context of another turn's tool.
+            with self.token.sharing(_context, self), self.token.sharing(current_call_id, None):
                 return await self._recording.run(run_and_report)
 
         try:
@@ -527,7 +530,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         """Ask as the function ``ask`` does, and return the answer with the ``Decision`` that accompanies it.
 
         Args:
-            request: Its id is ignored.
+            request: Its id is ignored, and another ``tool_call_id`` does not make it a new request.
             is_editable: Whether the adapter applies the decision's ``arguments``.
         """
         if not self._is_on_loop():
@@ -535,6 +538,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         numbered = self._recording.number("ask")
         # The tool runs again, and must not get this approval for a request that has changed meanwhile.
         members = {key: value for key, value in vars(request).items() if key in _ALWAYS_DIGESTED or value is not None}
+        members.pop("tool_call_id", None)  # a repeated model call gives another, and release 0.6.0 has stored none
         path = f"{text_of(numbered[:-1])}{numbered[-1]} {digest_of(members)}"
         self.notes.moves_on()
         if path not in self.notes.answers:
@@ -641,5 +645,6 @@ async def ask(
     turn = _context.get()
     if turn is None or turn.has_ended:
         raise RuntimeError("ask() works only in a turn of a conversation with an agent that was passed to host()")
-    answer, _ = await turn.ask(InputRequest("", kind, text, tool, to_json(arguments), approvers))
+    request = InputRequest("", kind, text, tool, to_json(arguments), approvers, tool_call_id=current_call_id.get())
+    answer, _ = await turn.ask(request)
     return answer

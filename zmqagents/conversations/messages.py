@@ -3,8 +3,9 @@
 On the wire these classes travel as plain data inside the ``Conversation...`` envelopes. A message type is registered by
 its bare name, and an application may well have a ``File`` or a ``ToolCall`` of its own.
 
-``usage``, ``output_type``, ``messages``, a part's ``source``, and a request's ``expires`` and ``approval_id`` take no
-part in comparisons, so that ``response == TurnResponse("Hello")`` holds whatever the model has cost.
+``usage``, ``output_type``, ``messages``, a part's ``source``, and a request's ``expires``, ``approval_id`` and
+``tool_call_id`` take no part in comparisons, so that ``response == TurnResponse("Hello")`` holds whatever the model has
+cost.
 """
 
 from __future__ import annotations
@@ -88,6 +89,11 @@ class InputRequest:
     """When its host's ``answer_timeout_s`` ends; None if it has no deadline."""
     approval_id: str | None = field(default=None, compare=False)
     """The id under the HTTP route ``/approvals`` and in ``zmqagents approvals``, if the request has ``approvers``."""
+    tool_call_id: str | None = field(default=None, compare=False)
+    """The ``id`` of the ``ToolCall`` that waits for the answer; None if no call does, or the framework doesn't say.
+
+    Some frameworks stream that part only once the call is approved. A subagent whose calls are never streamed has None.
+    """
 
 
 FRONTEND_TOOLS = "frontend_tools"

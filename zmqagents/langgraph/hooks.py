@@ -22,10 +22,12 @@ from typing import Any
 
 import langgraph.config
 from langchain_core.runnables.config import var_child_runnable_config
+from langchain_core.tools import BaseTool
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
 
 from zmqagents._tasks import setting
+from zmqagents.conversations.context import current_call_id
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.questions import Questions
 from zmqagents.langgraph.refusals import Refusals
@@ -162,9 +164,10 @@ def _run_call(
     proceed: partial[Any], node: ToolNode, /, call: Any, input_type: str, tool_runtime: Any, *args: Any, **kwargs: Any
 ) -> Any:
     hosted = _tool_calls()
-    if hosted is None or (pending := hosted[0].take(hosted[1], call)) is None:
-        return proceed()
-    return hosted[0].run(pending, proceed, _serde_of(tool_runtime))
+    with setting(current_call_id, call["id"]):  # for its middleware, which may ask before the tool starts
+        if hosted is None or (pending := hosted[0].take(hosted[1], call)) is None:
+            return proceed()
+        return hosted[0].run(pending, proceed, _serde_of(tool_runtime))
 
 
 @_wrapping(ToolNode, "_arun_one")
@@ -172,9 +175,23 @@ async def _run_call_async(
     proceed: partial[Any], node: ToolNode, /, call: Any, input_type: str, tool_runtime: Any, *args: Any, **kwargs: Any
 ) -> Any:
     hosted = _tool_calls()
-    if hosted is None or (pending := hosted[0].take(hosted[1], call)) is None:
+    with setting(current_call_id, call["id"]):
+        if hosted is None or (pending := hosted[0].take(hosted[1], call)) is None:
+            return await proceed()
+        return await hosted[0].run_async(pending, proceed, _serde_of(tool_runtime))
+
+
+@_wrapping(BaseTool, "run")
+def _run_tool(proceed: partial[Any], /, *args: Any, tool_call_id: str | None = None, **kwargs: Any) -> Any:
+    """Give a tool's requests the id of its call, also if a node invokes it without a ``ToolNode``."""
+    with setting(current_call_id, tool_call_id):
+        return proceed()
+
+
+@_wrapping(BaseTool, "arun")
+async def _run_tool_async(proceed: partial[Any], /, *args: Any, tool_call_id: str | None = None, **kwargs: Any) -> Any:
+    with setting(current_call_id, tool_call_id):
         return await proceed()
-    return await hosted[0].run_async(pending, proceed, _serde_of(tool_runtime))
 
 
 def _refusal_of(request: Any) -> Any:

@@ -8,6 +8,7 @@ running small graphs.
   ``@task`` call goes through ``accept_push``. The leading parameters of the patched functions keep their order.
 - ``questions``: ``interrupt`` returns ``scratchpad.resume[scratchpad.interrupt_counter()]`` if that answer exists, and
   otherwise raises an interrupt whose id comes from ``interrupt_id``.
+- ``requests``: ``HumanInTheLoopMiddleware`` puts a call's ``args`` into its batch without copying.
 - ``subgraphs``: ``subgraph_counter`` determines a subgraph's namespace. ``write_idx`` determines the id of a ``@task``.
 - ``tool_calls``: ``ToolNode`` passes the calls from ``_parse_input`` to ``_run_one`` or ``_arun_one`` without copying.
 - ``refusals``: tool middleware runs inside ``_run_one`` or ``_arun_one``, and wraps ``_execute_tool_sync`` or

@@ -26,6 +26,7 @@ from zmqagents.langgraph import internals
 from zmqagents.langgraph.memos import REMEDY, Memo, counterpart_of, occurrence_of, predecessor_of, without
 from zmqagents.langgraph.recorder import Recorder
 from zmqagents.langgraph.refusals import Refusals
+from zmqagents.langgraph.requests import call_ids_of
 from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.tasks import Task
 
@@ -47,6 +48,8 @@ class Questions:
         self._refusals = refusals
         self._since_s = time.time()
         self.has_answers = False
+        self.call_ids: dict[str, str | None] = {}
+        """The ids of the tool calls that wait, by request id. They aren't stored, since a retry asks again."""
         self._shown: dict[str, Any] = {}
         """The values of the interrupts that were pending when this turn's answers arrived, by interrupt id."""
         self._newest: list[Memo] = []
@@ -130,6 +133,7 @@ class Questions:
                 if not is_sequential or any("answer" not in memo for memo in questions):
                     namespace += f" {len(questions)}"
                 questions.append({**new, "id": internals.interrupt_id(namespace, count)})
+                self.call_ids |= call_ids_of(questions[-1]["id"], value, task.input)
             answers = copy.deepcopy([memo["answer"] for _, memo in used])
         scratchpad = replace(given[internals.SCRATCHPAD], resume=answers, interrupt_counter=lambda: count)
         # An earlier release would hand out the persisted answers of concurrent questions in any order.

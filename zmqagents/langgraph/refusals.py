@@ -34,14 +34,14 @@ class Refusals:
         Call this before restoring earlier attempts' progress, or it would block calls that those have unblocked.
         """
         for interrupt in interrupts:
-            calls, decisions = _calls_in(interrupt.value), _decisions_in(answers.get(interrupt.id))
+            calls, decisions = calls_in(interrupt.value), _decisions_in(answers.get(interrupt.id))
             for call, decision in zip(calls, decisions, strict=False):  # the middleware reports a wrong count
                 if (reason := _why_refused(call, decision)) is not None:
                     self._memos.of(_GRAPH, "refusals").append({"digest": _digest_of(call), "reason": reason})
 
     def answered(self, value: Any) -> None:
         """Unblock the calls in an interrupt's value, whose decisions the middleware is about to read and enforce."""
-        for call in _calls_in(value):
+        for call in calls_in(value):
             if self._refusal_of(call) is not None:
                 self._recorder.add_memo(_GRAPH, "refusals", {"digest": _digest_of(call)})
 
@@ -62,7 +62,7 @@ class Refusals:
         return latest if latest is not None and "reason" in latest else None
 
 
-def _calls_in(value: Any) -> list[Mapping[str, Any]]:
+def calls_in(value: Any) -> list[Mapping[str, Any]]:
     """Return the tool calls that an ``interrupt`` value asks a person to review; empty for any other question."""
     if not isinstance(value, Mapping):
         return []

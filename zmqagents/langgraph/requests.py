@@ -8,18 +8,25 @@ call has its own interrupt.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
+from langchain_core.messages import AIMessage
 from langgraph.types import Command, Interrupt, StateSnapshot
 
 from zmqagents.conversations import Decision, InputRequest, TurnInput
+from zmqagents.conversations.context import current_call_id
 from zmqagents.conversations.messages import to_json
 from zmqagents.errors import InvalidAnswerError
+from zmqagents.langgraph.messages import messages_in
+from zmqagents.langgraph.refusals import calls_in
 
 BREAKPOINT = "breakpoint"  # the id of the request at interrupt_before or interrupt_after
 
 
-def requests_of(waiting: StateSnapshot, *, reviews_as_approvals: bool) -> list[InputRequest]:
+def requests_of(
+    waiting: StateSnapshot, call_ids: Mapping[str, str | None], *, reviews_as_approvals: bool
+) -> list[InputRequest]:
     """Return the requests of an interrupted graph. ``reviews_as_approvals`` makes each reviewed call an approval."""
     requests: list[InputRequest] = []
     for interrupt in waiting.interrupts:
@@ -27,7 +34,20 @@ def requests_of(waiting: StateSnapshot, *, reviews_as_approvals: bool) -> list[I
         requests += reviews or [_request_of(interrupt)]
     if waiting.next and not requests:
         return [_breakpoint_before(waiting.next, waiting.values)]
-    return requests
+    return [replace(request, tool_call_id=call_ids.get(request.id)) for request in requests]
+
+
+def call_ids_of(interrupt_id: str, value: Any, state: Any) -> dict[str, str | None]:
+    """Return the ``tool_call_id`` of each request that a running ``interrupt(value)`` may become, by the request's id.
+
+    ``state`` is the input of the node that asks.
+    """
+    # A batch has no ids, and may list only one of two equal calls. But until it is serialized, an action's arguments
+    # are the very dictionary that its call has.
+    calls = [call for message in messages_in(state) if isinstance(message, AIMessage) for call in message.tool_calls]
+    owners = ([call["id"] for call in calls if call["args"] is action["args"]] for action in calls_in(value))
+    batch = {f"{interrupt_id} {index}": ids[0] for index, ids in enumerate(owners) if len(ids) == 1}
+    return batch | dict.fromkeys((interrupt_id, f"{interrupt_id} call"), current_call_id.get())
 
 
 def _request_of(interrupt: Interrupt) -> InputRequest:

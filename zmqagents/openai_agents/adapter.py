@@ -178,7 +178,7 @@ async def _respond(run: RootRun, agent: agents.Agent[Any], options: dict[str, An
             await run.release_texts()
             run.watcher.uncertain.clear()  # no tool was cut off, so none will run again
             given = result.to_state()
-            await asyncio.gather(*(_ask(run, given, call) for call in result.interruptions))
+            await asyncio.gather(*(_ask(run, given, call, _streamed_id(call, result)) for call in result.interruptions))
     except TRIPWIRES as tripwire:
         return TurnResponse("", refusal=guardrail_name(tripwire))
     if getattr(result, "checkpoint_reason", None):
@@ -189,12 +189,19 @@ async def _respond(run: RootRun, agent: agents.Agent[Any], options: dict[str, An
     return TurnResponse(text, output, tuple(_images_in(result)))
 
 
-async def _ask(run: RootRun, state: agents.RunState[Any], call: agents.ToolApprovalItem) -> None:
+def _streamed_id(call: agents.ToolApprovalItem, result: agents.RunResult) -> str | None:
+    """Return the id of the call's ``ToolCall``. Hosted and local tools have none, nor do the calls of a nested run."""
+    own = [item for response in result.raw_responses[-1:] for item in response.output if item.type == "function_call"]
+    return call.call_id if call.raw_item in own else None
+
+
+async def _ask(run: RootRun, state: agents.RunState[Any], call: agents.ToolApprovalItem, part_id: str | None) -> None:
     """Ask for the approval of a call, and apply the answer."""
     turn = run.turn
     # A shell's commands and a patch are not among the ``arguments``.
     arguments = to_json(call.raw_item) if call.arguments is None else parsed(call.arguments)
-    request = InputRequest("", "approval", "", call.name, arguments, turn.approvers.get(call.name or ""))
+    approvers = turn.approvers.get(call.name or "")
+    request = InputRequest("", "approval", "", call.name, arguments, approvers, tool_call_id=part_id)
     run.attempt.note_asked(call.name, call.call_id, arguments)
     is_approved, decision = await turn.ask(request)
     if is_approved:

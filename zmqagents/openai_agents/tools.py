@@ -10,6 +10,8 @@ from typing import Any
 import agents
 from agents.tool_context import ToolContext
 
+from zmqagents._tasks import setting
+from zmqagents.conversations.context import current_call_id
 from zmqagents.conversations.messages import to_json
 from zmqagents.openai_agents import compat
 from zmqagents.openai_agents.parts import RootRun
@@ -56,7 +58,7 @@ class RecordedInvoker(compat.ToolInvoker):
             raise agents.UserError(f"the tool {name!r} has approvers=, but this call has not asked them")
         result, flags = await run.step(
             f"tool {name} {call_id}",
-            partial(self._perform, context, arguments),
+            partial(self._perform, context, arguments, is_streamed=isinstance(run, RootRun)),
             self._simplify,
             is_threaded=getattr(self._invoke, compat.SYNCHRONOUS_FLAG, False),
             key=arguments,
@@ -68,10 +70,11 @@ class RecordedInvoker(compat.ToolInvoker):
             run.successful_calls.add(call_id)
         return result
 
-    async def _perform(self, context: ToolContext[Any], arguments: str) -> _Outcome:
+    async def _perform(self, context: ToolContext[Any], arguments: str, *, is_streamed: bool) -> _Outcome:
         run, call_id = current_run.get(), context.tool_call_id
         run.root_call_id = run.root_call_id or call_id
-        result = await self._invoke(context, arguments)
+        with setting(current_call_id, call_id if is_streamed else None):
+            result = await self._invoke(context, arguments)
         flags = [flag for flag in (_ERROR_FLAG, compat.DEFAULT_FAILURE_FLAG) if getattr(context, flag, False)]
         if compat.has_waited(context):  # only running it sets and clears the SDK's note of that; its steps are replayed
             run.turn.decline(is_repeatable=True)

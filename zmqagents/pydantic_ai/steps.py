@@ -29,6 +29,7 @@ from pydantic_ai.toolsets import AbstractToolset
 
 from zmqagents._tasks import setting
 from zmqagents.conversations import ReasoningDelta, TextDelta, ToolCall, ToolResult, TurnContext, current_context
+from zmqagents.conversations.context import current_call_id
 from zmqagents.conversations.messages import TextEdit
 from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.recording import LOST_RESULT
@@ -191,6 +192,7 @@ class StepRecorder(AbstractCapability[Any]):
             with (
                 self._threads.around(is_synchronous=is_synchronous(ctx, call.tool_name)),
                 nullcontext() if self.is_delegate else delegates.within(call),
+                setting(current_call_id, None if self.is_delegate else call.tool_call_id),
             ):
                 if not self.hooks.are_replayed:
                     return await record(partial(handler, args), skipped)
@@ -399,7 +401,9 @@ class StepRecorder(AbstractCapability[Any]):
             results = await self._step_that_may_wait(ctx, name, handle, lambda results: results, dump=pack, load=unpack)
         else:
             results = await handle()
-        return results if can_defer(self.output_type) else await ask_for(self.turn, requests, results)
+        if can_defer(self.output_type):
+            return results
+        return await ask_for(self.turn, requests, results, is_delegate=self.is_delegate)
 
 
 @dataclass

@@ -69,7 +69,8 @@ class Approvers:
     def published(self, request: InputRequest, public_id: str, expires: datetime | None) -> InputRequest:
         """Return an ``assigned`` request as callers see it."""
         approval_id = None if request.approvers is None else self._new_approval_id(public_id)
-        return replace(request, id=public_id, expires=expires, approval_id=approval_id)
+        call_id = request.tool_call_id or None  # some providers give all calls an empty id
+        return replace(request, id=public_id, expires=expires, approval_id=approval_id, tool_call_id=call_id)
 
     def _new_approval_id(self, request_id: str) -> str:
         return approvals.approval_id(self._records.clock.now_ms(), str(self.agent), request_id)
