@@ -21,9 +21,11 @@ import msgspec
 
 from zmqagents._text import abridged
 from zmqagents.conversations import File
-from zmqagents.http.ag_ui.runs import PartSource, ThreadMessage, message_id_of
-from zmqagents.http.ag_ui.thread import Card, Item, Message, Thread, UserMessage
+from zmqagents.http.ag_ui.messages import Message, as_text, card_messages, text_message
+from zmqagents.http.ag_ui.runs import PartSource, ThreadMessage
 from zmqagents.http.bodies import encode_json
+from zmqagents.http.threads.starter import message_id_of
+from zmqagents.http.threads.thread import Card, Item, Thread, UserMessage
 
 _Key: TypeAlias = tuple[Literal["text", "arguments", "result"], str]  # with the id of the message, or of the call
 FileUrl: TypeAlias = Callable[[str, int], str]  # returns the link to a turn's attachment, by its number
@@ -148,7 +150,7 @@ class _Snapshot:
     def _messages_of(self, item: Item) -> list[Message]:
         if isinstance(item, UserMessage):
             return [self._user_message(item)]
-        messages = self._as_on_page(item).messages() if isinstance(item, Card) else [item]
+        messages = card_messages(self._as_on_page(item)) if isinstance(item, Card) else [text_message(item)]
         self._is_settled |= any(message["id"] in self._page.settled_ids for message in messages)
         if messages[-1]["role"] == "assistant":  # a text, or a call that waits
             return messages
@@ -160,15 +162,15 @@ class _Snapshot:
     def _as_on_page(self, card: Card) -> Card:
         """Return the call with the page's version of what the history has abridged."""
         # A reused id loses its suffix once its first use has left the history, which is not worth a snapshot.
-        if card.result is not None and ("arguments", card.unique_id) in self._contents:
+        if card.has_result and ("arguments", card.unique_id) in self._contents:
             card = replace(card, call_id=card.unique_id)
         own = self._page.messages
         # Without the result, the page may have missed that an approver has edited the arguments.
         is_current = card.result_id in own or (card.message_id in own and not card.is_edited)
         if not (card.is_abridged and is_current):
             return card
-        arguments = self._contents.get(("arguments", card.call_id), card.arguments)
-        result = card.result and self._contents.get(("result", card.call_id), card.result)
+        arguments = self._contents.get(("arguments", card.call_id), as_text(card.arguments))
+        result = self._contents.get(("result", card.call_id), as_text(card.result)) if card.has_result else None
         is_too_large = self._is_reducing and _size_of([arguments, result]) > self._limits.details_bytes
         return card if is_too_large else replace(card, arguments=arguments, result=result)
 

@@ -2,73 +2,55 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from itertools import takewhile
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
-from typing_extensions import assert_never
 
 from zmqagents.conversations import (
     HistoryEntry,
     InputRequest,
     TextDelta,
-    ToolCall,
-    ToolResult,
     TurnMessage,
     TurnResponse,
     Usage,
 )
-from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, ReasoningDelta, TurnPart
+from zmqagents.conversations.messages import SHARED_STATE, CustomEvent
+from zmqagents.http.ag_ui.messages import as_text, card_messages, text_message
 from zmqagents.http.ag_ui.page import ClientPage
-from zmqagents.http.ag_ui.runs import RunInput, is_frontend_call
-from zmqagents.http.ag_ui.thread import Card, Message, Thread
+from zmqagents.http.ag_ui.runs import RunInput
 from zmqagents.http.bodies import encode_json
-from zmqagents.http.jobs import document_of, follow
+from zmqagents.http.jobs import document_of
 from zmqagents.http.problems import problem_of
+from zmqagents.http.threads.stream import ThreadStream
+from zmqagents.http.threads.thread import Card, Text, Thread, is_frontend_call
 from zmqagents.http.turns import (
     MaskedConversation,
     history_since,
     input_of,
-    part_of,
     prompt_of,
     response_of,
     with_refusal_as_text,
 )
-from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus
+from zmqagents.runtime.api.jobs import Job
 
 
-class _OpenMessage(NamedTuple):
-    """A text or a reasoning that is being streamed."""
-
-    kind: str
-    source: str
-    message: Message
-    pieces: list[str]
-
-    def event(self, stage: str, **members: Any) -> bytes:
-        return encode_event(f"{self.kind.upper()}_MESSAGE_{stage}", messageId=self.message["id"], **members)
-
-
-class RunStream:
+class RunStream(ThreadStream[Thread]):
     """The events of one run. It also follows the unfinished turns before the run's own, as after a reload."""
 
     def __init__(self, run: RunInput, chat: MaskedConversation, page: ClientPage) -> None:
+        super().__init__(Thread([]))
         self._ids = {"threadId": run.thread_id, "runId": run.run_id}
         self._chat = chat
         self._page = page
-        self._thread = Thread([])
         self._earlier: list[HistoryEntry] = []
         """The history on which the present turn builds."""
         self._announced: set[str] = set()
         """The ids of the tool calls that this run has started."""
-        self._streamed: list[Message] = []
+        self._streamed: list[Text] = []
         """The texts of the present attempt."""
-        self._open: dict[str, _OpenMessage] = {}
-        """The messages that are being streamed, by speaker."""
-        self._marking_sources: set[str] = set()
-        """The sources that mark where their messages begin, and so can speak at the same time."""
         self._state: dict[str, Any] | None = None if run.resume else {}
         """The shared state that was sent last. An empty one spares a new page's own, but must undo a dismissed turn."""
 
@@ -127,20 +109,7 @@ class RunStream:
             and (is_frontend_call(request) or not self._page.has_call(card))
         )
 
-    async def _turn_events(self, job: Job) -> AsyncGenerator[bytes, None]:
-        yield await self._begin_turn(job)
-        async with aclosing(follow(job)) as items:
-            async for item in items:
-                if not isinstance(item, JobStatus):
-                    yield b"".join([await self._events_of(job, part) for part in item])
-
-    async def _events_of(self, job: Job, sent: JobPart) -> bytes:
-        retraction = await self._begin_turn(job) if sent.restarted else b""
-        part = part_of(sent.message)
-        return retraction + b"".join(() if part is None else self._part_events(part))
-
     async def _begin_turn(self, job: Job) -> bytes:
-        """Set the client to where it is before this turn's response, which retracts an earlier attempt."""
         message = await job.message()
         ends = (job.id, getattr(message, "replaces", ""))
         self._earlier = list(takewhile(lambda entry: entry.turn_id not in ends, await self._chat.history()))
@@ -158,79 +127,48 @@ class RunStream:
             None if is_kept else _state_in(await job.message())
         )
 
-    def _part_events(self, part: TurnPart) -> Iterator[bytes]:
-        if isinstance(part, (TextDelta, ReasoningDelta)):
-            yield from self._text_events(part)
-        elif isinstance(part, CustomEvent) and isinstance(part.data, dict) and SHARED_STATE in part.data:
-            yield self._state_event({**(self._state or {}), **part.data[SHARED_STATE]})
-        elif isinstance(part, CustomEvent):
-            yield encode_event("CUSTOM", name=part.source or "custom", value=part.data)
-        elif isinstance(part, ToolCall):
-            yield self._end_text(self._speaker_of(part)) + self._call_events(self._thread.add_call(part))
-        elif isinstance(part, ToolResult):
-            if (card := self._thread.add_result(part)) is not None:
-                yield self._end_text(self._speaker_of(part)) + self._result_event(card)
-        else:
-            assert_never(part)
+    def _custom_event(self, event: CustomEvent) -> bytes:
+        if isinstance(event.data, dict) and SHARED_STATE in event.data:
+            return self._state_event({**(self._state or {}), **event.data[SHARED_STATE]})
+        return encode_event("CUSTOM", name=event.source or "custom", value=event.data)
 
-    def _speaker_of(self, part: TurnPart) -> str:
-        """Return a part's speaker. As in the history, all sources that don't mark their messages count as one."""
-        return part.source if part.source in self._marking_sources else ""
+    def _start_events(self, text: Text) -> bytes:
+        message = text_message(text)
+        self._page.add(message)
+        start = _message_event(text, "START", role=message["role"], name=message.get("name"))
+        if text.kind == "reasoning":
+            return encode_event("REASONING_START", messageId=text.id) + start
+        self._streamed.append(text)
+        return start
 
-    def _text_events(self, part: TextDelta | ReasoningDelta) -> Iterator[bytes]:
-        if not part.text:
-            if part.source:
-                self._marking_sources.add(part.source)
-                yield self._end_text(part.source)
-            return
-        kind = "text" if isinstance(part, TextDelta) else "reasoning"
-        speaker = self._speaker_of(part)
-        current = self._open.get(speaker)
-        if current is None or (current.kind, current.source) != (kind, part.source):
-            yield self._end_text(speaker)
-            message = self._thread.add_text(kind, part.source)
-            current = self._open[speaker] = _OpenMessage(kind, part.source, message, [])
-            self._page.add(message)
-            if kind == "reasoning":
-                yield encode_event("REASONING_START", messageId=message["id"])
-            else:
-                self._streamed.append(message)
-            yield current.event("START", role=message["role"], name=message.get("name"))
-        current.pieces.append(part.text)
-        yield current.event("CONTENT", delta=part.text)
+    def _delta_event(self, text: Text, delta: str) -> bytes:
+        return _message_event(text, "CONTENT", delta=delta)
 
-    def _end_text(self, speaker: str) -> bytes:
-        """End this speaker's message, and that of the sources which take turns."""
-        events = []
-        for ended in filter(None, [self._open.pop("", None), self._open.pop(speaker, None)]):
-            ended.message["content"] = "".join(ended.pieces)
-            self._page.add(ended.message)
-            events.append(ended.event("END"))
-            if ended.kind == "reasoning":
-                events.append(encode_event("REASONING_END", messageId=ended.message["id"]))
-        return b"".join(events)
-
-    def _end_texts(self) -> bytes:
-        return b"".join(map(self._end_text, list(self._open)))
+    def _end_events(self, text: Text) -> bytes:
+        self._page.add(text_message(text))
+        end = _message_event(text, "END")
+        return end + encode_event("REASONING_END", messageId=text.id) if text.kind == "reasoning" else end
 
     def _call_events(self, card: Card) -> bytes:
         """Return the events of a tool call. For a call that the client has already, they update its arguments."""
         is_known = self._page.has_call(card)
         self._announced.add(card.call_id)
-        self._page.add(card.messages()[0])
+        self._page.add(card_messages(card)[0])
         return (
             encode_event(
                 "TOOL_CALL_START", toolCallId=card.call_id, toolCallName=card.name, parentMessageId=card.message_id
             )
-            + encode_event("TOOL_CALL_ARGS", toolCallId=card.call_id, delta=card.arguments)
+            + encode_event("TOOL_CALL_ARGS", toolCallId=card.call_id, delta=as_text(card.arguments))
             + encode_event("TOOL_CALL_END", toolCallId=card.call_id)
             # @ag-ui/client 1.0.2, which CopilotKit uses, appends the arguments to those that it has.
             + (self._show(self._thread, is_forced=True) if is_known else b"")
         )
 
     def _result_event(self, card: Card) -> bytes:
-        self._page.add(card.messages()[-1])
-        return encode_event("TOOL_CALL_RESULT", messageId=card.result_id, toolCallId=card.call_id, content=card.result)
+        self._page.add(card_messages(card)[-1])
+        return encode_event(
+            "TOOL_CALL_RESULT", messageId=card.result_id, toolCallId=card.call_id, content=as_text(card.result)
+        )
 
     async def _reconcile(self, turn_id: str, response: TurnResponse) -> bytes:
         """Bring the client to what the history has. Parts die with their worker, and not all that is said streams."""
@@ -238,7 +176,7 @@ class RunStream:
         ends_with_text = response.refusal is None and any(message.kind == "text" for message in self._open.values())
         events = [self._end_texts()]
         for text in self._unstreamed(own, ends_with_text=ends_with_text):
-            events += [*self._text_events(TextDelta(text.text, text.source)), self._end_texts()]
+            events += [self._text_events(TextDelta(text.text, text.source)), self._end_texts()]
         events += map(self._result_event, self._thread.end_turn(response.requests))
         return b"".join(events) + self._requested_calls() + self._show(Thread([*self._earlier, *own]))
 
@@ -247,7 +185,7 @@ class RunStream:
         texts = [
             message for entry in entries for message in with_refusal_as_text(entry).messages if message.kind == "text"
         ]
-        streamed = [message["content"] for message in self._streamed]
+        streamed = [text.content for text in self._streamed]
         if streamed == [message.text for message in texts[: len(streamed)]]:
             return texts[len(streamed) :]
         # A snapshot follows, but a client that reads only the events must get the response too.
@@ -281,6 +219,10 @@ def encode_event(kind: str, **members: Any) -> bytes:
     """Return a server-sent event. Optional members must be omitted, not null."""
     present = {name: value for name, value in members.items() if value is not None}
     return b"data: %b\n\n" % encode_json({"type": kind, **present})
+
+
+def _message_event(text: Text, stage: str, **members: Any) -> bytes:
+    return encode_event(f"{text.kind.upper()}_MESSAGE_{stage}", messageId=text.id, **members)
 
 
 def _usage(usage: Usage) -> list[dict[str, int]] | None:

@@ -1,23 +1,36 @@
 """The messages that a page should show, built from the history and from the parts of a running turn.
 
-Both get their ids by counting within the turn, so a message has the same id in the stream and in later snapshots.
+Both get their ids by counting within the turn, so a message has the same id in the stream and in the history.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
 from zmqagents.conversations import HistoryEntry, InputRequest, ToolCall, ToolResult, TurnInput, TurnMessage
-from zmqagents.http.ag_ui.runs import ThreadMessage, is_frontend_call
-from zmqagents.http.bodies import encode_json
+from zmqagents.conversations.messages import FRONTEND_CALL
 from zmqagents.http.turns import with_refusal_as_text
 
-Message = dict[str, Any]
-
 REJECTED = "The call was rejected."
+
+
+@dataclass(eq=False)
+class Text:
+    """A text or a model's reasoning on the page."""
+
+    id: str
+    kind: str
+    """``text`` or ``reasoning``."""
+    source: str
+    pieces: list[str] = field(default_factory=list)
+
+    @property
+    def content(self) -> str:
+        """The text so far."""
+        return "".join(self.pieces)
 
 
 @dataclass(eq=False)
@@ -27,10 +40,12 @@ class Card:
     message_id: str
     call_id: str
     name: str
-    arguments: str = "{}"
+    arguments: Any = field(default_factory=dict)
     own_id: str | None = None
-    """The agent's id for the call; None while only a request has described it."""
-    result: str | None = None
+    """The agent's id for the call; None while only a request without ``tool_call_id`` has described it."""
+    result: Any = None
+    has_result: bool = False
+    is_error: bool = False
     is_abridged: bool = False
     """Whether the history has only the start of an argument, or of the result."""
     is_edited: bool = False
@@ -46,13 +61,6 @@ class Card:
         """The id of the message with its result."""
         return f"{self.message_id}:result"
 
-    def messages(self) -> list[Message]:
-        """Return the message with the call, and that with its result if it has one."""
-        call = {"id": self.call_id, "function": {"name": self.name, "arguments": self.arguments}, "type": "function"}
-        result = {"id": self.result_id, "toolCallId": self.call_id, "role": "tool", "content": self.result}
-        calling = {"id": self.message_id, "role": "assistant", "toolCalls": [call]}
-        return [calling] if self.result is None else [calling, result]
-
 
 class UserMessage(NamedTuple):
     """The message of a turn, with its files."""
@@ -61,7 +69,7 @@ class UserMessage(NamedTuple):
     given: TurnInput | HistoryEntry
 
 
-Item: TypeAlias = UserMessage | Message | Card
+Item: TypeAlias = UserMessage | Text | Card
 
 
 class Thread:
@@ -70,6 +78,8 @@ class Thread:
     def __init__(self, history: Sequence[HistoryEntry]) -> None:
         self.requests: list[tuple[InputRequest, Card | None]] = []
         """The requests of the last finished turn, with their calls."""
+        self._asked = self.requests
+        """These requests, and those that were made with them and have their answers already."""
         self._exchanges: list[list[Item]] = [[]]  # the first is for answers whose message has left the history
         self._call_ids: set[str] = set()
         self._waiting: list[Card] = []
@@ -80,26 +90,30 @@ class Thread:
         self._counts: Counter[str] = Counter()
         entries = [entry for entry in history if not entry.cancelled]
         for given, response in zip(entries[::2], entries[1::2], strict=True):
-            self.begin_turn(given.turn_id, given)
-            for message in with_refusal_as_text(response).messages:
-                self._add_recorded(message)
-            self.end_turn(response.requests)
+            self.add_turn(given, response)
+
+    def add_turn(self, given: HistoryEntry, response: HistoryEntry) -> None:
+        """Add a finished turn."""
+        self.begin_turn(given.turn_id, given)
+        for message in with_refusal_as_text(response).messages:
+            self._add_recorded(message)
+        self.end_turn(response.requests)
 
     def _add_recorded(self, message: TurnMessage) -> None:
         if message.kind != "tool":
-            self.add_text(message.kind, message.source)["content"] = message.text
+            self.add_text(message.kind, message.source).pieces.append(message.text)
             return
         may_end_earlier_call = message.has_result and message.arguments is None
         earlier = _best_match(self._waiting, message.id, message.name, None) if may_end_earlier_call else None
         card = earlier or self.add_call(ToolCall(message.id, message.name, message.arguments))
         card.is_abridged |= message.abridged
         if message.has_result:
-            self._close(card, message.result)
+            self._close(card, message.result, is_error=message.is_error)
 
     # -- one turn ----------------------------------------------------------------------------------------------
 
     def begin_turn(self, turn_id: str, given: TurnInput | HistoryEntry) -> None:
-        """Begin a turn, and add its message. Answers to interrupts are not messages."""
+        """Begin a turn, and add its message. Answers to requests are not messages."""
         self._turn_id = turn_id
         self._counts.clear()
         if given.answers is None:
@@ -118,53 +132,63 @@ class Thread:
             elif (answer.get("approved") if isinstance(answer, dict) else answer) is False:
                 self._answered[card] = REJECTED
 
-    def add_text(self, kind: str, source: str) -> Message:
+    def add_text(self, kind: str, source: str) -> Text:
         """Add and return an empty message of the kind ``text`` or ``reasoning``."""
-        message = {"id": self._next_id("response" if kind == "text" else kind), "role": "reasoning", "content": ""}
-        if kind == "text":
-            message.update({"name": source} if source else {}, role="assistant")
-        self._exchanges[-1].append(message)
-        return message
+        text = Text(self._next_id("response" if kind == "text" else kind), kind, source)
+        self._append(text)
+        return text
 
     def add_call(self, call: ToolCall) -> Card:
         """Add a tool call, and return its card.
 
         Frameworks announce a call that has waited again, or for the first time.
         """
-        arguments = None if call.arguments is None else as_text(call.arguments)
-        asked = (card for _, card in self.requests if card in self._waiting and card is not None)
+        asked = (card for _, card in self._asked if card in self._waiting and card is not None)
         resumed = [card for card in asked if card.own_id in (None, call.id) and self._answered.get(card) != REJECTED]
-        card = _best_match(resumed, call.id, call.name, arguments) or self._new_card(call.id, call.name)
+        card = _best_match(resumed, call.id, call.name, call.arguments) or self._new_card(call.id, call.name)
         card.own_id = call.id
-        card.arguments = arguments or card.arguments
+        card.arguments = card.arguments if call.arguments in (None, "") else call.arguments
         return card
 
     def add_result(self, result: ToolResult) -> Card | None:
         """Add a tool's result, and return its card; None if the thread lacks its call."""
         card = _best_match(self._waiting, result.id, result.name, None)
-        return None if card is None else self._close(card, result.result)
+        return None if card is None else self._close(card, result.result, is_error=result.is_error)
 
     def end_turn(self, requests: Sequence[InputRequest]) -> list[Card]:
         """Give each request its call. Returns the calls for which the answer is all there is."""
+        open_ids = {request.id for request in requests}
+        if still_open := [(request, card) for request, card in self.requests if request.id in open_ids]:
+            self.requests = still_open  # the turn has brought only some answers, so the agent has not run
+            return []
         answered = [(card, self._answered[card]) for card in self._waiting if card in self._answered]
         # A tool that has got the answer to a question may be the one that asks again.
         results = [self._close(card, answer) for card, answer in answered if answer is REJECTED or not requests]
         free = sorted(self._waiting, key=lambda card: card in self._answered)
-        self.requests = []
-        for request in requests:
-            arguments = None if request.arguments is None else as_text(request.arguments)
-            card = _best_match(free, request.id, request.tool, arguments)
-            if card is not None:
-                free.remove(card)
-            elif request.tool is not None:
-                card = self._new_card(request.id, request.tool)
-            # The page runs its own tool with these arguments, which the history may have abridged.
-            if card is not None and (card.own_id is None or is_frontend_call(request)):
-                card.arguments = arguments or "{}"
-            self.requests.append((request, card))
+        self.requests = self._asked = [(request, self._take_card(request, free)) for request in requests]
         if not requests:  # a call that was cut off would seem to run forever
             self._waiting = []
         return results
+
+    def _take_card(self, request: InputRequest, free: list[Card]) -> Card | None:
+        """Remove a request's call from ``free``, or add it if the agent has not announced it."""
+        call_id = request.tool_call_id
+        card = next((card for card in free if call_id and card.own_id == call_id), None)
+        if card is None and not (call_id and request.tool):
+            card = _best_match(free, request.id, request.tool, request.arguments)
+        is_new = card is None
+        if card is not None:
+            free.remove(card)
+        elif request.tool is not None:
+            card = self._new_card(request.id, request.tool)
+            card.own_id = call_id
+        # The page runs its own tool with these arguments, which the history may have abridged.
+        if card is not None and (is_new or card.own_id is None or is_frontend_call(request)):
+            card.arguments = {} if request.arguments is None else request.arguments
+        return card
+
+    def _append(self, item: Text | Card) -> None:
+        self._exchanges[-1].append(item)
 
     def _next_id(self, kind: str) -> str:
         self._counts[kind] += 1
@@ -177,43 +201,33 @@ class Thread:
             card.call_id = card.unique_id
         self._call_ids.add(card.call_id)
         self._waiting.append(card)
-        self._exchanges[-1].append(card)
+        self._append(card)
         return card
 
-    def _close(self, card: Card, content: Any) -> Card:
+    def _close(self, card: Card, content: Any, *, is_error: bool = False) -> Card:
         self._waiting.remove(card)
-        card.result = as_text(content)
+        card.result, card.has_result, card.is_error = content, True, is_error
         return card
 
     # -- the page ----------------------------------------------------------------------------------------------
-
-    def frontend_results(self, sent: Iterable[ThreadMessage]) -> dict[str, Any]:
-        """Return what the page has sent for the open calls of its own tools, by the ids of their requests."""
-        results = {
-            str(message.tool_call_id): as_text(message.error or message.content)
-            for message in sent
-            if message.role == "tool"
-        }
-        calls = ((request, card) for request, card in self.requests if card is not None and is_frontend_call(request))
-        return {request.id: results[card.call_id] for request, card in calls if card.call_id in results}
 
     def exchanges(self) -> list[list[Item]]:
         """Return each of the user's messages with all that has followed it, except calls that were cut off."""
         return [[item for item in items if not self._is_cut_off(item)] for items in self._exchanges]
 
     def _is_cut_off(self, item: Item) -> bool:
-        return isinstance(item, Card) and item.result is None and item not in self._waiting
+        return isinstance(item, Card) and not item.has_result and item not in self._waiting
 
 
-def as_text(value: Any) -> str:
-    """Return arguments or a result as a string, which the protocol requires."""
-    return value if isinstance(value, str) else encode_json(value).decode()
+def is_frontend_call(request: InputRequest) -> bool:
+    """Return whether the page itself answers this request, with the result of one of its tools."""
+    return request.kind == "question" and request.text == FRONTEND_CALL
 
 
-def _best_match(cards: Sequence[Card], call_id: str, name: str | None, arguments: str | None) -> Card | None:
+def _best_match(cards: Sequence[Card], call_id: str, name: str | None, arguments: Any) -> Card | None:
     """Find a call's card by its name, and then by its id or arguments.
 
-    A request has no call id, and neither has a card that was rebuilt from one. ``ask`` may not even name a tool.
+    A request may lack the id of its call, and so does a card that was made from it. ``ask`` may not even name a tool.
     """
     if name is None:
         return cards[0] if len(cards) == 1 else None

@@ -1,0 +1,181 @@
+"""Finds or submits the turn for a page's message or answers, so that sending them twice is harmless.
+
+A message's id is the id of its first turn. Regenerating or editing it adds a *version*: a turn whose id has a suffix,
+which pages don't see. The newest version decides what the same message does again: it joins a turn that runs or has
+succeeded, and retries one that has failed or was cancelled.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, NamedTuple, cast
+
+from zmqagents.conversations import HistoryEntry, TurnInput
+from zmqagents.conversations.turn import digest_of
+from zmqagents.errors import JobConflictError, UnsupportedError
+from zmqagents.http.access import check_id
+from zmqagents.http.jobs import UNFINISHED, state_of
+from zmqagents.http.threads.thread import is_frontend_call
+from zmqagents.http.turns import ConversationService, MaskedConversation, input_of, open_requests
+from zmqagents.runtime.api.jobs import Job, JobStatus
+
+_VERSION = re.compile(r"~v[0-9a-f]{12}$")
+_RETRIABLE = ("failed", "cancelled")
+
+
+def message_id_of(turn_id: str) -> str:
+    """Return the id of the message that this turn is a version of."""
+    return _VERSION.sub("", turn_id)
+
+
+class _Attempt(NamedTuple):
+    """A version of a message that is not in the history: it is unfinished, has failed or was cancelled."""
+
+    job: Job
+    is_over: bool
+    replaces: str
+    force: bool
+
+
+class TurnStarter:
+    """Finds or submits the turn of one request. The unfinished ``jobs`` were listed before ``history`` was read."""
+
+    def __init__(
+        self, service: ConversationService, chat: MaskedConversation, jobs: list[Job], history: list[HistoryEntry]
+    ) -> None:
+        self._service = service
+        self._chat = chat
+        self._history = history
+        self._finished = {entry.turn_id for entry in history}
+        self._jobs = [job for job in jobs if job.id not in self._finished]
+        self._has_recalled = False
+        self._requests = open_requests(history)
+
+    async def _recall_attempts(self, turn_id: str) -> None:
+        """Add the turns that a request may retry, unless this id is new. Listing them reads all retained jobs."""
+        if self._has_recalled or not await self._was_used(turn_id):
+            return
+        self._has_recalled = True
+        listed = await self._service.jobs_of(self._chat, (*UNFINISHED, *_RETRIABLE))
+        # A turn that has succeeded since the history was read is only in the first listing.
+        by_id = {job.id: job for job in [*self._jobs, *listed] if job.id not in self._finished}
+        self._jobs = sorted(by_id.values(), key=lambda job: cast("JobStatus", job.listed_status).submitted)
+
+    async def _was_used(self, turn_id: str) -> bool:
+        return self._recorded(turn_id) is not None or await state_of(self._chat.turn(turn_id)) is not None
+
+    @property
+    def unfinished(self) -> list[Job]:
+        """The turns that were queued or running before this request."""
+        return [job for job in self._jobs if not _is_over(job)]
+
+    # -- answers -----------------------------------------------------------------------------------------------
+
+    async def answer(self, turn_id: str, answers: dict[str, Any], state: Any = None) -> Job | None:
+        """Return the turn with these answers, or None if it has succeeded. Equal answers must have the same id."""
+        await self._recall_attempts(turn_id)
+        # A later answer may have got further than a failed one. Only a new turn would continue that.
+        while turn_id in [job.id for job in self._jobs[:-1] if _is_over(job)]:
+            turn_id = digest_of(turn_id)
+        if turn_id in self._finished:
+            return None
+        if (job := next((job for job in self._jobs if job.id == turn_id), None)) is not None:
+            return await self._continue(job)
+        shared = await self._chat.shared_state_with(state) if state else {}
+        try:
+            context = {"state": shared} if shared else None
+            return await self._service.submit(self._chat, turn_id, TurnInput(answers=answers), context=context)
+        except UnsupportedError:  # workers of release 0.3.0 take no reason, which its server dropped
+            plain = {
+                request.id: False
+                for request in self._requests
+                if request.kind == "approval" and _is_rejection(answers.get(request.id))
+            }
+            return await self._service.submit(self._chat, turn_id, TurnInput(answers={**answers, **plain}))
+
+    async def _continue(self, job: Job) -> Job:
+        """Retry the job if it has failed or was cancelled.
+
+        A retry keeps the steps that had finished, so no tool runs twice.
+        """
+        if _is_over(job):
+            await self._service.retry(self._chat, job)
+        return job
+
+    # -- messages ----------------------------------------------------------------------------------------------
+
+    async def send(
+        self, message_id: str, given: TurnInput, context: dict[str, Any], *, replaces: str, force: bool, version: str
+    ) -> Job | None:
+        """Return the turn of a user's message, or None if it has succeeded.
+
+        Args:
+            message_id: The page's id for the message.
+            given: Its contents.
+            context: The context of a new turn.
+            replaces: The id of the message that it regenerates or edits, or an empty text.
+            force: Whether to replace that although tools have finished.
+            version: Tells a second click on Regenerate from a request that was sent twice.
+        """
+        is_new_version = replaces == message_id
+        attempt = await self._attempt_at(message_id)
+        if attempt is not None and await input_of(attempt.job) == given:
+            lacked_force = attempt.is_over and force and not attempt.force
+            if not lacked_force:
+                return await self._continue(attempt.job)
+            is_new_version = True
+        recorded = self._recorded(message_id)
+        if not is_new_version and (attempt is not None or recorded is not None):
+            if attempt is None and recorded is not None and (recorded.truncated or recorded.text == given.text):
+                return None
+            raise JobConflictError(message_id)
+        turn_id = message_id
+        if is_new_version:
+            turn_id = check_id("messages[-1].id", f"{message_id}~v{digest_of(version)[:12]}")
+            if turn_id in self._finished:
+                return None
+        if replaces:
+            options = {"replaces": await self._turn_to_replace(replaces), "force": force}
+            return await self._service.submit(self._chat, turn_id, given, context=context, **options)
+        # AG-UI lets a page go on without the results of its tools.
+        if self._requests and all(map(is_frontend_call, self._requests)) and not self.unfinished:
+            await self._chat.dismiss(keep=True)
+        if self.unfinished and isinstance(context.get("state"), dict):  # unedited values would undo the turns ahead
+            stored = await self._chat.shared_state()
+            context["state"] = dict(item for item in context["state"].items() if item not in stored.items())
+        try:
+            return await self._service.submit(self._chat, turn_id, given, context=context)
+        except UnsupportedError:  # workers of release 0.3.0 take no context, and many pages always send one
+            return await self._service.submit(self._chat, turn_id, given)
+
+    def _recorded(self, message_id: str) -> HistoryEntry | None:
+        """Return the message's newest version in the history."""
+        inputs = (entry for entry in reversed(self._history) if entry.role == "user")
+        return next((entry for entry in inputs if message_id_of(entry.turn_id) == message_id), None)
+
+    async def _attempt_at(self, message_id: str) -> _Attempt | None:
+        """Return the message's newest version, unless that is in the history."""
+        await self._recall_attempts(message_id)
+        job = next((job for job in reversed(self._jobs) if message_id_of(job.id) == message_id), None)
+        if job is None:
+            return None
+        message = await job.message()
+        attempt = _Attempt(job, _is_over(job), getattr(message, "replaces", ""), getattr(message, "force", False))
+        recorded = self._recorded(message_id)
+        is_superseded = attempt.is_over and recorded is not None and attempt.replaces != recorded.turn_id
+        return None if is_superseded else attempt
+
+    async def _turn_to_replace(self, message_id: str) -> str:
+        if (attempt := await self._attempt_at(message_id)) is not None:
+            # One that has failed has rolled nothing back, so what it was to replace is still the last turn.
+            return (attempt.replaces if attempt.is_over else "") or attempt.job.id
+        recorded = self._recorded(message_id)
+        return message_id if recorded is None else recorded.turn_id
+
+
+def _is_over(job: Job) -> bool:
+    return job.listed_status is not None and job.listed_status.state in _RETRIABLE
+
+
+def _is_rejection(answer: Any) -> bool:
+    return isinstance(answer, dict) and answer["approved"] is False
