@@ -6,6 +6,7 @@ from unittest import mock
 
 import langgraph.config
 import pytest
+from langchain_core.tools import BaseTool
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel._loop import PregelLoop
 
@@ -22,6 +23,8 @@ WRAPPED = [
     (ToolNode, "_arun_one"),
     (ToolNode, "_execute_tool_sync"),
     (ToolNode, "_execute_tool_async"),
+    (BaseTool, "run"),
+    (BaseTool, "arun"),
 ]
 
 
@@ -35,7 +38,7 @@ async def test_wrapper_passes_on_any_arguments_and_the_result(monkeypatch, owner
     original.return_value = None if name == "__init__" else object()
     runpy.run_path(hooks.__file__)["is_in_turn"].set(is_in_turn)
     # Outside a turn, a wrapper doesn't even need the arguments that it knows.
-    args, kwargs = (range(6), {"config": {"configurable": {}}}) if is_in_turn else ((), {})
+    args, kwargs = ([{"id": n} for n in range(6)], {"config": {"configurable": {}}}) if is_in_turn else ((), {})
 
     result = getattr(owner, name)(*args, **kwargs, added=True)
 
