@@ -1,7 +1,8 @@
 """A scripted server on loopback for OpenAI's Responses and Chat Completions APIs, with and without streams.
 
 A reply is a text, an item, an HTTP status, or a list of texts and items. An async function in that list runs when the
-server gets there, and breaks the stream if it returns True.
+server gets there, and breaks the stream if it returns True. ``CUT_OFF`` ends a Chat Completions stream early, but in
+good order.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ from contextlib import closing, suppress
 import openai
 
 INPUT_TOKENS, OUTPUT_TOKENS = 10, 2
+CUT_OFF = {"type": "cut_off"}
 
 
 def call(name, /, **arguments):
@@ -128,6 +130,8 @@ async def _completion(request, whole, items):
         return {**header, "choices": [{"index": 0, "delta": delta, "finish_reason": finish_reason}]}
 
     async for item in items:
+        if item["type"] == CUT_OFF["type"]:
+            return
         for word in _words(item.get("content", ())):
             text += word
             yield chunk(content=word)

@@ -27,6 +27,7 @@ from zmqagents.openai_agents import copies
 from zmqagents.openai_agents.history import TurnSession, kept_items
 from zmqagents.openai_agents.parts import RootRun, parsed
 from zmqagents.openai_agents.runs import TRIPWIRES, TurnAttempt, current_run, guardrail_name
+from zmqagents.openai_agents.tools import flag_mcp_errors
 
 _OWN_ARGUMENTS = ("input", "session", "conversation_id", "previous_response_id", "auto_previous_response_id")
 
@@ -53,9 +54,6 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
 
     **Stopping.** If a stopped turn has to be replayed, that ends at the first local tool or hand-built ``Handoff``. The
     model then learns which function tools had finished later, but not their results.
-
-    As in ``Runner.run_streamed``, a Chat Completions stream that ends in good order counts as complete, even without a
-    ``finish_reason``. ``host(stream=False)`` avoids streams.
 
     A turn fails at a model's checkpoint, as in persistent reasoning, and with an ``OpenAIHostedMultiAgentModel``.
     """
@@ -119,6 +117,7 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
         self._run = run
         options.update(session=session, run_config=config, hooks=run.hooks_after(options.get("hooks")))
         copies.record_nested_runs()
+        flag_mcp_errors()
         async with attempt.cleanup:
             with setting(current_run, run):
                 response = await _respond(run, agent, options)
@@ -166,6 +165,8 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
 
 
 def _state_after(turn: TurnContext, before: dict[str, Any], items: list[Any], run: RootRun | None) -> dict[str, Any]:
+    if run is not None:
+        run.attempt.warn_of_unreplayed()
     fields = turn.persisted_fields.state_members(run and run.context, before)
     return {"items": items, "agent": (run and run.speaker) or before["agent"], **fields}
 

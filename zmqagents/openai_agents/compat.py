@@ -10,6 +10,7 @@ from typing import Any
 
 from agents import FunctionTool, Handoff, ModelResponse, RunState
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
+from agents.mcp import MCPUtil
 from agents.mcp.util import _MCPPolicyInvoker as PolicyInvoker
 from agents.models.fake_id import normalize_response_id
 from agents.run import get_default_agent_runner, set_default_agent_runner
@@ -50,12 +51,14 @@ require_names(
     {
         FunctionTool: "_agent_instance",
         Handoff: "_agent_ref",
+        MCPUtil: "_extract_custom_data",
         ModelResponse: "_from_provider_output _ordered_output" if _HAS_TURN_DECISIONS else "",
         PolicyInvoker: "_invoke",
         RunState: "_context",
         ToolInvoker: "__agents_bind_function_tool__ _invoke_tool_impl _on_handled_error prepare_arguments",
     },
 )
+require_names("openai-agents", {vars(MCPUtil)["_extract_custom_data"].__func__: "context result tool_display_name"})
 
 new_response: Any = getattr(ModelResponse, "_from_provider_output", ModelResponse)
 """The constructor of a ``ModelResponse`` that takes any of a provider's items."""

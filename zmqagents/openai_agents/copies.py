@@ -2,7 +2,8 @@
 
 The SDK has no interceptor, and the application's objects must still work unhosted. A closure holds the agent that
 ``as_tool``, a tool or a guardrail runs, so only the SDK's default runner can replace that one with its copy. The
-wrapper of that runner is the adapter's only change to the process. Outside a turn, it just passes on its arguments.
+wrapper of that runner and ``flag_mcp_errors`` are the adapter's only changes to the process. Outside a turn, both just
+pass on their arguments.
 """
 
 from __future__ import annotations

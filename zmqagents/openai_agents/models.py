@@ -25,6 +25,11 @@ from zmqagents.openai_agents.runs import current_run
 
 _POSITIONAL = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
 """The arguments that the SDK passes to ``get_response`` by name, but to ``stream_response`` in this order."""
+# The SDK's events don't show a missing ``finish_reason``, but the usage comes after it.
+_NO_USAGE = (
+    "its stream may have been cut off, although the answer counts as complete. Pass stream=False to host(), or, if the"
+    " usage is always missing, set include_usage=True in its ModelSettings"
+)
 
 
 class _Stream(openai.BaseModel):
@@ -105,7 +110,7 @@ def _response_in(events: list[Any], *, has_raw_usage: bool = False) -> Any:
     if end is None:
         raise agents.ModelBehaviorError("the model's stream has ended without a complete response")
     if end.response.usage is None:
-        warn_of_missing_usage(current_run.get().turn, "set include_usage=True in its ModelSettings, or don't stream")
+        warn_of_missing_usage(current_run.get().turn, _NO_USAGE)
     return compat.new_response(
         # Some providers don't repeat the items at the end.
         output=end.response.output or [event.item for event in events if event.type == "response.output_item.done"],

@@ -6,6 +6,7 @@ The copies of agents, tools and models serve all runs of a turn. Each finds the 
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from contextvars import ContextVar
@@ -27,6 +28,8 @@ from zmqagents.conversations.turn import digest_of
 from zmqagents.openai_agents.proxy import overriding
 from zmqagents.runtime.api.agents import Stepwise
 from zmqagents.runtime.api.current_job import warn_of_tool_change
+
+logger = logging.getLogger("zmqagents")
 
 T = TypeVar("T")
 
@@ -70,6 +73,36 @@ class TurnAttempt:
     cleared_calls: set[tuple[str | None, str | None]] = field(default_factory=set)
     """The tool's name and the id of each call that an answer has approved, or that ``needs_approval`` has exempted."""
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
+
+    def __post_init__(self) -> None:
+        self._unreplayed: dict[str, list[dict[str, Any]]] = {
+            path: record["changes"]
+            for path, record in self.turn.notes.steps.items()
+            if isinstance(record, dict) and "changes" in record
+        }
+        """The changes to the context of each step of the paused turn, until this attempt restores them."""
+
+    def note_replayed(self, record: object) -> None:
+        """Count the step with this record as replayed, and the steps inside it, whose changes it includes."""
+        own = tuple(path for path, known in self.turn.notes.steps.items() if known is record)
+        self._unreplayed = {path: changes for path, changes in self._unreplayed.items() if not path.startswith(own)}
+
+    def warn_of_unreplayed(self) -> None:
+        """Warn of the paused turn's finished calls, and changes to persisted fields, that the next state lacks."""
+        names = (path.split("/")[-2] for path in self._unreplayed)
+        calls = [name for name in names if name.startswith(("tool ", "handoff "))]
+        changed = {name for changes in self._unreplayed.values() for change in changes for name in change["path"][1:2]}
+        fields = sorted(changed.intersection(self.turn.persisted_fields.names))
+        if calls or fields:
+            logger.warning(
+                "the conversation %r of %r loses what the replay of its turn has not reached: the results of the"
+                " finished calls %s, and changes to the persisted fields %s. If a deploy is the cause, settle open"
+                " requests before you remove or rename a tool or a hand-off",
+                self.turn.identity.conversation,
+                self.turn.identity.agent,
+                calls,
+                fields,
+            )
 
     def asked_calls(self, tool: str | None) -> list[Any]:
         """Return the id and the arguments of each call of the tool that has asked, also in the paused turn."""
@@ -172,6 +205,7 @@ class SdkRun:
 
         def load(record: dict[str, Any]) -> Any:
             self.watcher.apply(record["changes"])
+            self.attempt.note_replayed(record)
             with suppress(LookupError, ValueError):  # it is missing, or a deploy has changed its class
                 return unpack(record["result"])
             warn_of_tool_change(f"the result of {name} can't be rebuilt, so it is replayed in a plain form")

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import copy
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import agents
+from agents.mcp import MCPUtil
 from agents.tool_context import ToolContext
 
 from zmqagents._tasks import setting
@@ -21,7 +22,7 @@ from zmqagents.runtime.api.serialization import is_json
 # ruff: noqa: SLF001 - compat.py checks these names
 
 _ERROR_FLAG = "_zmqagents_has_failed"
-"""The attribute of a call's context which says that the SDK has turned an exception into the result."""
+"""The attribute of a call's context which says that the result stands for an exception, or an MCP server's error."""
 _MEDIA = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
 
 _Outcome = tuple[Any, list[str]]
@@ -95,6 +96,26 @@ class RecordedInvoker(compat.ToolInvoker):
 def _flag_error(report: Any, tool: object, error: Exception, arguments: str, context: object) -> None:
     setattr(context, _ERROR_FLAG, True)
     report(tool, error, arguments, context)
+
+
+@cache
+def flag_mcp_errors() -> None:
+    """Make an MCP server's error result count as a failed call within turns, so that HTTP clients don't see its text.
+
+    The SDK drops ``isError`` after the method that this wraps. A copy or a proxy of the server won't do, since the SDK
+    and the application's approval rules compare servers by identity.
+    """
+    extract = vars(MCPUtil)["_extract_custom_data"].__func__
+
+    def flag_and_extract(cls: type, /, **named: Any) -> Any:
+        context, result = named["context"], named["result"]
+        # A function tool may call an MCP tool with its own context, and handle the error.
+        if current_run.get(None) and getattr(context, "tool_name", None) == named["tool_display_name"]:
+            is_error = result.is_error if hasattr(result, "is_error") else result.isError  # MCP 2 has renamed it
+            setattr(context, _ERROR_FLAG, is_error)
+        return extract(cls, **named)
+
+    setattr(MCPUtil, "_extract_custom_data", classmethod(flag_and_extract))  # noqa: B010 - mypy refuses an assignment
 
 
 def recorded_tool(attempt: TurnAttempt, original: agents.Tool) -> agents.Tool:

@@ -16,6 +16,7 @@ import pytest
 
 agents = pytest.importorskip("agents", reason="is installed only from Python 3.11")
 
+import httpx
 import openai
 from agents import Agent, GuardrailFunctionOutput, ModelSettings, RunConfig, RunContextWrapper, Runner, function_tool
 from agents.mcp import MCPServerStdio
@@ -25,7 +26,7 @@ from agents.testing import ModelStep, ScriptedModel, assistant_message, function
 from tests.compatibility.releases import RELEASES, checkout, run_python
 from tests.integration.clusters import eventually, within
 from tests.integration.conversations.histories import chat_with, dialogue, outlines, recorded
-from tests.integration.openai_provider import Provider, call, reasoning
+from tests.integration.openai_provider import CUT_OFF, Provider, call, reasoning
 from zmqagents import ConfigError, NotApproverError, ReplaceRefusedError, Retry, User
 from zmqagents.conversations import (
     Conversation,
@@ -41,6 +42,8 @@ from zmqagents.conversations import (
     host,
 )
 from zmqagents.conversations.replay.recording import LOST_RESULT, NO_RESULT
+from zmqagents.conversations.tool_errors import MASK
+from zmqagents.http import create_app, user_key
 from zmqagents.testing import crash_test, effect
 
 pytestmark = pytest.mark.integration
@@ -68,7 +71,7 @@ class Shop:
         self.requests = []
         self.paid = []
 
-    def agent(self, *replies, name="clerk", **fields):
+    def agent(self, *replies, name="clerk", api=agents.OpenAIResponsesModel, **fields):
         remaining = list(replies)
 
         async def respond(request):
@@ -76,7 +79,7 @@ class Shop:
             return f"r{len(self.requests)}", remaining.pop(0) if remaining else "Fine"
 
         fields = {"tools": [self.tool()], "instructions": lambda ctx, _: str(ctx.context), **fields}
-        return Agent(name, model=agents.OpenAIResponsesModel("scripted", self.provider.client(respond)), **fields)
+        return Agent(name, model=api("scripted", self.provider.client(respond)), **fields)
 
     def tool(self, **options):
         async def pay(ctx: RunContextWrapper, amount: int):
@@ -184,14 +187,37 @@ async def test_files_by_url_and_data_reach_the_model_and_its_image_is_a_file(the
     assert response == TurnResponse("Here", files=(File("image/png", b"png"),))
 
 
-async def test_mcp_tool_asks_and_is_not_called_again_in_a_retry(there, shop, tmp_path):
+@pytest.fixture
+def command(tmp_path):
+    (tmp_path / "go").touch()
+    return {"command": sys.executable, "args": [str(Path(__file__).with_name("mcp_server.py")), str(tmp_path)]}
+
+
+async def test_error_result_of_an_mcp_tool_is_masked_over_http_also_in_a_replay(there, shop, command):
+    extracted, error = [], "Error executing tool search"
+    options = {"client_session_timeout_seconds": None, "custom_data_extractor": extracted.append}
+    async with MCPServerStdio(command, **options) as server:
+        agent = shop.agent(call("search", task=7), call("search", task="tea"), 500, mcp_servers=[server])
+        await host(there, agent, name="shop")
+        await recorded(Conversation(there, "shop", user_key("ann", "c")), turn_id="t", retry=RETRY)
+        seen = shop.prompt[2]
+        await Runner.run(shop.agent(call("search", task=7), mcp_servers=[server]), "Go")
+    assert (seen, error in seen) == (shop.prompt[2], True)
+    assert [result.is_error for result in extracted] == [True, False, True]
+
+    app = create_app(there, conversations=["shop"], authenticate=lambda _: "ann")
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
+        for path in ("", "/turns/t/events"):
+            text = (await client.get(f"/conversations/shop/c{path}")).text
+            assert (MASK in text, error in text, "found" in text) == (True, False, True), text
+
+
+async def test_mcp_tool_asks_and_is_not_called_again_in_a_retry(there, shop, command):
     class Counting(MCPServerStdio):
         async def call_tool(self, *arguments, **options):
             shop.paid.append("search")
             return await super().call_tool(*arguments, **options)
 
-    (tmp_path / "go").touch()
-    command = {"command": sys.executable, "args": [str(Path(__file__).with_name("mcp_server.py")), str(tmp_path)]}
     async with Counting(command, client_session_timeout_seconds=None, require_approval="always") as server:
         chat = await chat_with(there, shop.agent(call("search", task="tea"), 500, mcp_servers=[server]))
         assert [request.tool for request in (await chat.send("Go")).requests] == ["search"]
@@ -217,6 +243,17 @@ async def test_text_of_a_broken_stream_stays_out_of_the_history(there, shop, by)
     agent = shop.agent(["Half a", broken], ["Whole", pay()], 400, model_settings=ModelSettings(retry=retry))
     chat = await chat_with(there, agent)
     assert await recorded(chat, retry=Retry(attempts=3, backoff_s=0.01)) == ["Whole", "pay: paid 7", "Fine"]
+
+
+async def test_stream_without_a_finish_reason_counts_as_unhosted_but_warns(there, shop, caplog):
+    agent = shop.agent(["Half a", CUT_OFF], "Whole", ["Half a", CUT_OFF], api=agents.OpenAIChatCompletionsModel)
+    unhosted = Runner.run_streamed(agent, "Go")
+    async for _ in unhosted.stream_events():
+        pass
+    chat = await chat_with(there, agent)
+    assert (await recorded(chat), caplog.text) == (["Whole"], "")
+    assert await recorded(chat) == [unhosted.final_output] == ["Half a"]
+    assert "may have been cut off" in caplog.text
 
 
 async def test_tool_in_a_thread_is_recorded_although_its_sibling_fails_the_turn(there, shop):
@@ -591,6 +628,59 @@ async def test_keep_retains_the_speaker_the_finished_tools_and_their_changes(the
     assert (await shop.memory_of(chat))[3:] == ["Paying", "pay", "paid 7"]
     assert (shop.paid, shop.requests[-1]["instructions"]) == ([7], "Cart(items=[7], visits=0)")
     assert (await outlines(chat))[-1] == ["Billing"]
+
+
+@pytest.mark.parametrize("removed", [None, "tool", "handoff", "nested tool"])
+@pytest.mark.parametrize("by", ["dismissal", "expiry"])
+async def test_fields_that_are_lost_with_a_removed_tool_are_named(there, shop, caplog, removed, by):
+    tools = [shop.tool(), shop.tool(name_override="tip", needs_approval=True)]
+    billing = shop.agent(pay(), call("tip", amount=1), name="billing", tools=tools)
+    first = call("billing", input="?") if removed == "nested tool" else call("transfer_to_billing")
+    triage = shop.agent(first, handoffs=[billing], tools=[billing.as_tool("billing", "")])
+
+    def options(turn):
+        if removed and shop.paid:  # the deploy, before any replay
+            triage.handoffs, billing.tools = ([], tools) if removed == "handoff" else ([billing], tools[1:])
+        return {"context": Cart()}
+
+    timeout_s = 0.1 if by == "expiry" else None
+    chat = await chat_with(there, triage, options=options, persisted_fields=["items"], answer_timeout_s=timeout_s)
+    await chat.send("Go")
+    if by == "dismissal":
+        await within(chat.dismiss(keep=True))
+    while await chat.pending():  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+
+    memory = await shop.memory_of(chat)
+    assert (shop.paid, shop.requests[-1]["instructions"]) == ([7], str(Cart([] if removed else [7])))
+    assert "pay" in memory or removed == "nested tool"  # there, the agent tool returns an error
+    assert caplog.text.count("changes to the persisted fields ['items']") == bool(removed)
+    assert caplog.text.count("'tool pay call_r2_0'") == bool(removed)
+
+
+async def test_retry_that_skips_a_finished_agent_tool_loses_no_fields(there, shop, caplog):
+    @function_tool
+    async def delegate(ctx: RunContextWrapper):
+        await Runner.run(cashier, "?", context=ctx.context)
+        return await ask("Which colour?")
+
+    cashier = shop.agent(pay(), name="cashier")
+    await recorded(chat := await chat_with(there, shop.agent(call("delegate"), 500, tools=[delegate]), **WITH_CART))
+    await answer(chat, "red", retry=RETRY)
+    assert (shop.requests[-1]["instructions"], "persisted" in caplog.text) == ("Cart(items=[7], visits=1)", False)
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_keep_warns_if_a_failed_answer_has_used_a_removed_tool(there, shop, caplog, is_removed):
+    tools = [shop.tool(name_override="tip", needs_approval=True), shop.tool()]
+    await recorded(chat := await chat_with(there, shop.agent(call("tip", amount=1), pay(), 400, tools=tools)))
+    with pytest.raises(Exception, match="400"):
+        await answer(chat, True, retry=Retry(attempts=1))
+    if is_removed:
+        tools.pop()
+    await within(chat.dismiss(keep=True))
+    assert (await shop.memory_of(chat))[-2:] == ["pay", LOST_RESULT if is_removed else "paid 7"]
+    assert ("is kept without" in caplog.text) == is_removed
 
 
 async def test_keep_retains_a_payment_of_an_unfinished_agent_tool(there, shop):

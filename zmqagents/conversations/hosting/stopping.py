@@ -129,8 +129,9 @@ class StoppedReplay(StoredSteps):
 
         watcher = create_task(self._abort_when_idle(turn))
         try:
-            with suppress(Exception):  # a stored failure is raised again
-                await turn.run(work, caller)
+            await turn.run(work, caller)
+        except Exception as error:  # noqa: BLE001 - a stored failure is raised again, or a deploy has removed a tool
+            self._warn_of_unasked(turn, f"since its replay has ended with {error!r:.200}")
         except asyncio.CancelledError:
             if not watcher.done():
                 raise
@@ -148,11 +149,15 @@ class StoppedReplay(StoredSteps):
                 self._changed.clear()
                 is_at_end = self._is_blocked and not self._unasked
                 await asyncio.wait_for(self._changed.wait(), SETTLE_S if is_at_end else patience_s)
+        self._warn_of_unasked(turn, "which follow a call that is not recorded")
+        turn.token.abort()
+
+    def _warn_of_unasked(self, turn: TurnContext, why: str) -> None:
         if self._unasked:
             logger.warning(
-                "the stopped turn %r of %r is kept without %d of its steps, which follow a call that is not recorded",
+                "the stopped turn %r of %r is kept without %d of its steps, %s",
                 turn.identity.id,
                 turn.identity.agent,
                 len(self._unasked),
+                why,
             )
-        turn.token.abort()
