@@ -1,4 +1,4 @@
-"""Serves agents and conversations to any language: JSON routes with an OpenAPI document, A2A and AG-UI.
+"""Serves agents and conversations to any language: JSON routes with an OpenAPI document, the AI SDK, A2A and AG-UI.
 
 ::
 

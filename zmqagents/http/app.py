@@ -18,6 +18,7 @@ from zmqagents._logging import protect_loggers
 from zmqagents.errors import ConfigError
 from zmqagents.http.ag_ui.routes import AgUiRoutes
 from zmqagents.http.agents import TYPE_HEADER, AgentRoutes
+from zmqagents.http.ai_sdk.routes import AiSdkRoutes
 from zmqagents.http.approvals import ApprovalRoutes
 from zmqagents.http.catalog import MessageCatalog
 from zmqagents.http.conversations import ConversationRoutes
@@ -56,8 +57,8 @@ def create_app(
     Args:
         runtime: Reaches the agents. Start and stop it yourself, in the event loop that serves the app.
         agents: The agent types whose calls and jobs are served.
-        conversations: The names, as passed to ``host``, that are served as JSON, by AG-UI and, with the extra ``a2a``,
-            by A2A.
+        conversations: The names, as passed to ``host``, that are served as JSON, to the AI SDK, by AG-UI and, with the
+            extra ``a2a``, by A2A.
         authenticate: Takes a Starlette request, and returns a ``User`` or a user's id, or None to refuse it. It may be
             ``async``. Without it, only clients on this machine are served, and they share all agents.
         allowed_hosts: Names that the Host header may have besides ``localhost`` and IP addresses. ``*`` may stand for
@@ -127,6 +128,7 @@ def assemble(runtime: ZmqAgentRuntime, settings: AppSettings, own_routes: Sequen
         *UserRoutes(service).routes(),
         *ApprovalRoutes(runtime, settings).routes(),
         *AgUiRoutes(service).routes(),
+        *AiSdkRoutes(service).routes(),
         *a2a_routes,
     ]
     middleware = [

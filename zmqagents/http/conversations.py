@@ -172,7 +172,7 @@ class ConversationRoutes:
 
     async def _read(self, request: Request) -> Response:
         chat = self._open(request)
-        last, before = _last_of(request), request.query_params.get("before")
+        last, before = last_of(request), request.query_params.get("before")
         jobs = await self._service.jobs_of(chat)  # first, so that a turn which ends now is in at least one of the two
         entries = await _history_of(chat, None if last is None else last + 1, before)  # one more, to learn `earlier`
         latest = entries if before is None else await chat.history(1)
@@ -243,7 +243,8 @@ def _accepted(request: Request, turn: JobDocument) -> Response:
     return json_response(turn, 202, {"location": location})
 
 
-def _last_of(request: Request) -> int | None:
+def last_of(request: Request) -> int | None:
+    """Return the query's ``last``. Raises ProblemError."""
     last = request.query_params.get("last")
     if last is not None and not re.fullmatch("[0-9]{1,9}", last):
         raise invalid_field("last", f"write a number of turns from 0 to {MAX_LAST:,}")

@@ -1,4 +1,4 @@
-"""The OpenAPI document of the JSON routes. A2A and AG-UI have specifications of their own."""
+"""The OpenAPI document of the JSON routes and the AI SDK's. A2A and AG-UI have specifications of their own."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from zmqagents._version import __version__
 from zmqagents.conversations import TurnResponse
 from zmqagents.http.access import ID_PATTERN, MAX_ID_CHARS
 from zmqagents.http.agents import CURSOR_PATTERN, DEFAULT_PAGE, MAX_PAGE, TYPE_HEADER
+from zmqagents.http.ai_sdk.requests import ChatRequest
 from zmqagents.http.approvals import DEFAULT_APPROVALS, MAX_APPROVALS, ApprovalPage, DecisionBody
 from zmqagents.http.bodies import json_response
 from zmqagents.http.catalog import MessageCatalog, ServedMessage
@@ -64,6 +65,7 @@ def openapi_route(settings: AppSettings, catalog: MessageCatalog) -> Route:
             document.add_agent(agent_type, messages if isinstance(messages, dict) else {})
         for name in settings.conversations:
             document.add_conversation(name)
+            document.add_ai_sdk(name)
         if settings.allow_delete_me:
             document.add_user_deletion()
         document.add_approvals()
@@ -78,6 +80,7 @@ class OpenApiDocument:
     def __init__(self) -> None:
         own = [
             ApprovalPage,
+            ChatRequest,
             DecisionBody,
             JobDocument,
             TurnBody,
@@ -170,11 +173,7 @@ class OpenApiDocument:
         self._operation(line, f"{name}.conversation.list", "List your conversations.", listed, parameters=paging)
         turn = _job(_ref("TurnResponse"))
         read = {"200": _json("The conversation; empty if it is new.", _ref("ConversationDocument"))}
-        count = {"type": "integer", "minimum": 0, "maximum": MAX_LAST}
-        window = [
-            _parameter("query", "last", count, "How many of the newest turns; by default all."),
-            _parameter("query", "before", _TEXT, "Only turns before this one, which the history must have."),
-        ]
+        window = _window("turns")
         self._operation(f"GET {base}", f"{name}.conversation.get", "Read a conversation.", read, parameters=window)
         deleted = {"204": {"description": "It no longer exists."}}
         self._operation(f"DELETE {base}", f"{name}.conversation.delete", "Delete a conversation.", deleted)
@@ -185,6 +184,32 @@ class OpenApiDocument:
         self._add_job(path, f"{name}.turns", "turn", turn, {kind: _ref(c.__name__) for c, kind in PART_EVENTS.items()})
         keep = _parameter("query", "keep", {"type": "boolean"}, "The model remembers the message and finished calls.")
         self._paths[path]["delete"]["parameters"].append(keep)
+
+    def add_ai_sdk(self, name: str) -> None:
+        """Describe one hosted agent's routes for the AI SDK's ``useChat``."""
+        base, prefix = f"/ai-sdk/{quote(name)}", f"{name}.ai-sdk"
+        events = {"text/event-stream": {"schema": _object(data=_TEXT)}}
+        stream = {"200": {"description": "The AI SDK's UI message stream.", "content": events}}
+        self._operation(
+            f"POST {base}", f"{prefix}.send", "Send a message or answers.", stream, body=_ref("ChatRequest")
+        )
+        self._operation(
+            f"GET {base}/{{id}}",
+            f"{prefix}.history",
+            "Read a chat, with the user's message of a running or failed turn.",
+            {"200": _json("The messages, oldest first.", {"type": "array", "items": _ref("UIMessage")})},
+            parameters=_window("user messages"),
+        )
+        replayed = stream | {"204": {"description": "There is no answer."}}
+        self._operation(f"GET {base}/{{id}}/stream", f"{prefix}.resume", "Replay the last answer.", replayed)
+        stopped = {"204": {"description": "They are stopped, and kept if the framework can keep a turn."}}
+        self._operation(f"DELETE {base}/{{id}}/stream", f"{prefix}.stop", "Stop the unfinished turns.", stopped)
+        self._operation(
+            f"GET {base}/{{id}}/files/{{turn}}/{{number}}",
+            f"{prefix}.file",
+            "Read a file that the history links to.",
+            {"200": {"description": "The file's content.", "content": {"*/*": {}}}},
+        )
 
     def add_user_deletion(self) -> None:
         """Describe ``DELETE /me``."""
@@ -329,6 +354,15 @@ def _paging(default_limit: int, max_limit: int, cursor_pattern: str) -> list[dic
     return [
         _parameter("query", "after", {**_TEXT, "pattern": cursor_pattern}, "`next` of the previous page."),
         _parameter("query", "limit", limit, f"{default_limit} by default."),
+    ]
+
+
+def _window(items: str) -> list[dict[str, Any]]:
+    """Describe the parameters that select a part of a history."""
+    count = {"type": "integer", "minimum": 0, "maximum": MAX_LAST}
+    return [
+        _parameter("query", "last", count, f"How many of the newest {items}; by default all."),
+        _parameter("query", "before", _TEXT, f"Only {items} before this one, which the history must have."),
     ]
 
 

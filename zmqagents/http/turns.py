@@ -1,4 +1,4 @@
-"""Conversations as the JSON routes, A2A and AG-UI use them."""
+"""Conversations as the JSON routes, A2A, AG-UI and the AI SDK use them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
 from autogen_core import AgentId, UnknownPayload
@@ -47,7 +47,7 @@ from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.settings import AppSettings
 from zmqagents.http.shares import UserShares
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
-from zmqagents.runtime.api.jobs import Job, list_jobs
+from zmqagents.runtime.api.jobs import Job, JobStatus, list_jobs
 from zmqagents.runtime.api.users import current_user
 
 T = TypeVar("T")
@@ -75,24 +75,35 @@ class MaskedConversation(Conversation):
         """Return the shared state as it would be after a client has sent this one; None if there is none."""
         return (await self._query(ConversationQuery(client_state=sent or {}))).shared_state
 
-    async def failed_job(self, history: Sequence[HistoryEntry]) -> Job | None:
-        """Return the job of the last turn, if that has failed. ``history`` is the history, or its end."""
+    async def last_job(self) -> Job | None:
+        """Return the job of the turn that was submitted last, if it is retained."""
         jobs = list_jobs(
             internals_of(self._runtime).jobs, await self.agent_id(), None, None, prefix=False, first_page=1
         )
-        job = await anext((job async for job in jobs if is_turn(job)), None)
-        status = None if job is None else job.listed_status
-        if job is None or status is None or status.state != "failed":
+        return await anext((job async for job in jobs if is_turn(job)), None)
+
+    async def failed_job(self, history: Sequence[HistoryEntry]) -> Job | None:
+        """Return the job of the last turn, if that has failed. ``history`` is the history, or its end."""
+        job = await self.last_job()
+        if job is None or job.listed_status is None or job.listed_status.state != "failed":
             return None
-        # Only the history knows of a later `send`, which has no job, and of a failed turn that was kept.
-        failed = status.updated or status.submitted
-        is_superseded = any(entry.turn_id == job.id or entry.finished > failed for entry in history[-1:])
-        return None if is_superseded else job
+        return None if is_superseded(job, history) else job
 
     async def keeping_of(self, failed: Job) -> tuple[bool, bool]:
         """Return whether tools have finished in the last turn, which has failed, and whether it can be kept."""
         view = await self._query(ConversationQuery(replaces=failed.id))  # only such tools prevent its replacement
         return bool(view.refusal), bool(view.can_keep)
+
+
+def is_superseded(job: Job, history: Sequence[HistoryEntry]) -> bool:
+    """Return whether a listed turn that has failed or was cancelled was kept since, or another has finished after it.
+
+    Only the history knows of a later ``send``, which has no job.
+    """
+    status = cast("JobStatus", job.listed_status)
+    return any(
+        entry.turn_id == job.id or entry.finished > (status.updated or status.submitted) for entry in history[-1:]
+    )
 
 
 def masked_response(response: Mapping[str, Any]) -> dict[str, Any]:
@@ -221,9 +232,11 @@ def _check_urls(files: Iterable[File]) -> None:
             raise invalid_field("files", "the URL of a file must start with https:// or http://")
 
 
-async def history_since(chat: Conversation, turn_id: str) -> list[HistoryEntry]:
+async def history_since(
+    chat: Conversation, turn_id: str, first_turns: int = FIRST_SEARCHED_TURNS
+) -> list[HistoryEntry]:
     """Return the history from that turn on; empty if it has not succeeded, or has left the history."""
-    turns = FIRST_SEARCHED_TURNS
+    turns = first_turns
     while True:
         entries = await chat.history(turns)
         for index, entry in enumerate(entries):

@@ -93,4 +93,4 @@ async def test_schemathesis_finds_no_deviation_from_the_document(serve, tmp_path
             process.kill()
             await process.wait()
     assert process.returncode == 0, output
-    assert "Tested: 18" in output
+    assert "Tested: 23" in output

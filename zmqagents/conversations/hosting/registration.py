@@ -122,7 +122,7 @@ async def host(
         approvers: For tools that the framework asks to approve: the group that decides, by the tool's name.
         input_keys: The keys of a graph's state that an HTTP client's ``data`` may fill. By default there are none, or
             all input keys if the graph takes no ``messages``. Python callers may fill any.
-        output_keys: The keys of a response's ``output`` that HTTP, A2A and AG-UI clients get. By default they get all,
+        output_keys: The keys of a response's ``output`` that the HTTP server's clients get. By default they get all,
             which for a graph is its whole state. For a structured response, list its fields.
         shared_state: The keys that travel both ways as AG-UI's state: those of a graph's state, of the ``state`` in
             Pydantic AI's ``StateDeps``, or of the ``state`` of Agent Framework's session.

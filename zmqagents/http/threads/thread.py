@@ -37,6 +37,7 @@ class Text:
 class Card:
     """A tool call on the page, with its result if it has one."""
 
+    turn_id: str
     message_id: str
     call_id: str
     name: str
@@ -50,6 +51,8 @@ class Card:
     """Whether the history has only the start of an argument, or of the result."""
     is_edited: bool = False
     """Whether it was approved with other arguments."""
+    is_rejected: bool = False
+    """Whether an approval of the call itself was refused. A tool may also ask about a detail, and go on without it."""
 
     @property
     def unique_id(self) -> str:
@@ -78,8 +81,6 @@ class Thread:
     def __init__(self, history: Sequence[HistoryEntry]) -> None:
         self.requests: list[tuple[InputRequest, Card | None]] = []
         """The requests of the last finished turn, with their calls."""
-        self._asked = self.requests
-        """These requests, and those that were made with them and have their answers already."""
         self._exchanges: list[list[Item]] = [[]]  # the first is for answers whose message has left the history
         self._call_ids: set[str] = set()
         self._waiting: list[Card] = []
@@ -131,6 +132,7 @@ class Thread:
                 self._answered[card] = answer
             elif (answer.get("approved") if isinstance(answer, dict) else answer) is False:
                 self._answered[card] = REJECTED
+                card.is_rejected = request.tool == card.name
 
     def add_text(self, kind: str, source: str) -> Text:
         """Add and return an empty message of the kind ``text`` or ``reasoning``."""
@@ -143,8 +145,8 @@ class Thread:
 
         Frameworks announce a call that has waited again, or for the first time.
         """
-        asked = (card for _, card in self._asked if card in self._waiting and card is not None)
-        resumed = [card for card in asked if card.own_id in (None, call.id) and self._answered.get(card) != REJECTED]
+        earlier = (card for card in self._waiting if card.turn_id != self._turn_id and not card.is_rejected)
+        resumed = [card for card in earlier if card.own_id in (None, call.id)]
         card = _best_match(resumed, call.id, call.name, call.arguments) or self._new_card(call.id, call.name)
         card.own_id = call.id
         card.arguments = card.arguments if call.arguments in (None, "") else call.arguments
@@ -163,9 +165,9 @@ class Thread:
             return []
         answered = [(card, self._answered[card]) for card in self._waiting if card in self._answered]
         # A tool that has got the answer to a question may be the one that asks again.
-        results = [self._close(card, answer) for card, answer in answered if answer is REJECTED or not requests]
+        results = [self._close(card, answer) for card, answer in answered if card.is_rejected or not requests]
         free = sorted(self._waiting, key=lambda card: card in self._answered)
-        self.requests = self._asked = [(request, self._take_card(request, free)) for request in requests]
+        self.requests = [(request, self._take_card(request, free)) for request in requests]
         if not requests:  # a call that was cut off would seem to run forever
             self._waiting = []
         return results
@@ -195,7 +197,7 @@ class Thread:
         return f"{self._turn_id}:{kind}" + ("" if self._counts[kind] == 1 else f":{self._counts[kind]}")
 
     def _new_card(self, call_id: str, name: str) -> Card:
-        card = Card(self._next_id("call"), call_id, name)
+        card = Card(self._turn_id, self._next_id("call"), call_id, name)
         # Some providers reuse ids in each turn, and the client would take the call for the earlier one.
         if not call_id or call_id in self._call_ids:
             card.call_id = card.unique_id

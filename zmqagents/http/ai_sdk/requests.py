@@ -1,0 +1,199 @@
+"""What a chat request asks for, and the turn that does it. Clients may send the whole chat, but one message is read."""
+
+from __future__ import annotations
+
+import base64
+import json
+import secrets
+from typing import Annotated, Any, Literal
+from urllib.parse import unquote_to_bytes
+
+from msgspec import UNSET, Meta, Struct
+
+from zmqagents.conversations import File, TurnInput
+from zmqagents.conversations.turn import digest_of
+from zmqagents.errors import ReplaceRefusedError
+from zmqagents.http.access import check_id
+from zmqagents.http.ai_sdk.answer import STAND_IN_PREFIX
+from zmqagents.http.ai_sdk.exchanges import ANSWER_SUFFIX, Exchange, PendingTurn, RecentExchanges
+from zmqagents.http.bodies import invalid_field
+from zmqagents.http.problems import ProblemError
+from zmqagents.http.threads.files import FileLinks
+from zmqagents.http.threads.starter import TurnStarter, message_id_of
+from zmqagents.http.turns import ConversationService, MaskedConversation, is_superseded
+
+_PARTS = "messages[-1].parts"
+
+
+class UIApproval(Struct):
+    """The approval of a tool part, with the user's decision once it is made."""
+
+    id: str
+    approved: bool | None = None
+    reason: str | None = None
+
+
+class UIPart(Struct, rename="camel", omit_defaults=True):
+    """A part of a UIMessage. Its type decides which members it has, and it may have others."""
+
+    type: str
+    id: Any = UNSET
+    text: str | None = None
+    url: str = ""
+    media_type: str = ""
+    filename: str | None = None
+    tool_call_id: str = ""
+    state: str = ""
+    input: Any = UNSET
+    output: Any = UNSET
+    approval: UIApproval | None = None
+
+
+class UIMessage(Struct):
+    """A message of the AI SDK."""
+
+    id: str
+    role: Literal["user", "assistant", "system"]
+    parts: list[UIPart]
+    metadata: Any = None
+
+    @property
+    def exchange_id(self) -> str:
+        """The id of the user's message that this is, or that this answers. Raises ProblemError."""
+        own_id = self.id if self.role == "user" else self.id.removesuffix(ANSWER_SUFFIX)
+        return message_id_of(check_id("messages[-1].id", own_id))
+
+
+class ChatRequest(Struct, rename="camel"):
+    """The AI SDK's request. Only the message that `messageId` names is read, or else the last.
+
+    A page may add a `context` for tools, and `force` to replace a turn in which tools have finished. If it gives an
+    edited message a new id, it names the old one in `replaces`.
+    """
+
+    id: str
+    messages: Annotated[list[UIMessage], Meta(min_length=1)]
+    trigger: Literal["submit-message", "regenerate-message"] = "submit-message"
+    message_id: str | None = None
+    context: dict[str, Any] | None = None
+    replaces: str | None = None
+    force: bool = False
+
+    @property
+    def message(self) -> UIMessage:
+        """The message that is read."""
+        return next((message for message in self.messages if message.id == self.message_id), self.messages[-1])
+
+    @property
+    def is_regeneration(self) -> bool:
+        """Whether it comes from ``regenerate``, which is also how a page retries."""
+        return self.trigger == "regenerate-message"
+
+
+class ChatStarter(TurnStarter):
+    """Finds or submits the turn of one chat request."""
+
+    def __init__(self, service: ConversationService, chat: MaskedConversation, recent: RecentExchanges) -> None:
+        super().__init__(service, chat, recent.unfinished, recent.history)
+        self._recent = recent
+
+    async def start(self, body: ChatRequest, links: FileLinks) -> Exchange:
+        """Return the exchange whose answer the page gets. Raises ProblemError, or what submitting a turn does."""
+        message = body.message
+        exchange = self._recent.find(message.exchange_id)
+        if message.role == "system":
+            raise invalid_field("messages[-1].role", "the agent has its own instructions: send a user's message")
+        if message.role == "assistant":
+            if exchange is None:
+                raise ProblemError("invalid-answer", "the chat has no such message: reload its history")
+            return await self._take_answers(exchange, _answers_in(message))
+        files = [_file_in(part) for part in message.parts if part.type == "file"]
+        text = "\n".join(part.text for part in message.parts if part.type == "text" and part.text)
+        given = TurnInput(text, await links.resolve(files, _PARTS, self._service.settings.max_body_bytes))
+        is_unchanged = exchange is not None and (exchange.given.text, exchange.given.files) == (given.text, given.files)
+        if exchange is not None and is_unchanged and (exchange.pending or not body.is_regeneration):
+            return await self._rejoin(exchange)
+        return await self._take_message(body, given)
+
+    async def _rejoin(self, exchange: Exchange) -> Exchange:
+        """Continue an exchange if its last turn has failed, unless only approvers can, by deciding again."""
+        guarded = {request.id for request in self._requests if request.approvers is not None}
+        if (failed := exchange.failed) is not None and guarded.isdisjoint(failed.given.answers or ()):
+            await self._continue(failed.job)
+        return exchange
+
+    async def _take_message(self, body: ChatRequest, given: TurnInput) -> Exchange:
+        message_id = body.message.exchange_id
+        replaces = message_id_of(check_id("replaces", body.replaces)) if body.replaces else ""
+        # `regenerate` also retries a message that has never arrived.
+        if (body.is_regeneration or body.message_id == body.message.id) and await self._was_used(message_id):
+            replaces = message_id
+            attempt = await self._attempt_at(message_id)
+            if attempt is not None and attempt.is_over and is_superseded(attempt.job, self._history):
+                raise ReplaceRefusedError(message_id)  # a retry would follow the messages that the page has dropped
+        await self._protect_finished_tools(replaces, force=body.force)
+        job = await self.send(
+            message_id, given, body.context or {}, replaces=replaces, force=body.force, version=secrets.token_hex(8)
+        )
+        if job is None:
+            raise ProblemError("id-reused", "this id was used for another message")
+        return Exchange(job.id, given, pending=[PendingTurn(job, given)])
+
+    async def _protect_finished_tools(self, replaces: str, *, force: bool) -> None:
+        """Keep a failed turn whose tools have finished, since the page shows them, or refuse to replace it."""
+        failed = self._recent.exchanges[-1].failed if self._recent.exchanges else None
+        if failed is None or failed.given.answers is not None:  # the host refuses while the requests are open
+            return
+        has_tools, can_keep = await self._chat.keeping_of(failed.job)
+        if has_tools and replaces and not force:  # the host would miss the tools of a failed regeneration
+            raise ReplaceRefusedError(replaces)
+        if has_tools and can_keep and not replaces:
+            await self._chat.turn(failed.job.id).cancel(keep=True)
+
+    async def _take_answers(self, exchange: Exchange, answers: dict[str, Any]) -> Exchange:
+        running = [turn for turn in exchange.pending if not turn.has_failed]
+        recorded = exchange.answer().answers()
+        for request_id in answers.keys() & recorded.keys():
+            answer = answers.pop(request_id)
+            if recorded[request_id] != (answer.approved if isinstance(answer, UIApproval) else answer):
+                raise ProblemError("invalid-answer", "the request has expired, or has another answer already")
+        if not answers:
+            return await self._rejoin(exchange)
+        answers = {request_id: _as_input(answer) for request_id, answer in answers.items()}
+        job = await self.answer(digest_of(json.dumps(answers, sort_keys=True)), answers)
+        exchange.pending = running if job is None else [*running, PendingTurn(job, TurnInput(answers=answers))]
+        return exchange
+
+
+def _answers_in(message: UIMessage) -> dict[str, Any]:
+    """Return the answers in a message's last step, by the ids of their requests."""
+    answers: dict[str, Any] = {}
+    for part in message.parts:
+        is_question = part.type == "tool-question" and part.tool_call_id.startswith(STAND_IN_PREFIX)
+        if part.type == "step-start":
+            answers.clear()
+        elif part.state == "approval-responded" and part.approval is not None:
+            answers[part.approval.id] = part.approval
+        elif is_question and part.state.startswith("output-"):
+            if part.output is UNSET:
+                raise ProblemError("invalid-answer", "answer a question with an `output`")
+            answers[part.tool_call_id.removeprefix(STAND_IN_PREFIX)] = part.output
+    return answers
+
+
+def _as_input(answer: Any) -> Any:
+    if not isinstance(answer, UIApproval):
+        return answer
+    return {"approved": answer.approved, "reason": answer.reason} if answer.reason else answer.approved
+
+
+def _file_in(part: UIPart) -> File:
+    media_type = part.media_type or "application/octet-stream"  # browsers give an unknown extension no type
+    if not part.url.startswith("data:"):
+        return File(media_type, url=part.url, name=part.filename)
+    head, _, data = part.url.partition(",")
+    try:
+        content = base64.b64decode(data, validate=True) if head.endswith(";base64") else unquote_to_bytes(data)
+    except ValueError as error:
+        raise invalid_field(_PARTS, f"a file's data URL is invalid: {error}") from None
+    return File(media_type, content, name=part.filename)
