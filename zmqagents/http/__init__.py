@@ -8,6 +8,17 @@ The app holds no state, so any replica serves any request.
 
 It needs no message classes either: hosts describe their types, so a deploy of the workers needs none of the server.
 
+Limits of the routes for the AI SDK:
+
+- Only the text and the files of a user's message are read. The page's own tools and edited arguments are not supported.
+- Tool arguments arrive whole. A text's speaker is in its ``providerMetadata.zmqagents.source``.
+- Resuming replays only the last answer. Reload the history for another tab's messages, or for an answer that was
+  running ahead of a queued message.
+- A turn that was dismissed without being kept stays in the history until the next one ends, but the model forgets it.
+  A dismissal that keeps the turn removes its ``data-request``. Both set ``metadata.stopped``.
+- An answer uploads the assistant's whole message, so that one message has to fit into ``max_body_bytes``.
+- A stopping server ends a stream after 15 seconds, with an error that names ``resumeStream()``.
+
 Limits of A2A:
 
 - Push notifications, gRPC and extended cards are not supported. A request without the version header counts as 0.3, and

@@ -16,6 +16,14 @@ async def ai_sdk_page(version, url):
         yield Page(program, url, can_reset=not version.startswith("6."))
 
 
+def chat_request(text, message_id="m1", chat="c", **more):
+    return {
+        "id": chat,
+        "messages": [{"id": message_id, "role": "user", "parts": [{"type": "text", "text": text}]}],
+        **more,
+    }
+
+
 class Page:
     """One browser tab. Its methods wait until the chat is idle, and return the outline of its messages."""
 

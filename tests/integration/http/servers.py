@@ -58,7 +58,7 @@ async def events_of(response):
         if line:
             fields.update([line.split(": ", 1)])
             continue
-        if "data" in fields:
+        if fields.get("data", "[DONE]") != "[DONE]":
             yield Event(fields.get("event"), json.loads(fields["data"]), fields.get("id"))
         fields = {}
 

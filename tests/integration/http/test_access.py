@@ -79,6 +79,8 @@ async def test_only_listed_agents_and_their_messages_are_reachable(client):
         ("POST", "/agents/shop/k/calls/Receipt"),
         ("GET", "/conversations/private/c"),
         ("POST", "/ag-ui/private"),
+        ("POST", "/ai-sdk/private"),
+        ("GET", "/ai-sdk/private/c/stream"),
         ("POST", "/a2a/private"),
         ("GET", "/a2a/private/tasks"),
         ("GET", "/a2a/private/.well-known/agent-card.json"),
@@ -146,6 +148,7 @@ async def test_bad_bodies_are_refused_on_every_kind_of_route(serve, stored):
         ("POST", ORDER),
         ("PUT", turn),
         ("POST", "/ag-ui/support"),
+        ("POST", "/ai-sdk/support"),
         ("POST", "/a2a/support/message:send"),
     ]:
         for content, headers, status in [

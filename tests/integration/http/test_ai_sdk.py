@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import json
+import random
 from collections import Counter
 
 import pytest
@@ -10,7 +11,7 @@ from sse_starlette.sse import AppStatus
 
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.http import shop
-from tests.integration.http.ai_sdk_clients import VERSIONS, ai_sdk_page
+from tests.integration.http.ai_sdk_clients import VERSIONS, ai_sdk_page, outline
 from tests.integration.http.servers import BOB, problem
 from zmqagents import Retry, User
 from zmqagents.conversations import (
@@ -299,7 +300,7 @@ async def test_resuming_fetches_an_expiry(page, clerk, respond, adapter, expecte
     await clerk(respond, adapter, answer_timeout_s=0.3)
     earlier = await page.send("Hi")
     await page.send("ask")
-    while "[open]" in await page.call("resumeStream"):
+    while "[open]" in await page.call("resumeStream"):  # noqa: ASYNC110 - as a page polls
         await asyncio.sleep(0.05)
     assert await page.call("resumeStream") == await page.reload() == [*earlier, "> ask", *expected]
 
@@ -409,3 +410,30 @@ async def test_page_resumes_an_answer_that_a_stopping_server_cuts_off(page, gate
     monkeypatch.setattr(AppStatus, "should_exit", False)
     gate.touch()
     assert (await page.finish("sendMessage"), page.error) == ([f"> wait {gate}", "Turn 1"], None)
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 12))])
+async def test_page_agrees_with_the_server_after_random_clicks(page, clerk, seed):
+    """Only ``force`` lets one message pay twice, and an answer is always what a reload would show."""
+    draw, payer, paid = random.Random(seed), Payer(), Counter()
+    await clerk(payer, [KeepingAdapter, PlainAdapter][seed % 2])
+    for _ in range(40):
+        payer.failures, payer.payments, force = draw.random() < 0.3, 0, draw.random() < 0.2
+        text, users = draw.choice(["Hi", "pay", "ask"]), [one for one in page.messages if one["role"] == "user"]
+        clicks = [("sendMessage", {"text": text})]
+        if users:
+            edit = {"text": text, "messageId": draw.choice(users[-2:])["id"]}
+            clicks += [("sendMessage", edit), ("regenerate", {"body": {"force": force}}), ("sendMessage", None)]
+        if users and page.parts(state="approval-requested"):
+            clicks += [("addToolApprovalResponse", page.decision(draw.random() < 0.7))] * 3
+        shown = await page.call(*draw.choice(clicks), body={"force": force})
+        message_id = page.messages[-1]["id"].removesuffix(":answer")
+        paid[message_id] = payer.payments + (0 if force else paid[message_id])
+        assert paid[message_id] <= 1, shown
+        if page.error is None:
+            last = outline(page.messages[-2:])
+            await page.reload()
+            assert outline(page.messages[-2:]) == last
+        elif not page.error.startswith("it failed"):
+            assert json.loads(page.error)["status"] == 409
+            await page.call("load")

@@ -2,9 +2,16 @@
 
 import pytest
 
-from tests.integration.conversations.conformance.script import Log
-from tests.integration.conversations.test_tool_call_ids import AGENTS, DEFERRING, EQUAL_CALLS
-from tests.integration.http.ai_sdk_clients import VERSIONS, ai_sdk_page, line_of
+from tests.integration.conversations import shops
+from tests.integration.conversations.conformance.script import Log, call, plan, work
+from tests.integration.conversations.test_tool_call_ids import (
+    AGENTS,
+    DEFERRING,
+    EQUAL_CALLS,
+    asking_tool,
+    openai_agents,
+)
+from tests.integration.http.ai_sdk_clients import VERSIONS, ai_sdk_page, line_of, outline
 from zmqagents.conversations import Conversation, host
 from zmqagents.http import user_key
 
@@ -12,10 +19,15 @@ WAYS = {**AGENTS, **DEFERRING}
 del WAYS["interrupt without a ToolNode"]  # that node calls its earlier tools again after each answer
 
 
+@pytest.fixture
+async def client(serve):
+    return await serve(conversations=["clerk"])
+
+
 @pytest.fixture(params=VERSIONS)
-async def page(request, serve, tmp_path, monkeypatch):
+async def page(request, client, tmp_path, monkeypatch):
     monkeypatch.setattr(Log, "folder", tmp_path)
-    async with ai_sdk_page(request.param, (await serve(conversations=["clerk"])).base_url) as started:
+    async with ai_sdk_page(request.param, client.base_url) as started:
         yield started
 
 
@@ -39,3 +51,44 @@ async def test_page_approves_one_of_three_equal_calls_without_a_reset(worker, pa
     texts = [one.text for entry in history for one in entry.messages if one.kind == "text" and not one.internal]
     assert [part["text"] for part in page.parts(type="text")] == texts
     assert await page.reload() == shown
+
+
+FRAMEWORKS = [*shops.FRAMEWORKS, shops.agentchat_team, openai_agents]
+
+
+@pytest.mark.parametrize("build", FRAMEWORKS)
+async def test_retry_after_an_approval_ends_like_the_undisturbed_chat(worker, page, build):
+    await host(worker, build([work, asking_tool()]), name="clerk", reasoning=True)
+    rounds = [call("work", key="a", after=""), call("refund", order=1)], [call("work", key="b", after="")]
+    shown = []
+    for chat in ("calm", "failing"):
+        log = Log(Log.folder / user_key("ann", chat))
+        await page.open("clerk", chat)
+        await page.send(plan("hi", *rounds, talks=True, fail=chat == "failing"))
+        assert page.requests == ["POST"]
+        await page.decide()
+        assert (page.requests, page.error is None) == (["POST"], chat == "calm")
+        if page.error:
+            log.add("repaired")
+            await page.call("regenerate")
+        shown.append(outline(page.messages[1:]))
+        assert (page.error, (await page.reload())[1:]) == (None, shown[-1])
+        assert [line for line in log.lines() if line.startswith("start")] == ["start a", "start b"]
+    assert shown[0] == shown[1]
+    assert shown[0][-1] == "Heard hi <a> <b> <refunded 1>"
+
+
+@pytest.mark.parametrize("build", FRAMEWORKS)
+async def test_regenerating_a_stopped_turn_never_repeats_its_tool_unasked(worker, page, client, build):
+    await host(worker, build([work]), name="clerk")
+    log = Log(Log.folder / user_key("ann", "c"))
+    await page.open("clerk")
+    await page.start("sendMessage", {"text": plan("hi", [call("work", key="a", after="")], hold=1)})
+    await page.shows("Heard ")
+    await client.delete("/ai-sdk/clerk/c/stream")
+    assert "work: <a>" in await page.finish("sendMessage")
+    is_kept = page.error is None
+    log.add("go")
+    shown = await page.call("regenerate")
+    assert "not-replaceable" in page.error if is_kept else shown[1:] == ["work: <a>", "Heard hi <a>"]
+    assert log.lines().count("start a") == 1

@@ -14,6 +14,7 @@ from tests.integration.clusters import within
 from tests.integration.conversations.graphs.support import Model, chain
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.http.a2a_clients import TaskTracker, connect, message
+from tests.integration.http.ai_sdk_clients import chat_request
 from tests.integration.http.invoicing import DATA, Support, describe, put, support
 from tests.integration.http.servers import all_events, take_turn
 from zmqagents import ConfigError
@@ -76,6 +77,9 @@ async def test_each_protocol_fills_at_most_the_input_keys(served):
     run = {"threadId": "t", "runId": "r", "messages": messages, "state": data, "forwardedProps": data}
     events = await all_events(client, "/ag-ui/support", "POST", json=run)
     assert "".join(event.data.get("delta", "") for event in events) == "None None Hi"
+
+    response = await client.post("/ai-sdk/support", json=chat_request("Hi", chat="u", context=data, data=data))
+    assert '"delta":"None None Hi"' in response.text
 
 
 async def test_client_cannot_mark_its_own_turn_as_trusted(served):

@@ -12,6 +12,7 @@ from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 
+from tests.integration.http.ai_sdk_clients import chat_request
 from tests.integration.http.servers import all_events, take_turn
 from tests.integration.http.shop import SECRET
 from zmqagents.conversations import Conversation, host
@@ -66,6 +67,9 @@ async def test_failed_tool_that_becomes_the_response_reaches_only_python_callers
         await client.get(f"{chat}/turns/m1"),
         await client.get(chat),
         await client.post("/ag-ui/orders", json=run),
+        await client.post("/ai-sdk/orders", json=chat_request("My order?", chat="e")),
+        await client.get("/ai-sdk/orders/c"),
+        await client.get("/ai-sdk/orders/c/stream"),
         await client.post("/a2a/orders/message:send", json={"message": message}, headers=A2A),
         await client.post("/a2a/orders/message:stream", json={"message": {**message, "contextId": "d"}}, headers=A2A),
         await client.get("/a2a/orders/tasks?includeArtifacts=true", headers=A2A),

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.integration.clusters import within
+from tests.integration.http.ai_sdk_clients import chat_request
 from tests.integration.http.servers import problem, stream
 from zmqagents.http import TokenFile, event_stream, token_file
 
@@ -30,6 +31,10 @@ async def by_ag_ui(client, text, headers):
     return stream(client, "/ag-ui/support", "POST", json=run, headers=headers)
 
 
+async def by_ai_sdk(client, text, headers):
+    return stream(client, "/ai-sdk/support", "POST", json=chat_request(text), headers=headers)
+
+
 async def by_a2a(client, text, headers):
     body = {"message": {"messageId": "t", "contextId": "c", "role": "ROLE_USER", "parts": [{"text": text}]}}
     return stream(client, "/a2a/support/message:stream", "POST", json=body, headers={**headers, "a2a-version": "1.0"})
@@ -39,7 +44,7 @@ async def rest_of(events):
     return [event.data async for event in events]
 
 
-@pytest.mark.parametrize("start", [by_json, by_ag_ui, by_a2a])
+@pytest.mark.parametrize("start", [by_json, by_ag_ui, by_ai_sdk, by_a2a])
 async def test_deleting_a_token_ends_its_stream_and_no_other(serve, tokens, gate, start, caplog):
     users = TokenFile(tokens)
 
@@ -54,6 +59,8 @@ async def test_deleting_a_token_ends_its_stream_and_no_other(serve, tokens, gate
         assert problem(await client.get("/approvals", headers=ann)) == (401, "unauthenticated")
         gate.touch()
         assert "Turn " in str(await within(rest_of(bobs)))
+    if start is by_ai_sdk:
+        assert last_events[-1] == {"type": "error", "errorText": "the token was revoked"}
     if start is by_ag_ui:
         assert (last_events[-1]["type"], last_events[-1]["code"]) == ("RUN_ERROR", "unauthenticated")
     assert not [record for record in caplog.records if record.levelname == "ERROR"]

@@ -15,6 +15,7 @@ from pydantic_ai.models.function import FunctionModel
 
 from tests.integration.clusters import within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.integration.http.ai_sdk_clients import chat_request
 from tests.integration.http.indexes import backfilled
 from tests.integration.http.servers import all_events
 from tests.internals import registry_of
@@ -191,6 +192,17 @@ async def by_a2a(client):
     message = {"messageId": "new", "contextId": CHAT, "role": "ROLE_USER", "parts": [{"text": "Hello"}]}
     response = await client.post("/a2a/chat/message:send", json={"message": message}, headers={"a2a-version": "1.0"})
     assert response.json()["task"]["status"]["state"] == "TASK_STATE_COMPLETED"
+
+
+async def test_ai_sdk_reads_as_much_of_a_long_chat_as_of_a_short_one(start, costs):
+    client = await start(PlainAgent(stream_tokens), adapter=PlainAdapter)
+    measured = []
+    for number in range(10, 30):
+        costs.clear()
+        response = await client.post("/ai-sdk/chat", json=chat_request("Hello", f"m{number}"))
+        replayed = await client.get("/ai-sdk/chat/c/stream")
+        measured.append((costs["finished headers"], len(replayed.content), len(response.content)))
+    assert measured[-1] == measured[5]
 
 
 async def test_no_way_of_submitting_reads_the_finished_jobs_even_with_limits_per_user(

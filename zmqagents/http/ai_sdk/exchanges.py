@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from zmqagents.conversations import HistoryEntry, TurnInput
+from zmqagents.errors import JobNotFoundError
 from zmqagents.http.ai_sdk.answer import AssistantMessage, ShowFile, file_part
 from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.threads.starter import message_id_of
@@ -90,9 +92,13 @@ async def read_exchanges(
     if state == "cancelled":
         await chat.wait_for_stops()
     jobs = unfinished if last is None or state == "succeeded" else [last]
-    inputs = [(job, await input_of(job), await replaced_by(job)) for job in jobs]
-    is_pending = until in [message_id_of(job.id) for job in jobs]
-    history = await _history_with(chat, count, None if is_pending else until)
+    inputs = []
+    for job in jobs:
+        with suppress(JobNotFoundError):  # it has just expired
+            inputs.append((job, await input_of(job), await replaced_by(job)))
+    if count is not None and until in [message_id_of(job.id) for job in jobs]:
+        count, until = count + 1, None  # the history lacks that message, or ends with the exchange that it replaces
+    history = await _history_with(chat, count, until)
     exchanges, cancelled_id = exchanges_of(history), None
     open_ids = {request.id for request in open_requests(history)}
     for job, given, replaces in inputs:

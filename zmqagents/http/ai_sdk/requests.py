@@ -89,6 +89,11 @@ class ChatRequest(Struct, rename="camel"):
         """Whether it comes from ``regenerate``, which is also how a page retries."""
         return self.trigger == "regenerate-message"
 
+    @property
+    def is_new_message(self) -> bool:
+        """Whether the page has just appended the message. Otherwise it has dropped all that followed a user's."""
+        return self.message.role == "user" and self.message_id != self.message.id and not self.is_regeneration
+
 
 class ChatStarter(TurnStarter):
     """Finds or submits the turn of one chat request."""
@@ -110,9 +115,10 @@ class ChatStarter(TurnStarter):
         files = [_file_in(part) for part in message.parts if part.type == "file"]
         text = "\n".join(part.text for part in message.parts if part.type == "text" and part.text)
         given = TurnInput(text, await links.resolve(files, _PARTS, self._service.settings.max_body_bytes))
-        is_unchanged = exchange is not None and (exchange.given.text, exchange.given.files) == (given.text, given.files)
-        if exchange is not None and is_unchanged and (exchange.pending or not body.is_regeneration):
-            return await self._rejoin(exchange)
+        if exchange is not None and (exchange.given.text, exchange.given.files) == (given.text, given.files):
+            asks_for_another_answer = body.is_regeneration and not exchange.pending
+            if body.is_new_message or (exchange is self._recent.exchanges[-1] and not asks_for_another_answer):
+                return await self._rejoin(exchange)
         return await self._take_message(body, given)
 
     async def _rejoin(self, exchange: Exchange) -> Exchange:
@@ -126,7 +132,7 @@ class ChatStarter(TurnStarter):
         message_id = body.message.exchange_id
         replaces = message_id_of(check_id("replaces", body.replaces)) if body.replaces else ""
         # `regenerate` also retries a message that has never arrived.
-        if (body.is_regeneration or body.message_id == body.message.id) and await self._was_used(message_id):
+        if not body.is_new_message and await self._was_used(message_id):
             replaces = message_id
             attempt = await self._attempt_at(message_id)
             if attempt is not None and attempt.is_over and is_superseded(attempt.job, self._history):

@@ -49,12 +49,12 @@ class AiSdkRoutes:
         return self._service.open(request, request.path_params["id"], "id")
 
     async def _chat(self, request: Request) -> Response:
+        name = self._service.name_of(request)
         body = await read_struct(request, ChatRequest)
         chat, message = self._service.open(request, body.id, "id"), body.message
         # Searching for a new message would read the whole history. If it is a repeat after all, the host knows.
-        is_new = message.role == "user" and body.message_id is None and not body.is_regeneration
-        recent = await read_exchanges(self._service, chat, 0, None if is_new else message.exchange_id)
-        links = FileLinks(request, chat, "ai-sdk", chat.name, body.id)
+        recent = await read_exchanges(self._service, chat, 0, None if body.is_new_message else message.exchange_id)
+        links = FileLinks(request, chat, "ai-sdk", name, body.id)
         exchange = await ChatStarter(self._service, chat, recent).start(body, links)
         is_continued = message.role == "assistant" and not body.is_regeneration
         page = PageMessage(msgspec.to_builtins(message.parts) if is_continued else ())
