@@ -97,8 +97,8 @@ async def bytes_per_turn(stage: Stage, seconds: float) -> Sample:
     return Sample(max(sizes.values()), sizes)
 
 
-async def ag_ui_download(stage: Stage, seconds: float) -> Sample:
-    """The bytes of the response to an AG-UI turn in a long thread, as a multiple of those in a short one."""
+async def page_download(stage: Stage, seconds: float) -> Sample:
+    """The bytes of the response to a page's turn in a long thread, as a multiple of those in a short one."""
     lengths = SHORT_THREAD_TURNS, _long(seconds) // 2
     short, long = [await stage.caller.ask("response_bytes", HISTORY_TIMEOUT_S, turns=turns) for turns in lengths]
     return Sample(long / short, {f"kB at {lengths[0]}": short / 1e3, f"kB at {lengths[1]:,}": long / 1e3})

@@ -101,8 +101,8 @@ def _behind_gateway(contender: Contender) -> Contender:
     return dataclasses.replace(contender, options=options, roles=_WITH_GATEWAY, imports=contender.imports + _HTTP)
 
 
-def _token_streams(name: str, title: str, streams: int, *framework: str) -> Contender:
-    options = {"streams": streams, "framework": bool(framework), "gateway_uvloop": True}
+def _token_streams(name: str, title: str, streams: int, *framework: str, protocol: str = "") -> Contender:
+    options = {"streams": streams, "framework": bool(framework), "protocol": protocol, "gateway_uvloop": True}
     return _behind_gateway(_on_server(name, title, "zmqagents_tokens", "postgresql", "uvloop", *framework, **options))
 
 
@@ -241,7 +241,10 @@ _ALL = (
             "turns-counted", "Pydantic AI", _LONG_TURNS, "postgresql", "pydantic_ai", framework="pydantic_ai", delay_s=0
         )
     ),
-    Contender("ag-ui-page", "zmqagents", "zmqagents_ag_ui", {}, _ALONE, imports=("pydantic_ai", *_HTTP)),
+    *(
+        Contender(name, "zmqagents", "zmqagents_pages", {"protocol": protocol}, _ALONE, imports=("pydantic_ai", *_HTTP))
+        for name, protocol in (("ag-ui-page", "ag-ui"), ("ai-sdk-page", "ai-sdk"))
+    ),
     _on_server("zmqagents-distant", "zmqagents on PostgreSQL", "zmqagents_distant", "postgresql", delay_s=DISTANCE_S),
     Contender("zmqagents-import", "zmqagents", "zmqagents_import", {}, _ALONE),
     _on_server("dbos", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos"),
@@ -303,13 +306,15 @@ _ALL = (
     _token_streams("tokens-1", "a lone stream", 1),
     _token_streams("tokens-50", "50 streams", 50),
     _token_streams("tokens-1000", "1,000 streams", 1_000),
+    _token_streams("tokens-ai-sdk", "over /ai-sdk", 50, protocol="ai-sdk"),
+    _token_streams("tokens-ag-ui", "over /ag-ui", 50, protocol="ag-ui"),
     _token_streams("open-turns", "turns without readers", 0),
     _token_streams("tokens-pydantic-ai", "Pydantic AI, hosted", 50, "pydantic_ai"),
     Contender(
         "pydantic-ai",
         "Pydantic AI's own endpoint",
         "pydantic_ai_tokens",
-        {"http": True, "unhosted": True, "streams": 50, "server_uvloop": True},
+        {"http": True, "unhosted": True, "protocol": "ai-sdk", "streams": 50, "server_uvloop": True},
         imports=("pydantic_ai", "uvloop", *_HTTP),
     ),
     Contender("a2a-sqlite", "A2A SDK, SQLite store", "a2a_streams", {"http": True}, imports=("a2a", "aiosqlite")),

@@ -155,7 +155,7 @@ RELEASE_ROWS = (
         f"x that at {chat_measures.SHORT_THREAD_TURNS}",
         LESS,
         ("ag-ui-page", f"ag-ui-page-{LATEST}"),
-        chat_measures.ag_ui_download,
+        chat_measures.page_download,
         goals=(Goal("ag-ui-page", "", must=2),),
         most_rounds=1,
     ),

@@ -13,6 +13,7 @@ from . import (
     memory_measures,
     step_measures,
     stores,
+    token_measures,
 )
 from .contenders import DISTANCE_S, MODEL_LIMIT, PHOTO_HOSTS, STEPS, STORES
 from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE
@@ -114,6 +115,25 @@ _ALL = (
         ("zmqagents-a2a", "a2a-sqlite"),
         chat_measures.cpu_per_a2a_turn,
         goals=(Goal("zmqagents-a2a", "a2a-sqlite", must=0.33, aim=0.15),),
+    ),
+    Row(
+        "ai-sdk-tokens",
+        f"CPU of a token streamed to useChat, 50 streams, {token_measures.TOKENS_PER_S:,} a second",
+        "µs",
+        LESS,
+        ("tokens-ai-sdk", "tokens-ag-ui"),
+        token_measures.cpu_per_token,
+        goals=(Goal("tokens-ai-sdk", "tokens-ag-ui", must=1.1),),
+    ),
+    Row(
+        "ai-sdk-bytes",
+        f"response to a useChat turn at {chat_measures.LONG_MESSAGES // 2:,} turns",
+        f"x that at {chat_measures.SHORT_THREAD_TURNS}",
+        LESS,
+        ("ai-sdk-page",),
+        chat_measures.page_download,
+        goals=(Goal("ai-sdk-page", "", must=1),),
+        most_rounds=1,
     ),
     Row(
         "http-stream-cpu",

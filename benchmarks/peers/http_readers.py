@@ -40,6 +40,12 @@ async def tokens() -> AsyncIterator[str]:
         yield TOKEN
 
 
+def ai_sdk_body(chat_id: str, text: str) -> dict[str, Any]:
+    """Return the request of a ``useChat`` page that uploads only its new message."""
+    message = {"id": uuid.uuid4().hex, "role": "user", "parts": [{"type": "text", "text": text}]}
+    return {"trigger": "submit-message", "id": chat_id, "messages": [message]}
+
+
 @asynccontextmanager
 async def serving(app: ASGIApp, **options: Any) -> AsyncIterator[int]:
     """The port of a server of the app. ``options`` are further ones of uvicorn."""

@@ -23,13 +23,13 @@ from zmqagents.cli.serve import listen
 from zmqagents.http.server import serve, tune_collector
 
 from .base import LOCALHOST, Address, Caller, Server
-from .http_readers import NAME, REQUESTS_AT_ONCE
+from .http_readers import NAME, REQUESTS_AT_ONCE, ai_sdk_body
 
 OWN_PATH = "/chat"
 """Of a framework's own endpoint."""
 
 _TOKEN = re.compile(rb"@(\d+) ")
-_LAST_EVENT = re.compile(rb'event: done\n.*"succeeded"|\[DONE\]')
+_LAST_EVENT = re.compile(rb'event: done\n.*"succeeded"|"type":"(finish|RUN_FINISHED)"')
 
 
 def _now_us() -> int:
@@ -167,14 +167,17 @@ class TokenReader(Caller):
         return complete
 
     async def _request_turn(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self.options.get("unhosted"):
-            name = uuid.uuid4().hex
-            message = {"id": name, "role": "user", "parts": [{"type": "text", "text": "Hello"}]}
-            body = {"trigger": "submit-message", "id": name, "messages": [message]}
-            writer.write(_request("POST", OWN_PATH, "close", body))
-            return
-        turn = await _submit_turn(reader, writer)
-        writer.write(_request("GET", f"{turn}/events", "close"))
+        name = uuid.uuid4().hex
+        match self.options.get("protocol"):
+            case "ai-sdk":
+                path = OWN_PATH if self.options.get("unhosted") else f"/ai-sdk/{NAME}"
+                writer.write(_request("POST", path, "close", ai_sdk_body(name, "Hello")))
+            case "ag-ui":
+                run = {"threadId": name, "runId": name, "messages": [{"id": name, "role": "user", "content": "Hello"}]}
+                writer.write(_request("POST", f"/ag-ui/{NAME}", "close", run))
+            case _:
+                turn = await _submit_turn(reader, writer)
+                writer.write(_request("GET", f"{turn}/events", "close"))
 
     async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
         try:

@@ -1,4 +1,4 @@
-"""zmqagents: an AG-UI page that stays open, and a Pydantic AI agent that calls a tool in each turn.
+"""zmqagents: an open page of the option ``protocol``, and a Pydantic AI agent that calls a tool in each turn.
 
 It counts bytes, so the worker, the web server and the page share one process.
 """
@@ -24,7 +24,7 @@ from zmqagents.conversations import Conversation, host
 from zmqagents.http import create_app
 
 from .base import Adapter, Address, Caller
-from .http_readers import NAME, TOKEN, TOKENS
+from .http_readers import NAME, TOKEN, TOKENS, ai_sdk_body
 from .zmqagents_runtime import make_runtime
 
 QUESTION = "What else do you know about tea?"
@@ -72,7 +72,11 @@ def _apply(page: list[Message], event: dict[str, Any]) -> None:
             page.append({**ids, "role": "tool", "content": event["content"]})
 
 
-class AgUiPage(Caller):
+def _events_in(response: httpx.Response) -> list[dict[str, Any]]:
+    return [json.loads(line[5:]) for line in response.text.splitlines() if line.startswith("data: {")]
+
+
+class Page(Caller):
     """The only process."""
 
     def commands(self) -> dict[str, Command]:
@@ -104,22 +108,40 @@ class AgUiPage(Caller):
         chat = Conversation(self._runtime, NAME, thread_id)
         for _ in range(turns):
             await chat.send(QUESTION)
+        take_turns = self._ai_sdk_turns if self.options["protocol"] == "ai-sdk" else self._ag_ui_turns
+        size_bytes, texts = await take_turns(thread_id)
+        shown = texts.count(TOKEN * TOKENS)
+        if shown < turns:
+            raise BenchError(f"the page has {shown} of {turns} responses")
+        return size_bytes / MEASURED_TURNS
+
+    async def _ai_sdk_turns(self, chat_id: str) -> tuple[int, list[str | None]]:
+        """Return the size of the responses, and the history's texts. Raises BenchError unless each answer is whole."""
+        path = f"/ai-sdk/{NAME}"
+        history = (await self._client.get(f"{path}/{chat_id}")).raise_for_status().json()
+        size_bytes = 0
+        for _ in range(MEASURED_TURNS):
+            response = (await self._client.post(path, json=ai_sdk_body(chat_id, QUESTION))).raise_for_status()
+            if not {"tool-output-available", "text-end", "finish"} <= {event["type"] for event in _events_in(response)}:
+                raise BenchError(f"the answer is incomplete: {response.text[-300:]}")
+            size_bytes += len(response.content)
+        return size_bytes, [part.get("text") for message in history for part in message["parts"]]
+
+    async def _ag_ui_turns(self, thread_id: str) -> tuple[int, list[str | None]]:
+        """Return the size of the responses, and the page's texts."""
         page: list[Message] = []
         await self._run(thread_id, page)
         size_bytes = 0
         for _ in range(MEASURED_TURNS):
             page.append({"id": secrets.token_hex(16), "role": "user", "content": QUESTION})
             size_bytes += await self._run(thread_id, page)
-        shown = sum(message.get("content") == TOKEN * TOKENS for message in page)
-        if shown < turns:
-            raise BenchError(f"the page has {shown} of {turns} responses")
-        return size_bytes / MEASURED_TURNS
+        return size_bytes, [message.get("content") for message in page]
 
     async def _run(self, thread_id: str, page: list[Message]) -> int:
         """Return the size of the response. Raises BenchError unless the run finishes."""
         run = {"threadId": thread_id, "runId": secrets.token_hex(16), "messages": page}
         response = (await self._client.post(f"/ag-ui/{NAME}", json=run)).raise_for_status()
-        events = [json.loads(line[5:]) for line in response.text.splitlines() if line.startswith("data:")]
+        events = _events_in(response)
         if events[-1]["type"] != "RUN_FINISHED":
             raise BenchError(f"the run has not finished: {events[-1]}")
         for event in events:
@@ -127,4 +149,4 @@ class AgUiPage(Caller):
         return len(response.content)
 
 
-ADAPTER = Adapter(AgUiPage)
+ADAPTER = Adapter(Page)
