@@ -16,6 +16,8 @@ Limits of the routes for the AI SDK:
   running ahead of a queued message.
 - A turn that was dismissed without being kept stays in the history until the next one ends, but the model forgets it.
   A dismissal that keeps the turn removes its ``data-request``. Both set ``metadata.stopped``.
+- If a turn fails while another message is queued, the model forgets it even if tools have finished in it.
+- ``max_history`` has to cover a message's turn and all turns that answer its requests.
 - An answer uploads the assistant's whole message, so that one message has to fit into ``max_body_bytes``.
 - A stopping server ends a stream after 15 seconds, with an error that names ``resumeStream()``.
 

@@ -11,8 +11,8 @@ from sse_starlette.sse import AppStatus
 
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.http import shop
-from tests.integration.http.ai_sdk_clients import VERSIONS, ai_sdk_page, outline
-from tests.integration.http.servers import BOB, problem
+from tests.integration.http.ai_sdk_clients import VERSIONS, ai_sdk_page, chat_request, outline
+from tests.integration.http.servers import BOB, problem, stream
 from zmqagents import Retry, User
 from zmqagents.conversations import (
     Conversation,
@@ -239,15 +239,15 @@ async def test_question_and_approval_are_sent_together_in_any_order(page, clerk,
 async def test_tool_that_asks_again_and_acts_after_a_refusal_shows_its_result(page, clerk):
     async def respond(turn):
         await turn.emit(ToolCall("1", "ship"))
-        answers = [await ask("Wrap it?", kind="approval"), await ask("Insure it?", kind="approval")]
+        answers = [await ask("Wrap it?", kind="approval"), await ask("Insure it?", kind="approval", tool="ship")]
         await turn.emit(ToolResult("1", "ship", answers))
         return "Sent."
 
     await clerk(respond)
     await page.send("Go")
     await page.decide(False)
-    shown = ["> Go", "ship: [False, True]", "[denied]", "approval: True", "[approved]", "Sent."]
-    assert await page.decide() == await page.reload() == shown
+    shown = ["> Go", "ship: [False, False]", "[denied]", "approval: output-denied", "[denied]", "Sent."]
+    assert await page.decide(False) == await page.reload() == shown
 
 
 async def test_question_that_gets_an_error_or_a_message_does_not_loop(page):
@@ -361,6 +361,45 @@ async def test_tools_of_a_failed_turn_are_not_forgotten(page, clerk):
     assert ((await page.send("And?"))[-1], payer.payments) == ("I remember ['pay'].", 1)
 
 
+async def test_message_after_a_failed_edit_follows_the_edit(page, clerk):
+    async def respond(turn):
+        if turn.input.text == "To Rome":
+            raise ConnectionError
+        return f"I remember {turn.state}."
+
+    await clerk(respond)
+    await page.send("To Paris")
+    await page.edit(0, "To Rome")
+    assert await page.send("Book it") == await page.reload() == ["> To Rome", "> Book it", "I remember ['To Rome']."]
+
+
+@pytest.mark.parametrize("adapter", [KeepingAdapter, PlainAdapter])
+async def test_approval_stands_after_its_turn_has_failed_and_the_chat_goes_on(page, clerk, adapter):
+    await clerk(payer := Payer(failures=99), adapter)
+    await page.send("ask")
+    await page.decide()
+    assert ((await page.open("clerk"))[-1], page.parts(state="approval-requested")) == ("[approved]", [])
+    await page.send("Hello?")
+    kept = ["> ask", "pay: Paid.", "[approved]", "> Hello?", "I remember ['ask']."]
+    shown = [line for line in await page.reload() if line != "Well"]
+    assert (shown, payer.payments) == (kept if adapter.can_keep else ["> Hello?", "I remember None."], 1)
+
+
+async def test_edit_that_is_refused_behind_a_running_turn_leaves_no_trace(page, clerk, client, gate):
+    async def respond(turn):
+        await shop.think_until(turn, gate)
+        return await Payer()(turn)
+
+    await clerk(respond)
+    for body in (chat_request("pay"), chat_request("No", messageId="m1")):
+        async with stream(client, "/ai-sdk/clerk", "POST", json=body):
+            pass
+    gate.touch()
+    await client.get("/ai-sdk/clerk/c/stream")
+    assert [line for line in await page.reload() if line != "Thinking"] == ["> pay", "pay: Paid.", "Done."]
+    assert await page.edit(0, "No", force=True) == ["> No", "I remember None."]
+
+
 async def test_failed_message_is_not_retried_after_later_ones(page):
     await page.send("crash")
     await page.send("Hi")
@@ -395,9 +434,9 @@ async def test_stop_keeps_the_turn_if_the_framework_can(page, clerk, client, gat
     await page.shows("Thinking")
     assert (await client.delete("/ai-sdk/clerk/c/stream")).status_code == 204
     shown = await page.finish("sendMessage")
-    assert page.messages[-1]["metadata"]["stopped"] if adapter.can_keep else code_of(page) == "cancelled"
+    assert (page.error, page.messages[-1]["metadata"]["stopped"]) == (None, True)
     assert await page.call("resumeStream") == shown
-    assert await page.open("clerk") == (shown if adapter.can_keep else shown[:2])
+    assert await page.open("clerk") == (shown if adapter.can_keep else shown[:3])
     assert (await page.send("Hi"))[-1] == ("Turn 3" if adapter.can_keep else "Turn 2")
 
 

@@ -9,7 +9,9 @@ from tests.integration.conversations.test_tool_call_ids import (
     DEFERRING,
     EQUAL_CALLS,
     asking_tool,
+    openai_agent_tool,
     openai_agents,
+    openai_approval,
 )
 from tests.integration.http.ai_sdk_clients import VERSIONS, ai_sdk_page, line_of, outline
 from zmqagents.conversations import Conversation, host
@@ -87,8 +89,20 @@ async def test_regenerating_a_stopped_turn_never_repeats_its_tool_unasked(worker
     await page.shows("Heard ")
     await client.delete("/ai-sdk/clerk/c/stream")
     assert "work: <a>" in await page.finish("sendMessage")
-    is_kept = page.error is None
+    assert (page.error, page.messages[-1]["metadata"]["stopped"]) == (None, True)
+    is_kept = "work: <a>" in await page.open("clerk")
     log.add("go")
     shown = await page.call("regenerate")
     assert "not-replaceable" in page.error if is_kept else shown[1:] == ["work: <a>", "Heard hi <a>"]
     assert log.lines().count("start a") == 1
+
+
+async def test_approved_call_of_a_silent_subagent_does_not_seem_to_have_failed(worker, page):
+    agent, text = openai_agent_tool(openai_approval())
+    await host(worker, agent, name="clerk")
+    await page.open("clerk")
+    await page.send(text)
+    for _ in range(3):
+        await page.decide()
+    tools = [(part["type"], part["state"]) for part in page.parts(providerExecuted=True)]
+    assert tools == [("tool-delegate", "output-available"), *[("tool-approval", "output-available")] * 3]

@@ -18,14 +18,14 @@ from typing import Any, TypeAlias
 
 from zmqagents.conversations import Decision, File, HistoryEntry, InputRequest, TurnInput, Usage
 from zmqagents.conversations.hosting.deadlines import DECLINE
-from zmqagents.http.threads.thread import Card, Text, Thread
+from zmqagents.http.threads.thread import REJECTED, Card, Text, Thread
 from zmqagents.http.turns import prompt_of
 
 Part: TypeAlias = dict[str, Any]
 ShowFile: TypeAlias = Callable[[File, str, int], Part]  # takes the id of the file's turn, and its number there
 
 STAND_IN_PREFIX = "request/"  # before the request's id; no turn's id has a slash
-UNFINISHED_CALL = "The call did not finish."
+UNFINISHED_CALL = "The turn has ended early. The call may have run."
 
 
 @dataclass(eq=False)
@@ -105,8 +105,8 @@ class AssistantMessage(Thread):
         if not any(request.is_own for request in self._open_requests()):
             self._steps.append([])
 
-    def fail_turn(self) -> None:
-        """End the calls of a turn that has failed. The requests that it has answered are back with their approvers."""
+    def abort_turn(self) -> None:
+        """End the calls of a turn that has not succeeded. The requests that approvers have decided are open again."""
         self._waiting = []
         for asked, _ in self.requests:
             if asked.approvers is not None:
@@ -121,14 +121,19 @@ class AssistantMessage(Thread):
     def _append(self, item: Text | Card) -> None:
         self._steps[-1].append(item)
 
+    def _take_card(self, request: InputRequest, free: list[Card]) -> Card | None:
+        # A subagent's call may never be streamed, and its part would then seem to have been cut off.
+        is_known = request.tool_call_id or request.tool in (None, *(card.name for card in free))
+        return super()._take_card(request, free) if is_known else None
+
     def _open_requests(self) -> list[_Request]:
         return [request for request in self._by_id.values() if request.state == "open"]
 
     def _add_requests(self) -> None:
         added = [_Request(asked, card) for asked, card in self.requests if asked.id not in self._by_id]
-        approved_calls = [request.card for request in added if request.is_own and request.is_approval]
-        would_stall = any(card in self._steps[-1] and card not in approved_calls for card in self._waiting)
-        if approved_calls and would_stall:
+        awaiting_approval = [request.card for request in added if request.is_own and request.is_approval]
+        would_stall = any(card in self._steps[-1] and card not in awaiting_approval for card in self._waiting)
+        if awaiting_approval and would_stall:
             self._steps.append([])
         for request in added:
             request.has_stand_in = request.is_own and not (request.is_approval and request.card in self._steps[-1])
@@ -169,10 +174,11 @@ class AssistantMessage(Thread):
         }
         if card.is_abridged:
             part["toolMetadata"] = {"abridged": True}
+        has_own_result = card.has_result and card.result is not REJECTED  # a tool that calls `ask` goes on after a no
         for request in self._by_id.values():
             if request.card is card and request.is_approval:
                 has_buttons = request.state == "open" and request.is_own and not request.has_stand_in
-                is_denied = request.state in ("denied", "expired") and card.is_rejected
+                is_denied = request.state in ("denied", "expired") and card.is_rejected and not has_own_result
                 if has_buttons or is_denied:
                     return part | _approval_state(request)
         if card.has_result and not card.is_error:

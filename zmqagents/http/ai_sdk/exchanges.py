@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from http import HTTPStatus
+from typing import Any, NamedTuple
 
 from zmqagents.conversations import HistoryEntry, TurnInput
 from zmqagents.errors import JobNotFoundError
 from zmqagents.http.ai_sdk.answer import AssistantMessage, ShowFile, file_part
-from zmqagents.http.jobs import UNFINISHED
+from zmqagents.http.jobs import UNFINISHED, document_of
 from zmqagents.http.threads.starter import message_id_of
 from zmqagents.http.turns import (
     FIRST_SEARCHED_TURNS,
@@ -19,6 +20,7 @@ from zmqagents.http.turns import (
     is_superseded,
     open_requests,
     replaced_by,
+    response_of,
 )
 from zmqagents.runtime.api.jobs import Job
 
@@ -26,11 +28,13 @@ ANSWER_SUFFIX = ":answer"
 
 
 class PendingTurn(NamedTuple):
-    """A turn that the history lacks, because it is unfinished or has failed."""
+    """A turn that the history lacks."""
 
     job: Job
     given: TurnInput
-    has_failed: bool = False
+    replaces: str = ""
+    is_over: bool = False
+    """Whether it has failed, or was stopped without being kept. Otherwise it is unfinished."""
 
 
 @dataclass
@@ -54,16 +58,17 @@ class Exchange:
         return self.message_id + ANSWER_SUFFIX
 
     @property
-    def failed(self) -> PendingTurn | None:
-        """The last turn, if it has failed."""
-        return next((turn for turn in self.pending if turn.has_failed), None)
+    def retriable(self) -> PendingTurn | None:
+        """The last turn, if it has failed or was stopped without being kept."""
+        return next((turn for turn in self.pending if turn.is_over), None)
 
     def answer(self, show_file: ShowFile = file_part) -> AssistantMessage:
-        """Return the answer as the history has it, with the requests settled that unfinished turns are answering."""
+        """Return the answer as the history has it, with the requests settled that pending turns have answered."""
         answer = AssistantMessage(self.entries, show_file)
         for turn in self.pending:
-            if not turn.has_failed:
-                answer.begin_turn(turn.job.id, turn.given)
+            answer.begin_turn(turn.job.id, turn.given)
+            if turn.is_over:
+                answer.abort_turn()
         return answer
 
 
@@ -73,8 +78,6 @@ class RecentExchanges(NamedTuple):
     exchanges: list[Exchange]
     history: list[HistoryEntry]
     unfinished: list[Job]
-    cancelled_id: str | None
-    """The id of the last message, if its turn was cancelled without being kept."""
 
     def find(self, message_id: str) -> Exchange | None:
         """Return the exchange that begins with this message."""
@@ -85,37 +88,46 @@ async def read_exchanges(
     service: ConversationService, chat: MaskedConversation, count: int | None, until: str | None = None
 ) -> RecentExchanges:
     """Read at least ``count`` exchanges, or all for None. With ``until``, count from before that message."""
-    # The jobs come first, so that a turn which ends now is in at least one of the two readings.
-    unfinished = await service.jobs_of(chat)
-    last = None if unfinished else await chat.last_job()
-    state = None if last is None or last.listed_status is None else last.listed_status.state
-    if state == "cancelled":
-        await chat.wait_for_stops()
-    jobs = unfinished if last is None or state == "succeeded" else [last]
-    inputs = []
-    for job in jobs:
-        with suppress(JobNotFoundError):  # it has just expired
-            inputs.append((job, await input_of(job), await replaced_by(job)))
-    if count is not None and until in [message_id_of(job.id) for job in jobs]:
+    turns = await _pending_turns(service, chat)  # first, so that a turn which ends now is in one of the two readings
+    if count is not None and until in [message_id_of(turn.job.id) for turn in turns]:
         count, until = count + 1, None  # the history lacks that message, or ends with the exchange that it replaces
     history = await _history_with(chat, count, until)
-    exchanges, cancelled_id = exchanges_of(history), None
+    exchanges = _exchanges_of(history)
     open_ids = {request.id for request in open_requests(history)}
-    for job, given, replaces in inputs:
-        is_over = state not in (None, *UNFINISHED)
-        if any(entry.turn_id == job.id for entry in history) or (is_over and is_superseded(job, history)):
+    for turn in turns:
+        if any(entry.turn_id == turn.job.id for entry in history) or (
+            turn.is_over and is_superseded(turn.job, history)
+        ):
             continue
-        turn = PendingTurn(job, given, is_over)
-        if state == "cancelled":
-            cancelled_id = message_id_of(job.id) if given.answers is None else None
-        elif given.answers is not None:
-            if open_ids & given.answers.keys():  # else they were answered or dismissed since
+        if turn.given.answers is not None:
+            if open_ids & turn.given.answers.keys():  # else they were answered or dismissed since
                 next(asking for asking in reversed(exchanges) if asking.entries).pending.append(turn)
-        elif replaces or not (is_over and open_ids):  # else it was refused, and must not hide the open requests
-            exchanges = [exchange for exchange in exchanges if exchange.turn_id != replaces]
-            exchanges.append(Exchange(job.id, given, pending=[turn]))
-            open_ids = set() if replaces else open_ids
-    return RecentExchanges(exchanges, history, unfinished, cancelled_id)
+        elif turn.replaces or not open_ids:  # else it can't run, and must not hide the open requests
+            exchanges = [exchange for exchange in exchanges if exchange.turn_id != turn.replaces]
+            exchanges.append(Exchange(turn.job.id, turn.given, pending=[turn]))
+            open_ids = set()
+    return RecentExchanges(exchanges, history, [turn.job for turn in turns if not turn.is_over])
+
+
+async def _pending_turns(service: ConversationService, chat: MaskedConversation) -> list[PendingTurn]:
+    """Return the unfinished turns, or else the last one if a retry could continue it."""
+    with suppress(JobNotFoundError):  # the job has just expired
+        if jobs := await service.jobs_of(chat):
+            return [PendingTurn(job, await input_of(job), await replaced_by(job)) for job in jobs]
+        last = await chat.last_job()
+        if last is None or last.listed_status is None or (state := last.listed_status.state) == "succeeded":
+            return []
+        if state == "cancelled":
+            await chat.wait_for_stops()
+        # The host may refuse a turn that was queued behind another. That one has never been part of the chat.
+        if state != "failed" or not is_conflict((await document_of(last, response_of)).outcome()[1]):
+            return [PendingTurn(last, await input_of(last), await replaced_by(last), state not in UNFINISHED)]
+    return []
+
+
+def is_conflict(problem: dict[str, Any] | None) -> bool:
+    """Return whether a problem document says that the page disagrees with the conversation."""
+    return problem is not None and problem["status"] == HTTPStatus.CONFLICT
 
 
 async def _history_with(chat: MaskedConversation, count: int | None, until: str | None) -> list[HistoryEntry]:
@@ -125,13 +137,14 @@ async def _history_with(chat: MaskedConversation, count: int | None, until: str 
     turns = max(count, 1)
     while True:
         history = await chat.history(turns)
-        ids = [*(exchange.message_id for exchange in exchanges_of(history) if exchange.given.answers is None), None]
-        if len(history) < 2 * turns or (len(ids) > 1 and until in ids[count:]):
+        ids = [exchange.message_id for exchange in _exchanges_of(history) if exchange.given.answers is None]
+        has_enough = len(ids) >= max(count, 1) if until is None else until in ids[count:]
+        if has_enough or len(history) < 2 * turns:
             return history
         turns *= FIRST_SEARCHED_TURNS
 
 
-def exchanges_of(history: list[HistoryEntry]) -> list[Exchange]:
+def _exchanges_of(history: list[HistoryEntry]) -> list[Exchange]:
     """Group a history. An exchange that was rolled back stays only as the last, so that a page learns of its end."""
     exchanges: list[Exchange] = []
     for entry in history:

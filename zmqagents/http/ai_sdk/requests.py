@@ -121,11 +121,15 @@ class ChatStarter(TurnStarter):
                 return await self._rejoin(exchange)
         return await self._take_message(body, given)
 
-    async def _rejoin(self, exchange: Exchange) -> Exchange:
-        """Continue an exchange if its last turn has failed, unless only approvers can, by deciding again."""
+    def _own_retriable(self, exchange: Exchange) -> PendingTurn | None:
+        """Return the exchange's retriable turn, unless only approvers can continue it, by deciding again."""
         guarded = {request.id for request in self._requests if request.approvers is not None}
-        if (failed := exchange.failed) is not None and guarded.isdisjoint(failed.given.answers or ()):
-            await self._continue(failed.job)
+        turn = exchange.retriable
+        return turn if turn is not None and guarded.isdisjoint(turn.given.answers or ()) else None
+
+    async def _rejoin(self, exchange: Exchange) -> Exchange:
+        if (turn := self._own_retriable(exchange)) is not None:
+            await self._continue(turn.job)
         return exchange
 
     async def _take_message(self, body: ChatRequest, given: TurnInput) -> Exchange:
@@ -137,7 +141,8 @@ class ChatStarter(TurnStarter):
             attempt = await self._attempt_at(message_id)
             if attempt is not None and attempt.is_over and is_superseded(attempt.job, self._history):
                 raise ReplaceRefusedError(message_id)  # a retry would follow the messages that the page has dropped
-        await self._protect_finished_tools(replaces, force=body.force)
+        if self._recent.exchanges and (turn := self._own_retriable(self._recent.exchanges[-1])) is not None:
+            await self._give_up(turn, replaces, force=body.force)
         job = await self.send(
             message_id, given, body.context or {}, replaces=replaces, force=body.force, version=secrets.token_hex(8)
         )
@@ -145,19 +150,22 @@ class ChatStarter(TurnStarter):
             raise ProblemError("id-reused", "this id was used for another message")
         return Exchange(job.id, given, pending=[PendingTurn(job, given)])
 
-    async def _protect_finished_tools(self, replaces: str, *, force: bool) -> None:
-        """Keep a failed turn whose tools have finished, since the page shows them, or refuse to replace it."""
-        failed = self._recent.exchanges[-1].failed if self._recent.exchanges else None
-        if failed is None or failed.given.answers is not None:  # the host refuses while the requests are open
-            return
-        has_tools, can_keep = await self._chat.keeping_of(failed.job)
-        if has_tools and replaces and not force:  # the host would miss the tools of a failed regeneration
-            raise ReplaceRefusedError(replaces)
-        if has_tools and can_keep and not replaces:
-            await self._chat.turn(failed.job.id).cancel(keep=True)
+    async def _give_up(self, turn: PendingTurn, replaces: str, *, force: bool) -> None:
+        """Make way for a message that comes instead of a retry, so that the model remembers what the page shows.
+
+        A turn without effect is dropped, since its own message may be what the provider refuses.
+        """
+        has_tools, can_keep = await self._chat.keeping_of(turn.job)
+        if replaces:
+            if has_tools and not force:  # the host would miss the tools of a failed regeneration
+                raise ReplaceRefusedError(replaces)
+        elif turn.given.answers is not None:
+            await self._chat.dismiss(keep=can_keep)
+        elif can_keep and (has_tools or turn.replaces):
+            await self._chat.turn(turn.job.id).cancel(keep=True)
 
     async def _take_answers(self, exchange: Exchange, answers: dict[str, Any]) -> Exchange:
-        running = [turn for turn in exchange.pending if not turn.has_failed]
+        running = [turn for turn in exchange.pending if not turn.is_over]
         recorded = exchange.answer().answers()
         for request_id in answers.keys() & recorded.keys():
             answer = answers.pop(request_id)

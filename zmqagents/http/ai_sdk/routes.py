@@ -64,8 +64,7 @@ class AiSdkRoutes:
         """Replay the last answer even if it has ended: a page with only its start would take a 204 for its end."""
         chat = self._open(request)
         recent = await read_exchanges(self._service, chat, 1)
-        # A page that still shows a cancelled message would append the answer to the one before.
-        if not recent.exchanges or recent.cancelled_id not in (None, recent.exchanges[-1].message_id):
+        if not recent.exchanges:
             return Response(status_code=204)
         return _stream_response(request, AnswerStream(chat, recent.exchanges[-1], PageMessage()))
 

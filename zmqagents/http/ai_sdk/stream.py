@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from http import HTTPStatus
 from itertools import count
 from typing import Any
 
 from zmqagents.conversations import CustomEvent
 from zmqagents.http.ai_sdk.answer import AssistantMessage, Part, text_part
-from zmqagents.http.ai_sdk.exchanges import Exchange
+from zmqagents.http.ai_sdk.exchanges import Exchange, is_conflict
 from zmqagents.http.ai_sdk.page import PageMessage, chunk, text_start
 from zmqagents.http.bodies import encode_json
 from zmqagents.http.jobs import document_of
@@ -45,8 +44,9 @@ class AnswerStream(ThreadStream[AssistantMessage]):
                     async for event in events:
                         yield event
                 if (problem := await self._record(job)) is not None:
-                    self._thread.fail_turn()
-                    yield self._update() + _error_chunk(problem) + DONE
+                    self._thread.abort_turn()
+                    stopped = chunk("finish", messageMetadata={**self._thread.metadata(), "stopped": True})
+                    yield self._update() + (stopped if problem["code"] == "cancelled" else _error_chunk(problem)) + DONE
                     return
             reason = "tool-calls" if open_requests(self._exchange.entries) else "stop"
             yield self._update() + chunk("finish", finishReason=reason, messageMetadata=self._thread.metadata()) + DONE
@@ -105,5 +105,4 @@ class AnswerStream(ThreadStream[AssistantMessage]):
 
 def _error_chunk(problem: dict[str, Any]) -> bytes:
     """Return the chunk for a problem. A conflict looks like a 409 response, so that the page reloads its history."""
-    is_conflict = problem["status"] == HTTPStatus.CONFLICT
-    return chunk("error", errorText=encode_json(problem).decode() if is_conflict else problem["detail"])
+    return chunk("error", errorText=encode_json(problem).decode() if is_conflict(problem) else problem["detail"])
