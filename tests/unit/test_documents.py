@@ -17,7 +17,7 @@ DOCUMENTS = sorted(
     for top in ROOT.iterdir()
     if not top.name.startswith(".") and top.name not in {"build", "dist"}  # which pip and tools make
     for path in ([top] if top.suffix == ".md" else top.rglob("*.md"))
-    if ".pytest_cache" not in path.parts
+    if {".pytest_cache", "node_modules"}.isdisjoint(path.parts)
 )
 LINE = 120
 PAGES = sorted((ROOT / "docs").glob("*.md"))
@@ -78,6 +78,7 @@ def test_pages_that_source_files_mention_exist() -> None:
         for top in ("benchmarks", "dotnet", "examples", "tests", "tools", "zmqagents")
         for path in (ROOT / top).rglob("*")
         if path.suffix in {".py", ".cs", ".js", ".html", ".yml", ".yaml", ".Dockerfile"}
+        and "node_modules" not in path.parts
     ]
     mentions = {
         (name_of(path), page, anchor)

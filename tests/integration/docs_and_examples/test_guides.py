@@ -28,6 +28,7 @@ BLOCKS = {
     f"{page.relative_to(ROOT)}-{number}": code
     for pattern in ("README.md", "docs/*.md", "examples/**/*.md")
     for page in sorted(ROOT.glob(pattern))
+    if "node_modules" not in page.parts
     for number, code in enumerate(BLOCK.findall(page.read_text()), start=1)
 }
 
