@@ -14,7 +14,8 @@ function Chat({id, history}) {
 
   useEffect(() => {  // no stream is open when a manager decides, or when a request expires
     const isDue = ({data}) => data.approvers || Date.parse(data.expires) < Date.now();
-    const timer = setInterval(() => !isBusy && requests.some(isDue) && chat.resumeStream(), POLL_MS);
+    if (isBusy || !requests.length) return;
+    const timer = setInterval(() => requests.every(isDue) && chat.resumeStream(), POLL_MS);
     return () => clearInterval(timer);
   });
 

@@ -28,6 +28,9 @@ export function useAgent(id, history) {
       if (message.includes("resumeStream")) chat.resumeStream();
       if (message.includes('"status":409')) chat.messages = await loadHistory(id);
     },
+    async onFinish({messages}) {  // a resumed answer may belong to another tab's message
+      if (messages.slice(-2).every(({role}) => role === "assistant")) chat.messages = await loadHistory(id);
+    },
   }), [id]);
   async function stop() {
     await Promise.allSettled([sent.current]);  // or Stop could overtake the message

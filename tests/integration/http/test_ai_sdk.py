@@ -427,7 +427,7 @@ async def test_answer_outlasts_a_disconnect_and_resumes_on_another_server(page, 
 
 
 @pytest.mark.parametrize("adapter", [KeepingAdapter, PlainAdapter])
-async def test_stop_keeps_the_turn_if_the_framework_can(page, clerk, client, gate, adapter):
+async def test_stop_keeps_the_turn_if_the_framework_can(page, clerk, client, gate, adapter, caplog):
     await clerk(shop.respond, adapter)
     await page.send("Hi")
     await page.start("sendMessage", {"text": f"wait {gate}"})
@@ -438,6 +438,7 @@ async def test_stop_keeps_the_turn_if_the_framework_can(page, clerk, client, gat
     assert await page.call("resumeStream") == shown
     assert await page.open("clerk") == (shown if adapter.can_keep else shown[:3])
     assert (await page.send("Hi"))[-1] == ("Turn 3" if adapter.can_keep else "Turn 2")
+    assert "ERROR" not in caplog.text
 
 
 async def test_page_resumes_an_answer_that_a_stopping_server_cuts_off(page, gate, monkeypatch):

@@ -205,3 +205,9 @@ async def test_page_recovers_from_failed_requests_an_early_stop_and_a_conflict(t
     await chat.dismiss()  # what the host does at the deadline
     await tab.page.clock.set_fixed_time(time.time() + NEVER_S)
     await tab.notes("Request dismissed")
+
+    await tab.send("claim")
+    await (await within(held.get())).continue_()
+    await tab.notes("Waiting for managers")
+    await chat.send("Other", replaces=(await chat.history())[-1].turn_id, user="ann")
+    await tab.shows("Hi", "Turn 1", "Other", "Turn 2")

@@ -182,7 +182,7 @@ class ConversationAgent(LoadedConversation):
                 )
             except ReplaceRefusedError as error:
                 view.refusal = str(error)
-        if message.stopping:
+        if message.stopping and adapter.can_keep:  # else the caller gives up, and may cancel the turn instead
             self._stopping_id = message.stopping
             self._order = TurnOrder()  # the next turn has to look for the job that keeps this one
         return view
