@@ -1,7 +1,7 @@
 import {generateId, getToolName, isToolUIPart} from "ai";
 import {StrictMode, useEffect, useState} from "react";
 import {createRoot} from "react-dom/client";
-import {loadHistory, useAgent} from "./useAgent.js";
+import {loadFileUrl, loadHistory, openRequests, useAgent} from "./useAgent.js";
 
 const SUGGESTIONS = ["Hello", "I want a refund", "Refund order 17", "Refund order 13", "Refund order 1200"];
 const POLL_MS = 2000;
@@ -9,8 +9,7 @@ const POLL_MS = 2000;
 function Chat({id, history}) {
   const chat = useAgent(id, history);
   const isBusy = chat.status === "submitted" || chat.status === "streaming";
-  const requests = (chat.messages.at(-1)?.parts ?? [])
-    .filter(part => part.type === "data-request" && part.data.state === "open");
+  const requests = chat.messages.slice(-1).flatMap(openRequests);
 
   useEffect(() => {  // no stream is open when a manager decides, or when a request expires
     const isDue = ({data}) => data.approvers || Date.parse(data.expires) < Date.now();
@@ -42,6 +41,7 @@ function Chat({id, history}) {
 
 function Part({part, chat}) {
   if (part.type === "text") return <p>{part.text}</p>;
+  if (part.type === "file") return <Photo {...part} />;
   if (part.type === "data-request") {
     const {state, approvers} = part.data;
     return <small>{state === "open" ? `Waiting for ${approvers ?? "you"}` : `Request ${state}`}</small>;
@@ -61,6 +61,12 @@ function Part({part, chat}) {
     {part.state === "output-available" && <small>{JSON.stringify(part.output)}</small>}
     {part.state === "output-error" && <small>{part.errorText}</small>}
   </div>;
+}
+
+function Photo({url, filename = "Attachment"}) {
+  const [source, setSource] = useState();
+  useEffect(() => { loadFileUrl(url).then(setSource); }, [url]);
+  return <img src={source} alt={filename} width="200" />;
 }
 
 function TextForm({label, action, disabled, onText, children}) {

@@ -11,6 +11,11 @@ async function request(url, options = {}) {
 }
 
 export const loadHistory = async id => (await request(`${api}/${id}`)).json();
+export const loadFileUrl = async url =>  // an <img> can't send the token
+  url.startsWith(new URL(`${api}/`, location).href) ? URL.createObjectURL(await (await request(url)).blob()) : url;
+export const openRequests = ({parts}) =>
+  parts.filter(part => part.type === "data-request" && part.data.state === "open");
+const isSettled = message => message.metadata?.usage && !openRequests(message).length;
 
 export function useAgent(id, history) {
   const sent = useRef();
@@ -28,8 +33,8 @@ export function useAgent(id, history) {
       if (message.includes("resumeStream")) chat.resumeStream();
       if (message.includes('"status":409')) chat.messages = await loadHistory(id);
     },
-    async onFinish({messages}) {  // a resumed answer may belong to another tab's message
-      if (messages.slice(-2).every(({role}) => role === "assistant")) chat.messages = await loadHistory(id);
+    async onFinish({messages, isError, isAbort}) {  // the exchange before this one may have ended unseen
+      if (!isError && !isAbort && !messages.slice(-3, -2).every(isSettled)) chat.messages = await loadHistory(id);
     },
   }), [id]);
   async function stop() {

@@ -29,6 +29,8 @@ from zmqagents.conversations import (
 from zmqagents.conversations.messages import TextEdit
 from zmqagents.http import event_stream, user_key
 
+pytestmark = pytest.mark.slow
+
 MANAGER = User("meg", groups=["managers"])
 
 

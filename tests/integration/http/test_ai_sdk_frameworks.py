@@ -17,6 +17,8 @@ from tests.integration.http.ai_sdk_clients import VERSIONS, ai_sdk_page, line_of
 from zmqagents.conversations import Conversation, host
 from zmqagents.http import user_key
 
+pytestmark = pytest.mark.slow
+
 WAYS = {**AGENTS, **DEFERRING}
 del WAYS["interrupt without a ToolNode"]  # that node calls its earlier tools again after each answer
 
@@ -106,3 +108,17 @@ async def test_approved_call_of_a_silent_subagent_does_not_seem_to_have_failed(w
         await page.decide()
     tools = [(part["type"], part["state"]) for part in page.parts(providerExecuted=True)]
     assert tools == [("tool-delegate", "output-available"), *[("tool-approval", "output-available")] * 3]
+
+
+@pytest.mark.parametrize("build", [shops.langgraph, shops.pydantic_ai, openai_agents])
+async def test_regenerating_needs_force_if_stop_has_cut_off_a_tool(worker, page, client, build):
+    await host(worker, build([work]), name="clerk")
+    await page.open("clerk")
+    await page.start("sendMessage", {"text": plan("hi", [call("work", key="a", after="go")])})
+    await page.shows("work: input-available")
+    await client.delete("/ai-sdk/clerk/c/stream")
+    await page.finish("sendMessage")
+    Log(Log.folder / user_key("ann", "c")).add("go")
+    await page.call("regenerate")
+    assert "not-replaceable" in page.error
+    assert (await page.call("regenerate", {"body": {"force": True}}))[-1] == "Heard hi <a>"

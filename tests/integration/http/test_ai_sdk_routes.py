@@ -31,6 +31,11 @@ async def test_repeated_message_is_one_turn_and_only_the_last_message_is_read(cl
     assert await history(client) == ["> Hi", "Turn 1", "> Again", "Turn 2"]
 
 
+async def test_body_may_have_one_message_instead_of_a_list(client):
+    assert await text_of(client, {"id": "c", "message": chat_request("Hi")["messages"][0]}) == "Turn 1"
+    assert problem(await client.post(API, json={"id": "c", "messages": []})) == (422, "invalid-request")
+
+
 async def test_repeated_answer_is_one_turn(client):
     await text_of(client, chat_request("refund"))
     answer = (await client.get(f"{API}/c")).json()[-1]

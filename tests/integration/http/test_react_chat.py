@@ -21,7 +21,7 @@ from tests.integration.http.servers import running
 from tests.requirements import require_tool
 from tests.timeouts import DEADLINE_S, NEVER_S
 from zmqagents import User
-from zmqagents.conversations import Conversation, host
+from zmqagents.conversations import Conversation, File, host
 from zmqagents.http import create_app, user_key
 
 EXAMPLE = ROOT / "examples/react_chat"
@@ -211,3 +211,15 @@ async def test_page_recovers_from_failed_requests_an_early_stop_and_a_conflict(t
     await tab.notes("Waiting for managers")
     await chat.send("Other", replaces=(await chat.history())[-1].turn_id, user="ann")
     await tab.shows("Hi", "Turn 1", "Other", "Turn 2")
+
+
+@pytest.mark.slow
+async def test_page_shows_a_large_photo_and_drops_a_message_that_the_model_forgets(tab, worker):
+    photo = File("image/png", (ROOT / "docs/dev.png").read_bytes() + bytes(1 << 20))
+    await Conversation(worker, "plain", user_key("ann", "c")).send("Look", files=[photo])
+    await tab.open("plain")
+    await tab.page.wait_for_function("document.querySelector('img[src^=blob]')?.naturalWidth")
+    await tab.send("crash")
+    await tab.shows("Look", "Turn 1", "crash", "Well", error="it failed")
+    await tab.send("Hi")
+    await tab.shows("Look", "Turn 1", "Hi", "Turn 2")

@@ -62,6 +62,12 @@ class Exchange:
         """The last turn, if it has failed or was stopped without being kept."""
         return next((turn for turn in self.pending if turn.is_over), None)
 
+    @property
+    def has_cut_off_call(self) -> bool:
+        """Whether a stopped turn has a tool call without a result, which may have had its effect."""
+        messages = (message for entry in self.entries if entry.stopped for message in entry.messages)
+        return any(message.kind == "tool" and not message.has_result for message in messages)
+
     def answer(self, show_file: ShowFile = file_part) -> AssistantMessage:
         """Return the answer as the history has it, with the requests settled that pending turns have answered."""
         answer = AssistantMessage(self.entries, show_file)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import base64
 import json
 import secrets
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 from urllib.parse import unquote_to_bytes
 
-from msgspec import UNSET, Meta, Struct
+from msgspec import UNSET, Struct, field
 
 from zmqagents.conversations import File, TurnInput
 from zmqagents.conversations.turn import digest_of
@@ -65,19 +65,26 @@ class UIMessage(Struct):
 
 
 class ChatRequest(Struct, rename="camel"):
-    """The AI SDK's request. Only the message that `messageId` names is read, or else the last.
+    """The AI SDK's request. One message is read: `message`, or the one that `messageId` names, or the last.
 
     A page may add a `context` for tools, and `force` to replace a turn in which tools have finished. If it gives an
     edited message a new id, it names the old one in `replaces`.
     """
 
     id: str
-    messages: Annotated[list[UIMessage], Meta(min_length=1)]
+    messages: list[UIMessage] = field(default_factory=list)
+    only_message: UIMessage | None = field(default=None, name="message")
     trigger: Literal["submit-message", "regenerate-message"] = "submit-message"
     message_id: str | None = None
     context: dict[str, Any] | None = None
     replaces: str | None = None
     force: bool = False
+
+    def __post_init__(self) -> None:
+        if self.only_message is not None:  # as in the SDK's own recipe for a stored chat
+            self.messages = [self.only_message]
+        if not self.messages:
+            raise ValueError("send the last message in `messages`")
 
     @property
     def message(self) -> UIMessage:
@@ -141,6 +148,8 @@ class ChatStarter(TurnStarter):
             attempt = await self._attempt_at(message_id)
             if attempt is not None and attempt.is_over and is_superseded(attempt.job, self._history):
                 raise ReplaceRefusedError(message_id)  # a retry would follow the messages that the page has dropped
+        if not body.force and (replaced := self._recent.find(replaces)) and replaced.has_cut_off_call:
+            raise ReplaceRefusedError(replaces)  # the host counts only finished tools
         if self._recent.exchanges and (turn := self._own_retriable(self._recent.exchanges[-1])) is not None:
             await self._give_up(turn, replaces, force=body.force)
         job = await self.send(
