@@ -53,7 +53,8 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
     - A nested run's writes to a session of its own, unless the tool around it has finished without an approval.
 
     **Stopping.** If a stopped turn has to be replayed, that ends at the first local tool or hand-built ``Handoff``. The
-    model then learns which function tools had finished later, but not their results.
+    model then learns which function tools had finished later, but not their results. It learns of a call that was cut
+    off only if the turn was running when it was stopped.
 
     A turn fails at a model's checkpoint, as in persistent reasoning, and with an ``OpenAIHostedMultiAgentModel``.
     """
@@ -136,7 +137,8 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
         added = run.accepted[len(state["items"]) :] if run else []
         if not added and turn.input.answers is None:
             added = agents.ItemHelpers.input_to_new_input_list(_input_of(turn.input))
-        return _state_after(turn, state, state["items"] + kept_items(added, turn.notes.log, turn.identity.id), run)
+        kept = kept_items(added, turn.notes.log, run.attempt.running_calls if run else [], turn.identity.id)
+        return _state_after(turn, state, state["items"] + kept, run)
 
     async def recover(self) -> bool:
         """Return True, since a turn runs only copies of the agents."""

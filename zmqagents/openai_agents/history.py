@@ -53,11 +53,12 @@ def _with_reasoning(items: list[Any], start: int) -> int:
     return next((start - back for back, item in enumerate(response) if item.get("type") == "reasoning"), start)
 
 
-def kept_items(items: list[Any], log: list[Any], turn_id: str) -> list[Any]:
+def kept_items(items: list[Any], log: list[Any], cut_off: list[Any], turn_id: str) -> list[Any]:
     """Return a stopped turn's items in a form that a message can follow.
 
     Calls without a result are dropped, with the reasoning before them. The turn's log adds the tools that have finished
-    all the same, as in a nested run. Their results stay out, since a guardrail may not have seen them.
+    all the same, as in a nested run. Their results stay out, since a guardrail may not have seen them. The calls that
+    were ``cut_off`` are added too, since they may have had their effect.
     """
     answered = {item.get("call_id") for item in items if item.get("type", "").endswith("_output")}
     answered |= {item.get("approval_request_id") for item in items}
@@ -73,11 +74,16 @@ def kept_items(items: list[Any], log: list[Any], turn_id: str) -> list[Any]:
             is_kept = call_id is None or call_id in answered or call_id in stopped
         if is_kept:
             kept.insert(0, item)
-    unanswered = (entry for entry in log if "within" in entry and entry["within"] not in answered)
-    lost = {f"call_{digest_of([turn_id, entry])}": entry for entry in unanswered}
-    for call_id, entry in lost.items():
+    unanswered = [(entry, LOST_RESULT) for entry in log if "within" in entry]
+    unanswered += [(entry, NO_RESULT) for entry in cut_off if entry["id"] not in stopped]
+    lost = {
+        f"call_{digest_of([turn_id, entry])}": (entry, output)
+        for entry, output in unanswered
+        if entry["within"] not in answered
+    }
+    for call_id, (entry, output) in lost.items():
         kept += [
             {"type": "function_call", "call_id": call_id, "name": entry["name"], "arguments": entry["arguments"]},
-            {"type": "function_call_output", "call_id": call_id, "output": LOST_RESULT},
+            {"type": "function_call_output", "call_id": call_id, "output": output},
         ]
     return kept

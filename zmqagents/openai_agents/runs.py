@@ -72,6 +72,8 @@ class TurnAttempt:
     """Each agent and its copy, by the ``id`` of either."""
     cleared_calls: set[tuple[str | None, str | None]] = field(default_factory=set)
     """The tool's name and the id of each call that an answer has approved, or that ``needs_approval`` has exempted."""
+    running_calls: list[dict[str, Any]] = field(default_factory=list)
+    """The calls of function tools that have begun and not returned, in the form of the turn's log."""
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
 
     def __post_init__(self) -> None:

@@ -74,13 +74,16 @@ class RecordedInvoker(compat.ToolInvoker):
     async def _perform(self, context: ToolContext[Any], arguments: str, *, is_streamed: bool) -> _Outcome:
         run, call_id = current_run.get(), context.tool_call_id
         run.root_call_id = run.root_call_id or call_id
+        entry = {"within": run.root_call_id, "id": call_id, "name": self._tool.name, "arguments": arguments}
+        running = run.attempt.running_calls if self._tool._agent_instance is None else []  # an agent acts by its tools
+        running.append(entry)
         with setting(current_call_id, call_id if is_streamed else None):
             result = await self._invoke(context, arguments)
+        running.remove(entry)
         flags = [flag for flag in (_ERROR_FLAG, compat.DEFAULT_FAILURE_FLAG) if getattr(context, flag, False)]
         if compat.has_waited(context):  # only running it sets and clears the SDK's note of that; its steps are replayed
             run.turn.decline(is_repeatable=True)
         elif not flags and self._tool._agent_instance is None:  # for ``kept_items``
-            entry = {"within": run.root_call_id, "id": call_id, "name": self._tool.name, "arguments": arguments}
             await run.turn.log_from_any_loop(entry)
         return result, flags
 

@@ -625,7 +625,8 @@ async def test_keep_retains_the_speaker_the_finished_tools_and_their_changes(the
             await asyncio.sleep(0.01)
     await within(chat.dismiss(keep=True) if when == "waiting" else turn.cancel(keep=True))
 
-    assert (await shop.memory_of(chat))[3:] == ["Paying", "pay", "paid 7"]
+    cut_off = ["stuck", NO_RESULT] if when == "running" else []
+    assert (await shop.memory_of(chat))[3:] == ["Paying", "pay", "paid 7", *cut_off]
     assert (shop.paid, shop.requests[-1]["instructions"]) == ([7], "Cart(items=[7], visits=0)")
     assert (await outlines(chat))[-1] == ["Billing"]
 
