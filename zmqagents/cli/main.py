@@ -551,7 +551,7 @@ def gateway(
 @takes_target
 @takes_options("options", ServeOptions)
 def serve_http(*, options: ServeOptions, target: Target, verbose: Verbose = False) -> None:
-    """Serve agents over HTTP: as JSON, to useChat, by A2A and by AG-UI.
+    """Serve agents over HTTP: JSON, useChat, A2A and AG-UI.
 
     It holds no state, so you can run several. It runs until Ctrl-C or SIGTERM. Needs the extra http, or a2a, which
     includes it.

@@ -49,7 +49,13 @@ async def test_page_approves_one_of_three_equal_calls_without_a_reset(worker, pa
             shown = await page.answer(output=is_approved and "<refunded 1>")
     assert (page.error, page.requests) == (None, ["POST"])
     calls = page.parts(type="tool-refund")
-    assert [line_of(part) == "refund: <refunded 1>" for part in calls] == [False, True, False], shown
+    # Tools in threads need not ask in the order of their calls.
+    requests = [part["data"] for part in page.parts(type="data-request")]
+    [approved] = (
+        requests[1:2] if requests[0]["kind"] == "question" else [r for r in requests if r["state"] == "approved"]
+    )
+    refunded = [part["toolCallId"] for part in calls if line_of(part) == "refund: <refunded 1>"]
+    assert (len(calls), refunded) == (3, [approved["toolCallId"]])
     assert {part["state"] for part in calls} <= {"output-available", "output-denied"}
     history = await Conversation(worker, "clerk", user_key("ann", "c")).history()
     texts = [one.text for entry in history for one in entry.messages if one.kind == "text" and not one.internal]
