@@ -277,7 +277,12 @@ class TurnContext(metaclass=_HidesHostMembers):
         if is_repeat:
             return None
         if self._send is not None and not isinstance(part, TextEdit):
-            await self._send(part)
+            try:
+                await self._send(part)
+            except asyncio.CancelledError:
+                if isinstance(part, ToolResult):  # Stop has come just after the tool's end, and must keep its result
+                    self.messages.add(part, self._recording.scope().names)
+                raise
         # Only now: if a part is too large to send, the adapter emits another in its place.
         return self.messages.add(part, self._recording.scope().names)
 

@@ -1,4 +1,4 @@
-"""A turn that is stopped just before the commit of a step, or its own, keeps its finished tools."""
+"""A turn that is stopped as it streams a result, or just before a commit, keeps its finished tools."""
 
 import asyncio
 
@@ -11,6 +11,7 @@ from tests.integration.clusters import within
 from tests.integration.conversations.conformance.script import Log, call, plan, refund
 from tests.integration.conversations.shops import scripted
 from zmqagents.conversations import Conversation, host
+from zmqagents.conversations.hosting import agent as hosting
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.pydantic_ai import PydanticAIAdapter
@@ -23,7 +24,7 @@ async def model(messages, _):
     return ModelResponse([TextPart(str(results)) if results else ToolCallPart("pay", {})])
 
 
-@pytest.mark.parametrize(("owner", "method"), [(TurnJournal, "step"), (PydanticAIAdapter, "run")])
+@pytest.mark.parametrize(("owner", "method"), [(hosting, "send_turn_part"), (TurnJournal, "step"), (PydanticAIAdapter, "run")])
 async def test_model_remembers_a_tool_if_stop_meets_a_commit(cluster, tmp_path, monkeypatch, owner, method):
     payments, is_stalled, original = [], asyncio.Event(), getattr(owner, method)
 
@@ -54,6 +55,7 @@ async def test_model_remembers_a_tool_if_stop_meets_a_commit(cluster, tmp_path, 
     await within(is_stalled.wait())
     assert await turn.cancel(keep=True)
     assert ((await chat.send("Well?")).text, payments, deps[-1]) == ("['paid']", ["paid"], {"spent": 5})
+    assert [one.result for one in (await chat.history())[1].messages if one.kind == "tool"] == ["paid"]
 
 
 async def test_graph_remembers_a_tool_if_stop_meets_its_middleware(there, tmp_path, monkeypatch):
