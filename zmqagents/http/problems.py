@@ -66,9 +66,7 @@ _ANSWER_RULES = (
     " an object with `approved`; not every request takes edited arguments. If a turn has failed after an answer, repeat"
     " that answer or dismiss the requests"
 )
-_REPLACE_RULES = (
-    "only the last turn can be replaced, and only with `force` if tools have run in it, which may run again"
-)
+_REPLACE_RULES = "only the last turn can be replaced. If tools have run in it, that needs `force`, and may repeat them"
 _MEANINGS: tuple[tuple[Any, str, str], ...] = (
     (errors.JobNotFoundError, "not-found", "there is no such job or turn; it may have expired"),
     (errors.JobConflictError, "id-reused", "this id was used for another message"),

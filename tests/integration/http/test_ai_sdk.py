@@ -278,6 +278,15 @@ async def test_user_and_manager_decide_in_any_order(page, clerk, is_manager_firs
     assert await page.reload() == shown
 
 
+async def test_call_shows_the_arguments_that_a_manager_has_edited(page, clerk):
+    chat = await clerk(asking(approval("m", "managers")))
+    await page.send("Go")
+    answers = {(await chat.pending())[0].id: {"approved": True, "arguments": {"euros": 5}}}
+    await (await chat.answer(answers, user=MANAGER)).result()
+    await page.call("resumeStream")
+    assert [part["input"] for part in page.parts(type="tool-pay")] == [{"euros": 5}]
+
+
 @pytest.mark.parametrize("approved", [True, False])
 async def test_answer_from_a_second_tab_is_harmless_if_it_agrees(page, clerk, approved):
     chat = await clerk(payer := Payer())

@@ -22,6 +22,7 @@ from tests.internals import registry_of
 from zmqagents.conversations import TextDelta, ask, host
 from zmqagents.conversations.history import blocks
 from zmqagents.http.access import user_key
+from zmqagents.http.turns import masked_response
 from zmqagents.runtime.activations import state_manager
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.durable import parts
@@ -194,14 +195,21 @@ async def by_a2a(client):
     assert response.json()["task"]["status"]["state"] == "TASK_STATE_COMPLETED"
 
 
-async def test_ai_sdk_reads_as_much_of_a_long_chat_as_of_a_short_one(start, costs):
+async def test_ai_sdk_reads_as_much_of_a_long_chat_as_of_a_short_one(start, costs, monkeypatch):
+    def count_turn(response):
+        costs["turns"] += 1
+        return masked_response(response)
+
+    monkeypatch.setattr("zmqagents.http.turns.masked_response", count_turn)
     client = await start(PlainAgent(stream_tokens), adapter=PlainAdapter)
     measured = []
     for number in range(10, 30):
         costs.clear()
         response = await client.post("/ai-sdk/chat", json=chat_request("Hello", f"m{number}"))
         replayed = await client.get("/ai-sdk/chat/c/stream")
-        measured.append((costs["finished headers"], len(replayed.content), len(response.content)))
+        assert costs["turns"]
+        assert all('"type":"finish"' in sent.text for sent in (response, replayed))
+        measured.append((costs["turns"], costs["finished headers"], len(replayed.content), len(response.content)))
     assert measured[-1] == measured[5]
 
 

@@ -101,9 +101,8 @@ async def read_exchanges(
     exchanges = _exchanges_of(history)
     open_ids = {request.id for request in open_requests(history)}
     for turn in turns:
-        if any(entry.turn_id == turn.job.id for entry in history) or (
-            turn.is_over and is_superseded(turn.job, history)
-        ):
+        has_just_ended = any(entry.turn_id == turn.job.id for entry in history)  # between the two readings
+        if has_just_ended or (turn.is_over and is_superseded(turn.job, history)):
             continue
         if turn.given.answers is not None:
             if open_ids & turn.given.answers.keys():  # else they were answered or dismissed since

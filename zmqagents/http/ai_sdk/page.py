@@ -74,7 +74,8 @@ class PageMessage:
         shown, wanted = _visible(self._unkeyed), [part for part in parts if not _id_of(part)]
         has_right_texts = len(shown) <= len(wanted) and all(map(_is_same, shown, wanted))
         types = {_id_of(part): part["type"] for part in parts}
-        if not (has_right_texts and all(types.get(key) == self._by_id[key]["type"] for key in self._step_ids)):
+        has_right_calls = all(types.get(key) == self._by_id[key]["type"] for key in self._step_ids)
+        if not (has_right_texts and has_right_calls):
             self._by_id = {key: part for key, part in self._by_id.items() if key not in self._step_ids}
             self._step_ids, self._unkeyed, shown = set(), [], []
             yield RESET

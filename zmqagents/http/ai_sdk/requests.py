@@ -124,6 +124,7 @@ class ChatStarter(TurnStarter):
         given = TurnInput(text, await links.resolve(files, _PARTS, self._service.settings.max_body_bytes))
         if exchange is not None and (exchange.given.text, exchange.given.files) == (given.text, given.files):
             asks_for_another_answer = body.is_regeneration and not exchange.pending
+            # Sending an earlier message again drops the later ones from the page, so that counts as an edit.
             if body.is_new_message or (exchange is self._recent.exchanges[-1] and not asks_for_another_answer):
                 return await self._rejoin(exchange)
         return await self._take_message(body, given)
