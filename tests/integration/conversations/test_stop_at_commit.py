@@ -24,7 +24,9 @@ async def model(messages, _):
     return ModelResponse([TextPart(str(results)) if results else ToolCallPart("pay", {})])
 
 
-@pytest.mark.parametrize(("owner", "method"), [(hosting, "send_turn_part"), (TurnJournal, "step"), (PydanticAIAdapter, "run")])
+@pytest.mark.parametrize(
+    ("owner", "method"), [(hosting, "send_turn_part"), (TurnJournal, "step"), (PydanticAIAdapter, "run")]
+)
 async def test_model_remembers_a_tool_if_stop_meets_a_commit(cluster, tmp_path, monkeypatch, owner, method):
     payments, is_stalled, original = [], asyncio.Event(), getattr(owner, method)
 
