@@ -20,6 +20,7 @@ RELEASES = {
     "0.4.0": "57919256",
     "0.5.0": "87d5d249",
     "0.6.0": "c5f83a5b",
+    "0.7.0": "91c0983e",
 }
 """The commit of each version, oldest first."""
 
