@@ -95,6 +95,7 @@ HOST_MEMBERS = (
     "messages",
     "notes",
     "notes_after_failure",
+    "paused_messages",
     "requests",
     "run",
     "tool_errors",
@@ -112,6 +113,10 @@ class _HidesHostMembers(type):
 class TurnContext(metaclass=_HidesHostMembers):
     """One attempt at a turn. Its methods also work from the event loop of a synchronous tool's thread."""
 
+    closing = "[This turn was stopped.]"
+    """For ``Adapter.stopped``: the text of the assistant message that ends a kept turn."""
+    paused_messages: Sequence[Mapping[str, Any]] = ()
+    """The history's messages of the paused turns that this one continues, which ``messages`` doesn't repeat."""
     _quiet_iterations = 0
     """The iterations of the event loop for which a pause has been due, and no part has come."""
 

@@ -36,7 +36,7 @@ from zmqagents.conversations.admission import (
 from zmqagents.conversations.context import PausedError, TurnContext
 from zmqagents.conversations.history import stored_turns
 from zmqagents.conversations.history.differences import difference
-from zmqagents.conversations.history.message_log import MessageLog
+from zmqagents.conversations.history.message_log import MessageLog, messages_of
 from zmqagents.conversations.history.phases import AnsweringJob, Idle, Move, Paused
 from zmqagents.conversations.history.stored_turns import StateFiles
 from zmqagents.conversations.history.transcript import Transcript
@@ -460,7 +460,7 @@ class ConversationAgent(LoadedConversation):
         tool_errors = ToolErrors()
         # The start's context is that of the exchange's message, whose state the agent may have changed since.
         sent_state = (start.context if isinstance(start.phase, Idle) else request.context).get("state")
-        return WatchedTurn(
+        turn = WatchedTurn(
             Turn(self._name, self.id.key, turn_id, origin, copied(start.context), start.user),
             resumed,
             start.state,
@@ -480,6 +480,9 @@ class ConversationAgent(LoadedConversation):
             client_state=self._shared(start.state, start.transcript).to_write(sent_state),
             persisted_fields=self.hosting.persisted_fields,
         )
+        if isinstance(start.phase, Paused):
+            turn.paused_messages = [said for old in start.transcript.exchange for said in messages_of(old["response"])]
+        return turn
 
     async def _work(
         self, adapter: Adapter[Any], turn: TurnContext, request: TurnRequest, start: TurnStart
