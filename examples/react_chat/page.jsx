@@ -28,7 +28,7 @@ function Chat({id, history}) {
           && SUGGESTIONS.map(text => <button key={text} onClick={() => send(text)}>{text}</button>)}
         {chat.messages.map(message => <article key={message.id} className={message.role}>
           {message.parts.map((part, index) => <Part key={index} part={part} chat={chat} />)}
-          {message.metadata?.stopped && <small>Stopped</small>}
+          {message.metadata?.stopped && <small>{message.metadata.failed ? "Failed" : "Stopped"}</small>}
         </article>)}
       </div>
     </main>

@@ -79,13 +79,17 @@ class TurnRequest:
     native: NativeTurn | None = None
     user: User | None = field(default_factory=current_user)
     is_trusted: bool | None = None
+    keep_failed: bool = False
+    """Whether its sender can't choose what becomes of a failed turn, so that the host keeps it by default."""
 
     @classmethod
     def of(cls, message: ConversationTurn | ExtendedConversationTurn | str) -> TurnRequest:
         """Return the request in a message."""
         if isinstance(message, str):
             return cls(dump(TurnInput(message)))
-        request = cls(message.input, message.id, can_wait=True, is_trusted=message.is_trusted)
+        request = cls(
+            message.input, message.id, can_wait=True, is_trusted=message.is_trusted, keep_failed=message.keep_failed
+        )
         if isinstance(message, ConversationTurn):
             return request
         return replace(request, context=message.context, replaces=message.replaces, force=message.force)
@@ -115,6 +119,7 @@ class FailedAnswer:
     notes: Mapping[str, Any] | None = None
     sent: Mapping[str, Any] | None = None
     """The input in a job's message, which may have only the last answers."""
+    is_cancelled: bool = False
 
     def has_answers_of(self, given: TurnInput) -> bool:
         """Return whether the answers and edited arguments are equal. The reason and the decider may differ."""
@@ -309,7 +314,8 @@ def _repeat(request: TurnRequest, earlier: EarlierWork) -> RepeatResponse | Refu
     if is_other_native or not stored_turns.is_same_request(known, request.input, request.extras):
         return RefuseTurn(conflict(request.id))
     if known.get("stopped"):
-        return RefuseTurn(JobCancelledError(f"turn {request.id!r} was stopped and kept: continue with a new turn"))
+        ending = "has failed, and was" if known.get("failed") else "was stopped and"
+        return RefuseTurn(JobCancelledError(f"turn {request.id!r} {ending} kept: continue with a new turn"))
     return RepeatResponse({**known["response"], "truncated": True} if known.get("truncated") else known["response"])
 
 

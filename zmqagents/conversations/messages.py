@@ -216,13 +216,15 @@ class HistoryEntry:
     output_type: str = field(default="", compare=False)
     decisions: Mapping[str, Decision] = field(default_factory=dict, hash=False)
     stopped: bool = False
-    """Whether the turn was stopped with ``keep=True``."""
+    """Whether the turn was kept although it had not ended: it was stopped with ``keep=True``, or has ``failed``."""
     truncated: bool = False
     """Whether contents of the turn were dropped, to bound the history's size."""
     messages: tuple[TurnMessage, ...] = field(default=(), compare=False)
     """All that the agent has said and done in the turn, in order, including ``text``; empty for an input."""
     refusal: str | None = None
     """The response's ``refusal``; None for an input."""
+    failed: bool = False
+    """Whether the turn had failed when it was kept. ``stopped`` is then true as well."""
 
 
 @dataclass(frozen=True)
@@ -399,6 +401,8 @@ class ConversationTurn:
     False from an HTTP server, True from a Python caller; None from a release before 0.5.0, whose workers skip it.
 
     Comparisons leave it out, so that a turn which is submitted again after an upgrade finds its job."""
+    keep_failed: bool = field(default=False, compare=False)
+    """Whether its sender can't choose what becomes of a failed turn. Workers before release 0.8.0 skip it."""
 
 
 @dataclass
@@ -411,6 +415,7 @@ class ExtendedConversationTurn:
     replaces: str = ""
     force: bool = False
     is_trusted: bool | None = field(default=None, compare=False)
+    keep_failed: bool = field(default=False, compare=False)
 
 
 @dataclass
@@ -488,6 +493,8 @@ class ConversationQuery:
     """Limits ``last`` to the turns before the one with this id."""
     deadline_of: str = ""
     """The id of a deadline's first request, set only in that deadline's reminder; see ``hosting/deadlines.py``."""
+    failure: bool = False
+    """Asks for the view's ``failure``."""
 
 
 @dataclass
@@ -511,6 +518,10 @@ class ConversationView:
     shared_state: dict[str, Any] | None = None
     has_before: bool | None = None
     """Whether the history has the query's turn ``before``; None from a worker up to release 0.6.0, which ignores it."""
+    keeps_failed: bool | None = None
+    """Whether the host's ``keep_failed`` lets any failed turn be kept; None from a worker before release 0.8.0."""
+    failure: dict[str, Any] | None = None
+    """The last turn if it has finished tools and then failed, as ``Transcript.failure`` has it."""
 
 
 @dataclass
@@ -527,6 +538,8 @@ class ConversationStop:
 
     turn_id: str = ""
     """The turn to keep; empty for whichever turn has made the open requests."""
+    needs_tools: bool = field(default=False, compare=False)
+    """Whether to roll the turn back unless a tool has finished. Workers before release 0.8.0 keep it in any case."""
 
 
 RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [

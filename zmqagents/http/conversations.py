@@ -31,6 +31,7 @@ from zmqagents.errors import JobNotFoundError
 from zmqagents.http.access import check_id
 from zmqagents.http.bodies import invalid_field, json_response, read_struct
 from zmqagents.http.jobs import JobDocument, document_of, job_events
+from zmqagents.http.pending import KEPT_FAILURE, PendingTurn, failed_turn, read_pending
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.turns import (
@@ -40,7 +41,6 @@ from zmqagents.http.turns import (
     input_of,
     open_requests,
     part_of,
-    replaced_by,
     response_of,
 )
 
@@ -126,7 +126,7 @@ class ActiveTurn(Struct):
 
 
 class FailedTurn(ActiveTurn, kw_only=True):
-    """The last turn, which has failed. The history lacks it, and the model doesn't remember it unless it is kept."""
+    """The last turn, which has failed. The history lacks it, and the model doesn't remember it until it is kept."""
 
     has_finished_tools: bool
     """Whether another message would make the model forget tools that have had their effect."""
@@ -165,7 +165,7 @@ class ConversationRoutes:
         ]
 
     def _open(self, request: Request) -> MaskedConversation:
-        return self._service.open(request, request.path_params["id"], "id")
+        return self._service.open(request, request.path_params["id"], "id", can_choose=True)
 
     def _open_turn(self, request: Request) -> tuple[MaskedConversation, str]:
         return self._open(request), check_id("turn", request.path_params["turn"])
@@ -173,13 +173,12 @@ class ConversationRoutes:
     async def _read(self, request: Request) -> Response:
         chat = self._open(request)
         last, before = last_of(request), request.query_params.get("before")
-        jobs = await self._service.jobs_of(chat)  # first, so that a turn which ends now is in at least one of the two
-        entries = await _history_of(chat, None if last is None else last + 1, before)  # one more, to learn `earlier`
-        latest = entries if before is None else await chat.history(1)
-        finished = {entry.turn_id for entry in latest}
-        job = next((job for job in jobs if job.id not in finished), None)
-        active = None if job is None else ActiveTurn(job.id, await input_of(job), await replaced_by(job) or UNSET)
-        failed = await _failed_turn(chat, latest) if active is None else UNSET
+        count = None if last is None else last + 1  # one more, to learn `earlier`
+        pending, latest = await read_pending(chat, lambda _: chat.history(count if before is None else 1), or_last=True)
+        entries = latest if before is None else await _history_before(chat, count, before)
+        turn = pending[0] if pending else None
+        active = None if turn is None or turn.is_over else ActiveTurn(turn.job.id, turn.given, turn.replaces or UNSET)
+        failed = await _failed_document(chat, turn) if turn is not None and turn.state == "failed" else UNSET
         has_earlier = last is not None and len(entries) > ENTRIES_PER_TURN * last
         history = entries[ENTRIES_PER_TURN:] if has_earlier else entries
         earlier = UNSET if last is None and before is None else has_earlier
@@ -203,8 +202,8 @@ class ConversationRoutes:
         job = await chat.turn(turn_id).job()
         if (await input_of(job)).answers is not None:  # a retry would void an approver's decision
             raise ProblemError("invalid-answer", "a turn with answers can't be retried: answer again in a new turn")
-        last = await chat.failed_job(await chat.history(1))
-        if last is not None and last.id == turn_id:
+        last = await failed_turn(chat, await chat.history(1))
+        if last is not None and last.job.id == turn_id:
             # Another turn may still slip in before this one runs. If this one has finished tools, its host then
             # refuses it; otherwise it runs as a message that was sent now.
             await self._service.retry(chat, job)
@@ -217,11 +216,14 @@ class ConversationRoutes:
 
     async def _cancel(self, request: Request) -> Response:
         chat, turn_id = self._open_turn(request)
-        keep = request.query_params.get("keep", "false")
-        if keep not in ("true", "false"):
+        keep = request.query_params.get("keep")
+        if keep not in (None, "true", "false"):
             raise invalid_field("keep", "write true or false")
         try:
-            is_cancelled = await chat.turn(turn_id).cancel(keep=keep == "true")
+            job = await chat.turn(turn_id).job()
+            # AG-UI has no request of its own for Stop, so its pages send this one.
+            is_chat_stop = keep is None and getattr(await job.message(), "keep_failed", False)
+            is_cancelled = await (chat.give_up(job) if is_chat_stop else chat.turn(turn_id).cancel(keep=keep == "true"))
         except JobNotFoundError:  # requests stay open for longer than jobs are retained
             if not (entries := await history_since(chat, turn_id)):
                 raise
@@ -251,27 +253,17 @@ def last_of(request: Request) -> int | None:
     return None if last is None else int(last)
 
 
-async def _history_of(chat: Conversation, last: int | None, before: str | None) -> list[HistoryEntry]:
-    if before is None:
-        return await chat.history(last)
+async def _history_before(chat: Conversation, last: int | None, before: str) -> list[HistoryEntry]:
     try:
         return await chat.history(last, before=before)
     except ValueError:
         raise invalid_field("before", "the history doesn't have this turn, or no longer") from None
 
 
-async def _failed_turn(chat: MaskedConversation, latest: list[HistoryEntry]) -> FailedTurn | UnsetType:
-    job = await chat.failed_job(latest)
-    if job is None:
-        return UNSET
-    try:
-        given, replaces = await input_of(job), await replaced_by(job)
-    except JobNotFoundError:  # it has just expired
-        return UNSET
-    if given.answers is not None and not open_requests(latest):  # they were dismissed since
-        return UNSET
-    has_tools, can_keep = await chat.keeping_of(job)
-    return FailedTurn(job.id, given, replaces or UNSET, has_finished_tools=has_tools, can_keep=can_keep)
+async def _failed_document(chat: MaskedConversation, turn: PendingTurn) -> FailedTurn:
+    view = await chat.view_of_failed(turn.job)
+    facts = {"has_finished_tools": bool(view.refusal), "can_keep": bool(view.can_keep)}
+    return FailedTurn(turn.job.id, turn.given, turn.replaces or UNSET, **facts)
 
 
 def _part_event(message: UnknownPayload) -> tuple[str, Any] | None:
@@ -299,9 +291,11 @@ async def _turn_document(chat: Conversation, turn_id: str) -> JobDocument:
             last.text, last.data, last.files, last.requests, last.usage, last.output_type, last.truncated, last.refusal
         )
         document = document or JobDocument(turn_id, "succeeded", 1, last.finished, last.finished, [], response)
-        if last.stopped or (last.cancelled and last.requests):  # a replaced turn has succeeded all the same
-            document.state = "cancelled"
-            document.response = UNSET
+        if last.failed:  # its job has expired, or it is the turn whose requests a failed call has answered
+            document.state, document.response = "failed", UNSET
+            document.error = ProblemError("failed", KEPT_FAILURE).document()
+        elif last.stopped or (last.cancelled and last.requests):  # a replaced turn has succeeded all the same
+            document.state, document.response = "cancelled", UNSET
             document.error = ProblemError("cancelled", "it was stopped, or its requests were dismissed").document()
     if document is None:
         raise JobNotFoundError(turn_id)

@@ -7,7 +7,7 @@ import json
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import msgspec
 from autogen_core import AgentId, UnknownPayload
@@ -28,17 +28,21 @@ from zmqagents.conversations import (
     TurnMessage,
     TurnResponse,
 )
+from zmqagents.conversations.client.handles import stop_turn
+from zmqagents.conversations.history.stored_turns import entries_of
 from zmqagents.conversations.messages import (
     REFUSAL_TEXT,
     ConversationPart,
     ConversationQuery,
     ConversationResponse,
+    ConversationStop,
     ConversationView,
     TurnPart,
     load,
 )
 from zmqagents.conversations.order import is_turn
 from zmqagents.conversations.tool_errors import MASK, NOTE, masked
+from zmqagents.errors import SerializationError, UnsupportedError
 from zmqagents.http.access import USER, check_id, user_key
 from zmqagents.http.bodies import encode_json, invalid_field, plain_payload
 from zmqagents.http.jobs import UNFINISHED
@@ -47,7 +51,7 @@ from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.settings import AppSettings
 from zmqagents.http.shares import UserShares
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
-from zmqagents.runtime.api.jobs import Job, JobStatus, list_jobs
+from zmqagents.runtime.api.jobs import Job, list_jobs
 from zmqagents.runtime.api.users import current_user
 
 T = TypeVar("T")
@@ -61,9 +65,40 @@ class MaskedConversation(Conversation):
 
     _is_trusted = False
 
+    def __init__(self, runtime: ZmqAgentRuntime, name: str, key: str, *, keep_failed: bool = False) -> None:
+        super().__init__(runtime, name, key)
+        self._keep_failed = keep_failed
+
     async def _query(self, asked: ConversationQuery) -> ConversationView:
         view = await super()._query(asked)
-        return replace(view, turns=[{**turn, "response": masked_response(turn["response"])} for turn in view.turns])
+        failure = None if view.failure is None else _masked_turn(view.failure)
+        return replace(view, turns=list(map(_masked_turn, view.turns)), failure=failure)
+
+    async def history_and_failure(self, last: int | None = None) -> tuple[list[HistoryEntry], list[HistoryEntry]]:
+        """Return the history, and the two entries of the turn after it if that has finished tools and then failed.
+
+        Those have only its text and its finished calls, and are ``stopped`` if the next message will keep the turn.
+        """
+        view = await self._query(ConversationQuery(last, failure=True))
+        return _entries_of(view.turns), _entries_of([view.failure] if view.failure else [])
+
+    async def last_turn_and_host(self) -> tuple[list[HistoryEntry], bool]:
+        """Return the history's last turn, and whether the host could keep a failed turn but is too old to know it."""
+        view = await self._query(ConversationQuery(1))
+        return _entries_of(view.turns), bool(view.can_keep) and view.keeps_failed is None
+
+    async def view_of_failed(self, job: Job) -> ConversationView:
+        """Ask about the last turn, which is over. The view has a ``refusal`` if tools have finished in it."""
+        return await self._query(ConversationQuery(replaces=job.id, failure=True))
+
+    async def give_up(self, job: Job | None = None) -> bool:
+        """Cancel a turn, or else dismiss the open requests. What has finished a tool is kept, if possible."""
+        try:
+            if job is not None:
+                return await stop_turn(self._runtime, job, needs_tools=True)
+            return bool(await self._runtime.send_message(ConversationStop(needs_tools=True), await self.agent_id()))
+        except (UnsupportedError, SerializationError):  # the latter from a worker of release 0.3.0
+            return await (self.dismiss() if job is None else self.turn(job.id).cancel())
 
     async def wait_for_stops(self) -> None:
         """Wait until the turns that were cancelled with ``keep=True`` are in the history, which takes a further job."""
@@ -75,6 +110,10 @@ class MaskedConversation(Conversation):
         """Return the shared state as it would be after a client has sent this one; None if there is none."""
         return (await self._query(ConversationQuery(client_state=sent or {}))).shared_state
 
+    async def jobs(self, states: tuple[str, ...] = UNFINISHED) -> list[Job]:
+        """Return the jobs of the turns in these states, oldest first."""
+        return [job async for job in self._runtime.jobs(await self.agent_id(), state=states) if is_turn(job)][::-1]
+
     async def last_job(self) -> Job | None:
         """Return the job of the turn that was submitted last, if it is retained."""
         jobs = list_jobs(
@@ -82,28 +121,13 @@ class MaskedConversation(Conversation):
         )
         return await anext((job async for job in jobs if is_turn(job)), None)
 
-    async def failed_job(self, history: Sequence[HistoryEntry]) -> Job | None:
-        """Return the job of the last turn, if that has failed. ``history`` is the history, or its end."""
-        job = await self.last_job()
-        if job is None or job.listed_status is None or job.listed_status.state != "failed":
-            return None
-        return None if is_superseded(job, history) else job
 
-    async def keeping_of(self, failed: Job) -> tuple[bool, bool]:
-        """Return whether tools have finished in the last turn, which has failed, and whether it can be kept."""
-        view = await self._query(ConversationQuery(replaces=failed.id))  # only such tools prevent its replacement
-        return bool(view.refusal), bool(view.can_keep)
+def _masked_turn(turn: dict[str, Any]) -> dict[str, Any]:
+    return {**turn, "response": masked_response(turn["response"])}
 
 
-def is_superseded(job: Job, history: Sequence[HistoryEntry]) -> bool:
-    """Return whether a listed turn that has failed or was cancelled was kept since, or another has finished after it.
-
-    Only the history knows of a later ``send``, which has no job.
-    """
-    status = cast("JobStatus", job.listed_status)
-    return any(
-        entry.turn_id == job.id or entry.finished > (status.updated or status.submitted) for entry in history[-1:]
-    )
+def _entries_of(turns: list[dict[str, Any]]) -> list[HistoryEntry]:
+    return [entry for turn in turns for entry in entries_of(turn)]
 
 
 def masked_response(response: Mapping[str, Any]) -> dict[str, Any]:
@@ -142,16 +166,21 @@ class ConversationService:
             raise ProblemError("not-found", "no conversations of this name are served")
         return name
 
-    def open(self, request: Request, conversation_id: str, field: str) -> MaskedConversation:
-        """Return the user's conversation. ``field`` names the id in an error."""
-        name = self.name_of(request)
-        return MaskedConversation(self.runtime, name, user_key(request.scope[USER], check_id(field, conversation_id)))
+    def open(
+        self, request: Request, conversation_id: str, field: str, *, can_choose: bool = False
+    ) -> MaskedConversation:
+        """Return the user's conversation.
 
-    async def jobs_of(self, chat: Conversation, states: tuple[str, ...] | None = UNFINISHED) -> list[Job]:
-        """Return a conversation's turns in these states, oldest first."""
-        return [job async for job in self.runtime.jobs(await chat.agent_id(), state=states) if is_turn(job)][::-1]
+        Args:
+            request: Its path has the agent's name.
+            conversation_id: The client's id for the conversation.
+            field: The name of that id, for an error.
+            can_choose: Whether the protocol lets the client choose what becomes of a failed turn.
+        """
+        name, key = self.name_of(request), user_key(request.scope[USER], check_id(field, conversation_id))
+        return MaskedConversation(self.runtime, name, key, keep_failed=not can_choose)
 
-    async def submit(self, chat: Conversation, turn_id: str, given: TurnInput, **options: Any) -> Job:
+    async def submit(self, chat: MaskedConversation, turn_id: str, given: TurnInput, **options: Any) -> Job:
         """Store a turn, once per id. Raises ProblemError, or what ``Conversation.submit`` does."""
         if given.answers is None and not (given.text or given.files or given.data is not None):
             raise invalid_field("", "the message is empty")
@@ -171,7 +200,7 @@ class ConversationService:
             )
         return await turn.job()
 
-    async def retry(self, chat: Conversation, job: Job) -> None:
+    async def retry(self, chat: MaskedConversation, job: Job) -> None:
         """Queue a failed or cancelled turn again, within the same bounds."""
         await self._check_queue(chat, job.id)
         async with self._admitting(job.agent, None, 0):
@@ -186,8 +215,8 @@ class ConversationService:
         ):
             yield
 
-    async def _check_queue(self, chat: Conversation, turn_id: str) -> None:
-        unfinished = [job.id for job in await self.jobs_of(chat)]
+    async def _check_queue(self, chat: MaskedConversation, turn_id: str) -> None:
+        unfinished = [job.id for job in await chat.jobs()]
         if len(unfinished) >= MAX_UNFINISHED_TURNS and turn_id not in unfinished:
             raise ProblemError("queue-full", f"the conversation has {MAX_UNFINISHED_TURNS} unfinished turns")
 
@@ -248,14 +277,13 @@ async def history_since(
 
 
 async def input_of(job: Job) -> TurnInput:
-    """Return what started a turn. Python callers may also submit a plain text, or a framework's own message."""
-    message: Any = await job.message()
+    """Return what started a turn."""
+    return input_in(await job.message())
+
+
+def input_in(message: Any) -> TurnInput:
+    """Return the input in a turn's message. Python callers may also submit a text, or a framework's own message."""
     return TurnInput(message) if isinstance(message, str) else load(TurnInput, getattr(message, "input", {}))
-
-
-async def replaced_by(job: Job) -> str:
-    """Return the id of the turn that this one replaces, or an empty text."""
-    return getattr(await job.message(), "replaces", "")
 
 
 def response_of(result: UnknownPayload) -> TurnResponse:

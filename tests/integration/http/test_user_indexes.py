@@ -23,7 +23,7 @@ from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import PeerLost
 from zmqagents.cli.main import app
 from zmqagents.conversations import Conversation, host
-from zmqagents.conversations.hosting import agent
+from zmqagents.conversations.hosting import taker
 from zmqagents.http import quotas, user_key
 from zmqagents.runtime.durable.hosts import backfill, heartbeats
 from zmqagents.runtime.durable.hosts.heartbeats import StoreHeartbeat, _record_of
@@ -55,7 +55,7 @@ def set_times(monkeypatch):
 
     def set_them(times_ms):
         start = datetime(2030, 1, 1, tzinfo=timezone.utc)
-        monkeypatch.setattr(agent, "time_of", lambda _: start + timedelta(milliseconds=next(times_ms)))
+        monkeypatch.setattr(taker, "time_of", lambda _: start + timedelta(milliseconds=next(times_ms)))
 
     return set_them
 

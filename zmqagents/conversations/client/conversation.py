@@ -67,6 +67,8 @@ class Conversation:
 
     _is_trusted: ClassVar[bool] = True
     """Whether the turns' input is trusted; False if it comes from HTTP clients."""
+    _keep_failed = False
+    """Whether the turns come by a protocol whose clients can't choose what becomes of a failed one."""
 
     def __init__(self, runtime: ZmqAgentRuntime, name: str, id: str) -> None:  # noqa: A002
         if not hasattr(runtime, "send_message"):
@@ -162,7 +164,8 @@ class Conversation:
             await self._wait_for(response.behind, timeout_s)
 
     def _message(self, given: TurnInput, turn_id: str | None, context: Any, replaces: Any, *, force: bool) -> Message:
-        return replace(_turn(given, turn_id, context, replaces, force=force), is_trusted=self._is_trusted)
+        message = _turn(given, turn_id, context, replaces, force=force)
+        return replace(message, is_trusted=self._is_trusted, keep_failed=self._keep_failed)
 
     @contextmanager
     def _explaining_refusal(self, message: Message) -> Iterator[None]:

@@ -150,7 +150,7 @@ class TurnHandle(Generic[ResponseT]):
         if runtime is None:
             return await job.cancel()
         if keep:
-            return await _stop(runtime, job)
+            return await stop_turn(runtime, job)
         if await job.cancel():
             await _wake_next(runtime, job.agent)
             return True
@@ -163,7 +163,7 @@ class TurnHandle(Generic[ResponseT]):
         return bool(await runtime.send_message(ConversationDismissal(job.id), job.agent))
 
 
-async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
+async def stop_turn(runtime: ZmqAgentRuntime, job: Job, *, needs_tools: bool = False) -> bool:
     """Cancel a turn with ``keep=True``; see ``hosting/stopping.py``."""
     status = await job.status()
     agent = job.agent
@@ -179,10 +179,10 @@ async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
         check_can_keep(view, agent.type)
         has_asked = bool(view.requests and view.turns) and view.turns[0]["id"] == job.id
         if has_asked and (answering := await answering_job(runtime, agent, view)) is not None:
-            return await _stop(runtime, answering)
+            return await stop_turn(runtime, answering, needs_tools=needs_tools)
     stop_id = order.stop_id(status)
     stop = await runtime.submit(
-        ConversationStop(job.id), agent, job_id=stop_id, retry=KEEP_RETRY, retention_s=KEEP_RETENTION_S
+        ConversationStop(job.id, needs_tools), agent, job_id=stop_id, retry=KEEP_RETRY, retention_s=KEEP_RETENTION_S
     )
     is_cancelled = await job.cancel()
     jobs = await order.jobs_in_line(runtime, agent)

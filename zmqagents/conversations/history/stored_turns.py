@@ -61,7 +61,7 @@ def is_same_request(turn: StoredTurn, given: Mapping[str, Any], extras: Mapping[
 
 def entries_of(turn: StoredTurn) -> list[HistoryEntry]:
     """Return the two sides of an ``expanded`` turn."""
-    flags = {flag: turn.get(flag, False) for flag in ("cancelled", "stopped", "truncated")}
+    flags = {flag: turn.get(flag, False) for flag in ("cancelled", "stopped", "truncated", "failed")}
     common = {"turn_id": turn["id"], "finished": turn["finished"], **flags}
     response = {**turn["response"], "data": turn["response"].get("output"), "messages": messages_of(turn["response"])}
     return [

@@ -45,13 +45,20 @@ class Transcript:
     undo: dict[str, Any] | None = None
     """What rolls back an ended exchange: the number of its ``turns``, and the state ``before`` them as a difference.
 
-    ``state`` has the shared state that came with its message, if any."""
+    ``state`` has the shared state that came with its message, if any. ``is_suspect`` says that the exchange was kept
+    whole after a failure, and so may hold what the provider refuses."""
+    failure: StoredTurn | None = None
+    """The latest turn that has failed since the last move, if the next message depends on that.
+
+    It has only its text and its finished tool calls. ``stopped`` says that the next message keeps it, and ``is_job``
+    that it was submitted. Without ``tools``, it has failed after a suspect exchange. See ``hosting/keeper.py``."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Transcript:
         """Return a transcript from its stored form. It skips what a later release has added."""
         turns = stored.get("latest_turns", [])[::-1]
-        return cls(stored.get("revision", 0), turns, load_phase(stored.get("waiting")), stored.get("undo"))
+        phase = load_phase(stored.get("waiting"))
+        return cls(stored.get("revision", 0), turns, phase, stored.get("undo"), stored.get("failure"))
 
     def stored(self) -> dict[str, Any]:
         """Return the stored form.
@@ -59,6 +66,8 @@ class Transcript:
         The newest turn comes first, next to the end of the agent's state, so that a turn changes one chunk.
         """
         members = {"revision": self.revision, "waiting": self.phase.stored(), "undo": self.undo}
+        if self.failure is not None:
+            members["failure"] = self.failure
         return {**members, "latest_turns": JsonList(reversed(self.turns))}
 
     @property
@@ -98,6 +107,11 @@ class Transcript:
         """The turns of the last exchange, if it can be rolled back."""
         count = self.phase.turns or (0 if self.undo is None else self.undo["turns"])
         return self.turns[-count:] if count else []
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether ``exchange`` may hold what the provider refuses."""
+        return self.undo is not None and self.undo.get("is_suspect", False)
 
     @property
     def dismissed_turns(self) -> list[StoredTurn]:
@@ -176,6 +190,11 @@ class Transcript:
         turns = [*self.turns[:-1], {**last, "response": response, "stopped": True}]
         return replace(self, turns=turns).moved(Move.KEEP, undo=undo)
 
+    def after_kept_failure(self, *, is_final: bool) -> Transcript:
+        """Mark the last exchange as kept after a failure. Unless that ``is_final``, it was stopped before a retry."""
+        turns = [*self.turns[:-1], {**self.turns[-1], "failed": True}] if is_final else self.turns
+        return replace(self, turns=turns, undo=self.undo and {**self.undo, "is_suspect": True})
+
     def emptied(self) -> Transcript:
         """Return the transcript after the agent was reset."""
         return replace(self, turns=[]).moved(Move.RESET)
@@ -208,7 +227,14 @@ class Transcript:
         turns = stored_turns.truncated(self.turns, excess_bytes, state, is_forced=True)
         if turns != self.turns:
             return replace(self, turns=turns)
-        return None if self.undo is None else replace(self, undo=None)
+        if self.undo is not None:
+            return replace(self, undo=None)
+        return None if self.failure is None else replace(self, failure=None)
+
+
+def is_to_be_kept(failure: StoredTurn) -> bool:
+    """Return whether the next message keeps a transcript's ``failure``."""
+    return bool(failure.get("tools") and failure.get("stopped"))
 
 
 def fitted(
@@ -219,7 +245,7 @@ def fitted(
     factor = 1
     while True:
         stored = FrozenState({**members, **caches})
-        if fitting.revision:
+        if fitting.revision or fitting.failure:
             stored[TRANSCRIPT_KEY] = fitting.stored()
         try:  # the runtime reuses this encoding
             excess_bytes = len(encode_state(stored, version)) - max_bytes

@@ -62,7 +62,8 @@ async def failed_job(
             stored = StoredSteps(journal)
             if stored.has_finished_tools:
                 given = load(TurnInput, stored.answered or message.input)
-                return FailedAnswer(job.id, given, journal, sent=message.input)
+                is_cancelled = job.listed_status is not None and job.listed_status.state == "cancelled"
+                return FailedAnswer(job.id, given, journal, sent=message.input, is_cancelled=is_cancelled)
     return None
 
 

@@ -122,7 +122,7 @@ class LoadedConversation(HostedAgent, Evictable):
         return response
 
     async def _commit_snapshot(self, state: Any, transcript: Transcript) -> None:
-        """Commit a new snapshot in the middle of a job, whatever the job's outcome. Raises StateError."""
+        """Replace the snapshot in the middle of a turn, whatever the turn's outcome. Raises StateError."""
 
         def change() -> None:
             self._state = state
@@ -130,6 +130,7 @@ class LoadedConversation(HostedAgent, Evictable):
             self._committed = state, transcript
 
         await commit_change(change)
+        self._state, self._transcript = state, transcript  # a call commits only when it ends
 
     def outlives_attempt(self) -> bool:
         """Return whether to keep this instance after an attempt: it has its own agent, and no uncommitted change."""

@@ -92,6 +92,7 @@ async def host(
     answer_timeout_s: float | None = None,
     approvers_see_message: bool = False,
     persisted_fields: Collection[str] | None = None,
+    keep_failed: bool | None = None,
     bind_answers: bool | None = None,
     keep_streamed: bool | None = None,
     replay_tool_hooks: bool | None = None,
@@ -140,6 +141,10 @@ async def host(
             outlast a turn. ``options`` must create a new object for each turn, whose fields are then set to their
             stored values. They are rolled back with a turn, and neither ``migrate`` nor a client sees them. So convert
             an old value in a validator of its class.
+        keep_failed: Whether a submitted message that has finished a tool and then failed is kept before the next
+            message runs, so that the model remembers the tool. By default, only those are kept that came by
+            ``useChat``, AG-UI or A2A. Keeping runs no tool, but it calls ``options`` and hooks again, with
+            ``is_replaying()`` true. With False, AG-UI and A2A also roll back whatever their clients cancel.
         bind_answers: For LangGraph. If False, an answer goes to the ``interrupt`` in its place, as it does unhosted,
             even if the value has changed since it was shown. By default the graph then asks again.
         keep_streamed: For LangGraph. If True, the text that a graph's models have streamed stays in the history, beside
@@ -182,6 +187,8 @@ async def host(
         raise ConfigError(f"options=: a run of {name!r} takes no further arguments; read current_turn() in its tools")
     if frontend_tools and not source.first.takes_frontend_tools:
         raise ConfigError(f"frontend_tools=: {name!r} can't be given tools for one turn; agents of Pydantic AI can")
+    if keep_failed and not source.first.can_keep:
+        logger.warning("keep_failed=True has no effect on %r, whose adapter can't keep a turn", name)
     _check_keys(source.first, name, checked)
     for tool in checked.approvers:
         if (why := source.first.why_unguarded(tool)) is not None:

@@ -25,7 +25,7 @@ async def check_replaceable(
             or await answering.expired_job(runtime, agent, transcript.phase)
             or await approvers.used_decisions(transcript)
         ):
-            raise _needs_force(turn_id)
+            raise needs_force(turn_id)
         return rolls_back
     # It may be a job that has failed or was cancelled, and so has changed nothing.
     job = runtime.job(agent, turn_id)
@@ -38,7 +38,7 @@ async def check_replaceable(
     if turns and status.updated is not None and datetime.fromisoformat(turns[-1]["finished"]) > status.updated:
         raise _not_the_last(turn_id)
     if not force and StoredSteps(await internals_of(runtime).journal_of(job)).has_finished_tools:
-        raise _needs_force(turn_id)
+        raise needs_force(turn_id)
     return False
 
 
@@ -48,7 +48,7 @@ def _check_finished_turn(transcript: Transcript, turn_id: str, *, force: bool) -
         if any(turn["id"] == turn_id for turn in turns):
             # Release 0.3.0 noted neither a turn's size nor its tools.
             if not force and any(turn.get("tools") or "bytes" not in turn for turn in turns):
-                raise _needs_force(turn_id)
+                raise needs_force(turn_id)
             return not turns[-1].get("cancelled")
     if transcript.turns and transcript.turns[-1]["id"] == turn_id:
         raise ReplaceRefusedError(
@@ -58,7 +58,7 @@ def _check_finished_turn(transcript: Transcript, turn_id: str, *, force: bool) -
     raise _not_the_last(turn_id)
 
 
-def _needs_force(turn_id: str) -> ReplaceRefusedError:
+def needs_force(turn_id: str) -> ReplaceRefusedError:
     """Return the error for replacing a turn in which tools have finished."""
     return ReplaceRefusedError(
         f"tools have finished in turn {turn_id!r}, and the model would forget and might repeat them: pass force=True"

@@ -64,6 +64,8 @@ class StoppedTurn:
     messages: MessageLog
     may_lag: bool = False
     """Whether its attempt had run no step yet, so that earlier attempts may have got further."""
+    is_partial: bool = False
+    """Whether its replay has ended before it had passed all stored steps."""
 
     @classmethod
     async def of(cls, adapter: Adapter[Any], turn: TurnContext, *, may_lag: bool = False) -> StoppedTurn:
@@ -105,6 +107,7 @@ class StoppedReplay(StoredSteps):
         self._records: list[RecordedSteps] = [self]
         self._changed = asyncio.Event()
         self._is_blocked = False
+        self._is_partial = False
 
     async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
         """Replay a stored step, and block forever in any other."""
@@ -138,7 +141,8 @@ class StoppedReplay(StoredSteps):
         finally:
             watcher.cancel()
         stopped = await StoppedTurn.of(adapter, turn)
-        return replace(stopped, has_finished_tools=stopped.has_finished_tools or self.has_finished_tools)
+        has_tools = stopped.has_finished_tools or self.has_finished_tools
+        return replace(stopped, has_finished_tools=has_tools, is_partial=self._is_partial)
 
     async def _abort_when_idle(self, turn: TurnContext) -> None:
         # The agent may have cancelled a step after a timeout, which takes as long again.
@@ -154,6 +158,7 @@ class StoppedReplay(StoredSteps):
 
     def _warn_of_unasked(self, turn: TurnContext, why: str) -> None:
         if self._unasked:
+            self._is_partial = True
             logger.warning(
                 "the stopped turn %r of %r is kept without %d of its steps, %s",
                 turn.identity.id,

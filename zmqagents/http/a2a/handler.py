@@ -27,7 +27,6 @@ from typing_extensions import assert_never
 
 from zmqagents._logging import get_logger
 from zmqagents.conversations import (
-    Conversation,
     CustomEvent,
     ReasoningDelta,
     TextDelta,
@@ -43,11 +42,20 @@ from zmqagents.http.a2a.content import CONTENT
 from zmqagents.http.a2a.parts import answers_of, check_media_types, input_of_parts, response_parts
 from zmqagents.http.a2a.profiles import Profiles
 from zmqagents.http.a2a.resends import context_for
-from zmqagents.http.a2a.tasks import TaskId, TaskView, UnrecordedTurn, read_task, read_tasks, read_turn
+from zmqagents.http.a2a.tasks import TaskId, TaskView, read_task, read_tasks, with_failure
 from zmqagents.http.access import MAX_ID_CHARS, USER, check_id, user_key
 from zmqagents.http.jobs import UNFINISHED, follow, state_of
+from zmqagents.http.pending import PendingTurn, make_way_if_failed
 from zmqagents.http.problems import ProblemError, problem_of
-from zmqagents.http.turns import ConversationService, TextDigest, history_since, input_of, part_of, with_refusal_as_text
+from zmqagents.http.turns import (
+    ConversationService,
+    MaskedConversation,
+    TextDigest,
+    history_since,
+    input_of,
+    part_of,
+    with_refusal_as_text,
+)
 from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus
 
 logger = get_logger("zmqagents.http")
@@ -162,15 +170,15 @@ class ConversationHandler(RequestHandler):
 
     @validate_request_params
     async def on_cancel_task(self, params: pb.CancelTaskRequest, context: ServerCallContext) -> pb.Task:
-        """Cancel the running turn, and dismiss the open requests."""
+        """Cancel the running turn, and dismiss the open requests. What has finished a tool is kept."""
         with _sanitized(context) as request:
             chat, view = await self._read(request, params.id)
             if view.active is not None:
-                await view.active.cancel()
-                view = await read_task(self._service, chat, view.id)
+                await chat.give_up(view.active)
+                view = await read_task(chat, view.id)
             if view.requests:
-                await chat.dismiss()
-                view = await read_task(self._service, chat, view.id)
+                await chat.give_up()
+                view = await read_task(chat, view.id)
             if view.status().state != pb.TaskState.TASK_STATE_CANCELED:
                 raise a2a_errors.TaskNotCancelableError
             return view.task()
@@ -188,7 +196,7 @@ class ConversationHandler(RequestHandler):
             found: list[tuple[ListTasksCursor, TaskView]] = []
             for context_id in [params.context_id] if params.context_id else await self._recent_contexts(request):
                 chat = self._service.open(request, context_id, "contextId")
-                for view in await read_tasks(self._service, chat, context_id):
+                for view in await read_tasks(chat, context_id):
                     status = view.status()
                     changed_ns = status.timestamp.ToNanoseconds()
                     if (
@@ -221,12 +229,12 @@ class ConversationHandler(RequestHandler):
                     break
         return list(contexts)
 
-    async def _read(self, request: Request, task_id: str) -> tuple[Conversation, TaskView]:
+    async def _read(self, request: Request, task_id: str) -> tuple[MaskedConversation, TaskView]:
         parsed = TaskId.parse(task_id)
         chat = self._service.open(request, parsed.context, "contextId")
-        return chat, await read_task(self._service, chat, parsed)
+        return chat, await read_task(chat, parsed)
 
-    async def _submit(self, request: Request, params: pb.SendMessageRequest) -> tuple[Conversation, TaskView]:
+    async def _submit(self, request: Request, params: pb.SendMessageRequest) -> tuple[MaskedConversation, TaskView]:
         message = params.message
         validate_history_length(params.configuration)
         if params.configuration.HasField("task_push_notification_config"):
@@ -250,13 +258,18 @@ class ConversationHandler(RequestHandler):
             context_id, is_reused = await context_for(self._service, request, message_id, parts)
         chat = self._service.open(request, context_id, "contextId")
         # Check before submitting, or a new turn that fails at once would run twice.
-        has_failed = await state_of(chat.turn(message_id)) == "failed"
+        state = await state_of(chat.turn(message_id))
+        has_failed = state == "failed"
+        if state is None and message.context_id:
+            await make_way_if_failed(chat)
         job = await self._start(chat, message_id, given, metadata)
+        if has_failed and await history_since(chat, message_id):  # a later message has kept it, so it stays failed
+            return chat, await read_task(chat, TaskId(context_id, message_id))
         if has_failed:  # a retry keeps the steps that had finished, so no tool runs twice
             await self._service.retry(chat, job)
         if has_failed or is_reused:
             self._log_resend()
-        return chat, TaskView(TaskId(context_id, message_id), current=UnrecordedTurn.submitted(job, given))
+        return chat, TaskView(TaskId(context_id, message_id), current=PendingTurn(job, given))
 
     def _log_resend(self) -> None:
         """Warn once that a resent message runs again. In release 0.4.0, a resend only read its task."""
@@ -267,7 +280,9 @@ class ConversationHandler(RequestHandler):
                 " so the message runs again. To only read a task, use GetTask"
             )
 
-    async def _start(self, chat: Conversation, turn_id: str, given: TurnInput, metadata: dict[str, Any] | None) -> Job:
+    async def _start(
+        self, chat: MaskedConversation, turn_id: str, given: TurnInput, metadata: dict[str, Any] | None
+    ) -> Job:
         """Submit a turn, with the metadata as its context.
 
         Clients add metadata unasked, so it never causes a message to be refused.
@@ -284,7 +299,7 @@ class ConversationHandler(RequestHandler):
                     return job
             raise
 
-    async def _answer(self, chat: Conversation, view: TaskView, message_id: str, given: TurnInput) -> TaskView:
+    async def _answer(self, chat: MaskedConversation, view: TaskView, message_id: str, given: TurnInput) -> TaskView:
         """Submit the answer to a task's open requests.
 
         The turn's id includes a digest of the task and the content, so only an exact repeat finds it.
@@ -296,27 +311,29 @@ class ConversationHandler(RequestHandler):
         if view.is_terminal or view.active is not None:
             raise a2a_errors.UnsupportedOperationError("the task needs no input: send the message without taskId")
         answers = answers_of(given, view.requests)
-        view.current = UnrecordedTurn.submitted(await self._service.submit(chat, turn_id, answers), answers)
+        view.current = PendingTurn(await self._service.submit(chat, turn_id, answers), answers)
         return view
 
-    async def _after_turn(self, chat: Conversation, view: TaskView) -> TaskView:
+    async def _after_turn(self, chat: MaskedConversation, view: TaskView) -> TaskView:
         """Return the task once its current turn should have ended."""
         if view.current is None:
             return view
-        turn = await read_turn(view.current.job, view.current.given)
+        turn = await view.current.refreshed()
         if turn.state in UNFINISHED or not (view.entries or turn.response):
-            return TaskView(view.id, view.entries, turn)
+            return await with_failure(chat, TaskView(view.id, view.entries, turn))
         if not view.entries and turn.response and not turn.response.requests:  # most tasks, which no answer can follow
             entries = [with_refusal_as_text(entry) for entry in (await history_since(chat, view.id.turn))[:2]]
             # A resent message may be so old that only its job has the whole response.
             return TaskView(view.id, entries) if entries and not entries[0].truncated else TaskView(view.id, [], turn)
-        latest = await read_task(self._service, chat, view.id)
-        # A failed answer has left no trace in the history, but the client has to learn why the task still waits.
+        latest = await read_task(chat, view.id)
+        # A failed answer is not in the history, but the client has to learn why the task still waits.
         if turn.state == "failed" and latest.requests and latest.current is None:
             latest.current = turn
         return latest
 
-    async def _updates(self, chat: Conversation, view: TaskView, *, through_input: bool) -> AsyncGenerator[Event, None]:
+    async def _updates(
+        self, chat: MaskedConversation, view: TaskView, *, through_input: bool
+    ) -> AsyncGenerator[Event, None]:
         pause_s = FIRST_POLL_S
         while not view.is_terminal and (through_input or view.active is not None):
             earlier = view
@@ -325,7 +342,7 @@ class ConversationHandler(RequestHandler):
             if job is None:  # the task waits for input, which any server may receive, so this polls
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, MAX_POLL_S)
-                view = await read_task(self._service, chat, view.id)
+                view = await read_task(chat, view.id)
                 if view == earlier:
                     continue
             else:

@@ -21,13 +21,13 @@ import msgspec
 from autogen_core import AgentId
 from starlette.requests import Request
 
-from zmqagents.conversations import Conversation
 from zmqagents.conversations.client.handles import is_hosted
-from zmqagents.errors import JobNotFoundError, UnsupportedError
+from zmqagents.errors import UnsupportedError
 from zmqagents.http.a2a.tasks import finished_tasks
 from zmqagents.http.access import USER, user_key
 from zmqagents.http.jobs import UNFINISHED, state_of
-from zmqagents.http.turns import ConversationService, history_since, input_of
+from zmqagents.http.pending import RETRIABLE, read_pending
+from zmqagents.http.turns import ConversationService, MaskedConversation, history_since
 from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of
 
 _LAST_GROUP = re.compile("[0-9a-f]{12}")  # of a UUID
@@ -50,7 +50,7 @@ async def context_for(
     if not numbers:
         return first, False
     latest = max(numbers)
-    if await _is_answered_or_cancelled(service, service.open(request, context(latest), "contextId"), message_id):
+    if await _is_answered_or_cancelled(service.open(request, context(latest), "contextId"), message_id):
         return context(latest + 1), True
     return context(latest), False
 
@@ -65,24 +65,19 @@ async def _key_suffixes(runtime: ZmqAgentRuntime, prefix: AgentId) -> set[str]:
     return {key.removeprefix(prefix.key) for key in keys}
 
 
-async def _is_answered_or_cancelled(service: ConversationService, chat: Conversation, message_id: str) -> bool:
+async def _is_answered_or_cancelled(chat: MaskedConversation, message_id: str) -> bool:
     state = await state_of(chat.turn(message_id))
     if state == "cancelled":
         return True
     if state in UNFINISHED:
         return False
-    # First, so that an answer which ends now is in at least one of the two.
-    unrecorded = await service.jobs_of(chat, (*UNFINISHED, "failed", "cancelled"))
-    entries = await history_since(chat, message_id)
+    pending, entries = await read_pending(chat, lambda _: history_since(chat, message_id), (*UNFINISHED, *RETRIABLE))
     if not entries:
         return False
     task = finished_tasks("", entries)[0].entries
-    if task[-1].cancelled or task[-1].stopped:
+    if task[-1].cancelled or (task[-1].stopped and not task[0].failed):
         return True
     # An approver's decision says nothing about the client, whose resend must not ask for the same payment again.
     own_requests = {request.id for entry in task for request in entry.requests if request.approvers is None}
-    answers = [entry.answers for entry in task]
-    for job in unrecorded:
-        with suppress(JobNotFoundError):  # it has just expired
-            answers.append((await input_of(job)).answers)
+    answers = [*(entry.answers for entry in task), *(turn.given.answers for turn in pending)]
     return any(own_requests.intersection(answered or ()) for answered in answers)

@@ -13,26 +13,24 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
-from datetime import datetime, timezone
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from a2a.types.a2a_pb2 import Artifact, Message, Part, Role, Task, TaskState, TaskStatus
 from a2a.utils.errors import TaskNotFoundError
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from zmqagents.conversations import Conversation, HistoryEntry, InputRequest, TurnInput, TurnMessage, TurnResponse
+from zmqagents.conversations import HistoryEntry, InputRequest, TurnMessage, TurnResponse
 from zmqagents.errors import JobNotFoundError
 from zmqagents.http.a2a.parts import input_parts, message_parts, request_parts, response_parts
 from zmqagents.http.access import check_id
-from zmqagents.http.jobs import UNFINISHED, document_of
+from zmqagents.http.jobs import UNFINISHED
+from zmqagents.http.pending import KEPT_FAILURE, RETRIABLE, PendingTurn, read_pending
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.turns import (
-    ConversationService,
+    MaskedConversation,
     history_since,
-    input_of,
     open_requests,
-    response_of,
     with_refusal_as_text,
 )
 from zmqagents.runtime.api.jobs import Job
@@ -45,6 +43,9 @@ _STATES = {
     "failed": TaskState.TASK_STATE_FAILED,
     "cancelled": TaskState.TASK_STATE_CANCELED,
 }
+
+
+_FAILED_ANSWER = "The answer's turn has failed{}. Give the same answer again; no finished tool will run twice."
 
 
 class TaskId(NamedTuple):
@@ -70,30 +71,16 @@ class TaskId(NamedTuple):
 
 
 @dataclass
-class UnrecordedTurn:
-    """A turn that is not in the history: it is unfinished, has failed or was cancelled, or has left it."""
-
-    job: Job
-    given: TurnInput
-    state: str
-    updated: datetime
-    response: TurnResponse | None = None
-    error: str = ""
-
-    @classmethod
-    def submitted(cls, job: Job, given: TurnInput) -> UnrecordedTurn:
-        """Return the turn as queued, so that a stream has the same events however quickly the turn ends."""
-        return cls(job, given, "queued", datetime.now(timezone.utc))
-
-
-@dataclass
 class TaskView:
     """One task at one moment."""
 
     id: TaskId
     entries: list[HistoryEntry] = field(default_factory=list)
     """The history entries of the task's finished turns."""
-    current: UnrecordedTurn | None = None
+    current: PendingTurn | None = None
+    """The task's turn that the history lacks, or no longer has."""
+    failure: list[HistoryEntry] = field(default_factory=list)
+    """The two entries of a failed turn that has finished tools, until it is kept."""
 
     @property
     def requests(self) -> tuple[InputRequest, ...]:
@@ -127,7 +114,9 @@ class TaskView:
 
     def messages_beside_artifact(self, turn_id: str) -> list[Message]:
         """Return what a finished turn has added to the history, without its requests and the text of its artifact."""
-        entry = next((response for response in self.entries[1::2] if response.turn_id == turn_id), None)
+        entry = next(
+            (response for response in [*self.entries, *self.failure][1::2] if response.turn_id == turn_id), None
+        )
         if entry is None:
             return []
         answer = _answer_in(entry)
@@ -143,19 +132,22 @@ class TaskView:
         ]
 
     def status(self) -> TaskStatus:
-        """Return the task's status. A failed answer is rolled back, so the task needs input again."""
+        """Return the task's status. After a failed answer, the task needs input again."""
         current = self.current
-        message = None
+        message, error = None, current.problem["detail"] if current is not None and current.problem else ""
         if self.requests and self.active is None:
             state = TaskState.TASK_STATE_INPUT_REQUIRED
             last = self.entries[-1]
-            failure = [Part(text=f"The answer had no effect: {current.error}")] if current and current.error else []
+            failure = [Part(text=_FAILED_ANSWER.format(f": {error}" if error else ""))] if error or self.failure else []
             message = self.message(f"{last.turn_id}:requests", Role.ROLE_AGENT, failure + request_parts(last.requests))
         elif current is not None:
             is_resuming = current.state == "queued" and bool(self.entries)
             state = TaskState.TASK_STATE_WORKING if is_resuming else _STATES[current.state]
             if current.state == "failed":
-                message = self.message(f"{current.job.id}:error", Role.ROLE_AGENT, [Part(text=current.error)])
+                message = self.message(f"{current.job.id}:error", Role.ROLE_AGENT, [Part(text=error)])
+        elif self.entries[-1].failed and self.entries[-2].answers is None:  # a failed answer's task was cancelled
+            state = TaskState.TASK_STATE_FAILED
+            message = self.message(f"{self.id.turn}:error", Role.ROLE_AGENT, [Part(text=KEPT_FAILURE)])
         else:
             last = self.entries[-1]
             state = _STATES["cancelled" if last.cancelled or last.stopped else "succeeded"]
@@ -173,6 +165,9 @@ class TaskView:
                 history.append(self.message(f"{response.turn_id}:requests", Role.ROLE_AGENT, parts))
         if self.current is not None:
             history.append(self.message(self.current.job.id, Role.ROLE_USER, input_parts(self.current.given)))
+        elif self.failure:
+            history.append(self.message(self.failure[0].turn_id, Role.ROLE_USER, input_parts(self.failure[0])))
+        history += [message for response in self.failure[1:] for message in self._messages_of(response)]
         artifacts = [Artifact(artifact_id=turn_id, parts=parts) for turn_id, parts in self.artifacts().items() if parts]
         return Task(
             id=str(self.id), context_id=self.id.context, status=self.status(), artifacts=artifacts, history=history
@@ -194,47 +189,45 @@ def _answer_in(entry: HistoryEntry) -> TurnMessage | None:
     return None if has_other_result else next(iter(texts), None)
 
 
-async def read_task(service: ConversationService, chat: Conversation, task_id: TaskId) -> TaskView:
+async def read_task(chat: MaskedConversation, task_id: TaskId) -> TaskView:
     """Read a task from the history and the jobs. Raises TaskNotFoundError."""
-    unfinished = await service.jobs_of(chat)  # first, so that a turn which ends now is in at least one of the two
-    entries = await history_since(chat, task_id.turn)
+    unfinished, entries = await read_pending(chat, lambda _: history_since(chat, task_id.turn))
     if not entries:
         try:
-            current = await read_turn(await chat.turn(task_id.turn).job())
+            current = next((turn for turn in unfinished if turn.job.id == task_id.turn), None)
+            current = await (current or await PendingTurn.of(await chat.turn(task_id.turn).job())).refreshed()
         except JobNotFoundError:
             raise TaskNotFoundError from None
         entries = await history_since(chat, task_id.turn) if current.state == "succeeded" else []
         if not entries and current.given.answers is None:
-            return TaskView(task_id, current=current)
+            return await with_failure(chat, TaskView(task_id, current=current))
     if not entries or entries[0].answers is not None:
         raise TaskNotFoundError
     view = finished_tasks(task_id.context, entries)[0]
-    await _add_answer(view, unfinished)
-    return view
+    _add_answer(view, unfinished)
+    return await with_failure(chat, view)
 
 
-async def read_tasks(service: ConversationService, chat: Conversation, context: str) -> list[TaskView]:
+async def read_tasks(chat: MaskedConversation, context: str) -> list[TaskView]:
     """Return all tasks of a context."""
-    jobs = await service.jobs_of(chat, (*UNFINISHED, "failed", "cancelled"))
-    history = await chat.history()
+    pending, history = await read_pending(chat, lambda _: chat.history(), (*UNFINISHED, *RETRIABLE))
     views = finished_tasks(context, history)
-    finished = {entry.turn_id for entry in history}
     if views:
-        await _add_answer(
-            views[-1], [job for job in jobs if job.listed_status and job.listed_status.state in UNFINISHED]
-        )
-    for job in jobs:  # a message that is not in the history is a task of its own; an answer never is
-        if job.id not in finished and (current := await read_turn(job)).given.answers is None:
-            views.append(TaskView(TaskId(context, job.id), current=current))
-    return views
+        _add_answer(views[-1], [turn for turn in pending if not turn.is_over])
+    # A message that is not in the history is a task of its own; an answer never is.
+    messages = [turn for turn in pending if turn.given.answers is None]
+    views += [TaskView(TaskId(context, turn.job.id), current=await turn.refreshed()) for turn in messages]
+    return [await with_failure(chat, view) for view in views]
 
 
-async def read_turn(job: Job, given: TurnInput | None = None) -> UnrecordedTurn:
-    """Read a turn from its job. Raises JobNotFoundError."""
-    document = await document_of(job, response_of)
-    response, error = document.outcome()
-    given = given or await input_of(job)
-    return UnrecordedTurn(job, given, document.state, document.updated, response, error["detail"] if error else "")
+async def with_failure(chat: MaskedConversation, view: TaskView) -> TaskView:
+    """Add the finished tools of the task's failed message, or of a failed answer to its open requests."""
+    has_failed = view.current is not None and view.current.state == "failed"
+    if view.active is not None or not (has_failed or view.requests):
+        return view
+    _, failure = await chat.history_and_failure(0)
+    is_own = bool(failure) and (failure[0].turn_id == view.id.turn or bool(view.requests and failure[0].answers))
+    return replace(view, failure=failure) if is_own else view
 
 
 def finished_tasks(context: str, entries: Sequence[HistoryEntry]) -> list[TaskView]:
@@ -248,13 +241,7 @@ def finished_tasks(context: str, entries: Sequence[HistoryEntry]) -> list[TaskVi
     return views
 
 
-async def _add_answer(view: TaskView, unfinished: list[Job]) -> None:
+def _add_answer(view: TaskView, unfinished: list[PendingTurn]) -> None:
     """Set the view's current turn to the one that is answering its open requests, if any."""
     ids = {request.id for request in view.requests}
-    for job in unfinished if ids else ():
-        given = await input_of(job)
-        if job.listed_status is not None and (given.answers or {}).keys() == ids:
-            view.current = UnrecordedTurn(
-                job, given, job.listed_status.state, job.listed_status.updated or job.listed_status.submitted
-            )
-            return
+    view.current = next((turn for turn in unfinished if ids and (turn.given.answers or {}).keys() == ids), None)

@@ -12,6 +12,7 @@ from zmqagents.http.ag_ui.runs import RunInput, RunStarter
 from zmqagents.http.ag_ui.stream import RunStream, encode_event
 from zmqagents.http.bodies import read_struct
 from zmqagents.http.event_stream import EventStream
+from zmqagents.http.pending import read_pending
 from zmqagents.http.routing import route
 from zmqagents.http.threads.files import FileLinks, file_response
 from zmqagents.http.turns import ConversationService
@@ -37,9 +38,7 @@ class AgUiRoutes:
         links = FileLinks(request, chat, "ag-ui", name, "threads", run.thread_id)
         limits = PageLimits.of(self._service.settings.max_body_bytes)
         page = ClientPage(run.messages, len(await request.body()), limits, links.url_of)
-        listed = await self._service.jobs_of(chat)  # first, so that a turn which ends now is not missed
-        history = await chat.history()
-        starter = RunStarter(self._service, chat, listed, history)
+        starter = RunStarter(self._service, chat, *await read_pending(chat, lambda _: chat.history()))
         job = await starter.start(run, links)
         jobs = starter.unfinished
         if job is not None and job.id not in [unfinished.id for unfinished in jobs]:

@@ -18,6 +18,7 @@ from zmqagents.conversations.turn import digest_of
 from zmqagents.http.access import check_id
 from zmqagents.http.ag_ui.messages import as_text
 from zmqagents.http.bodies import invalid_field
+from zmqagents.http.pending import failed_turn, make_way_if_failed
 from zmqagents.http.threads.files import FileLinks
 from zmqagents.http.threads.starter import TurnStarter, message_id_of
 from zmqagents.http.threads.thread import Thread, is_frontend_call
@@ -98,14 +99,27 @@ class RunStarter(TurnStarter):
         last = run.messages[-1] if run.messages else None
         if run.resume or (results and last is not None and last.role != "user"):
             return await self._resume(run.resume or [], results, run.state)
-        if last is None or last.role != "user":
+        if last is None:
             return None
+        if last.role != "user":
+            return await self._retry_of(last)
         given = await self._input_of(last, links)
         message_id = message_id_of(check_id("messages[-1].id", last.id))
         replaces, force = run.replacement()
         return await self.send(
             message_id, given, run.turn_context(), replaces=replaces, force=force, version=run.run_id
         )
+
+    async def _retry_of(self, last: ThreadMessage) -> Job | None:
+        """Retry the failed message whose finished tool ends the page. Any other such run only reads the thread."""
+        _, failure = await self._chat.history_and_failure(0)
+        if not failure or failure[0].answers is not None or not last.id.startswith(f"{failure[0].turn_id}:"):
+            return None
+        turn = await failed_turn(self._chat, self._history)
+        return None if turn is None or turn.job.id != failure[0].turn_id else await self._continue(turn.job)
+
+    async def _make_way(self, replaces: str, *, force: bool) -> None:
+        await make_way_if_failed(self._chat, replaces, force=force)
 
     def _frontend_results(self, sent: list[ThreadMessage]) -> dict[str, Any]:
         """Return what the page has sent for the open calls of its own tools, by the ids of their requests."""
@@ -124,7 +138,7 @@ class RunStarter(TurnStarter):
         if resume and all(entry.status == "cancelled" for entry in resume):
             # A repeated cancellation must not dismiss the requests of a later turn.
             if {request.id for request in self._requests} == {entry.interrupt_id for entry in resume}:
-                await self._chat.dismiss()
+                await self._chat.give_up()
             return None
         resumed = {entry.interrupt_id: _answer_in(entry, self._requests) for entry in resume}
         # A resumption has no id of its own, and sending it twice must not make two turns.

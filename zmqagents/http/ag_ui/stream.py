@@ -29,7 +29,7 @@ from zmqagents.http.threads.thread import Card, Text, Thread, is_frontend_call
 from zmqagents.http.turns import (
     MaskedConversation,
     history_since,
-    input_of,
+    input_in,
     prompt_of,
     response_of,
     with_refusal_as_text,
@@ -47,6 +47,8 @@ class RunStream(ThreadStream[Thread]):
         self._page = page
         self._earlier: list[HistoryEntry] = []
         """The history on which the present turn builds."""
+        self._has_unkept = False
+        """Whether ``_earlier`` ends with a failed turn that the present one had yet to keep."""
         self._announced: set[str] = set()
         """The ids of the tool calls that this run has started."""
         self._streamed: list[Text] = []
@@ -67,8 +69,8 @@ class RunStream(ThreadStream[Thread]):
                     async for event in events:
                         yield event
                 document = await document_of(job, response_of)
-                if document.state == "failed":  # its message stays on the page, for Retry
-                    yield await self._begin_turn(job)
+                if document.state == "failed":  # its message and its finished tools stay on the page, for Retry
+                    yield await self._begin_turn(job, has_failed=True)
                 elif document.state == "cancelled":
                     yield await self._after_cancellation(job)
                 else:
@@ -76,7 +78,7 @@ class RunStream(ThreadStream[Thread]):
                 if job.id == last_id:
                     break
             if document is None:  # no turn was running, so the client gets the thread and its open requests
-                yield self._show(Thread(await self._chat.history())) + await self._stored_state()
+                yield self._show(await self._stored_thread()) + await self._stored_state()
                 yield self._finish(TurnResponse())
             elif document.state == "cancelled":
                 yield encode_event("RUN_FINISHED", **self._ids, outcome={"type": "cancelled"})
@@ -109,15 +111,32 @@ class RunStream(ThreadStream[Thread]):
             and (is_frontend_call(request) or not self._page.has_call(card))
         )
 
-    async def _begin_turn(self, job: Job) -> bytes:
+    async def _begin_turn(self, job: Job, *, has_failed: bool = False) -> bytes:
         message = await job.message()
-        ends = (job.id, getattr(message, "replaces", ""))
-        self._earlier = list(takewhile(lambda entry: entry.turn_id not in ends, await self._chat.history()))
+        given, replaces = input_in(message), getattr(message, "replaces", "")
+        history, failure = await self._chat.history_and_failure()
+        is_own_failure = bool(failure) and failure[0].turn_id == job.id
+        self._has_unkept = bool(failure) and failure[0].stopped and not is_own_failure and not replaces
+        self._earlier = _before([*history, *failure] if self._has_unkept else history, job.id, replaces)
         self._announced.clear()
         self._streamed = []
         thread = Thread(self._earlier)
-        thread.begin_turn(job.id, await input_of(job))
+        if has_failed and is_own_failure:
+            thread.add_failed(given, failure[1])
+        elif has_failed and (kept := [entry for entry in history if entry.turn_id == job.id]):  # by a queued message
+            thread.add_turn(*kept)
+        else:
+            thread.begin_turn(job.id, given)
         return self._show(thread) + await self._stored_state(_state_in(message))
+
+    async def _stored_thread(self) -> Thread:
+        """Return the history's thread, with the finished tools of a failed turn after it."""
+        history, failure = await self._chat.history_and_failure()
+        thread = Thread(history)
+        # A failed edit has not replaced its turn, and one that the next message drops is no part of the thread.
+        if failure and (failure[0].stopped or failure[0].answers is not None):
+            thread.add_failed(*failure)
+        return thread
 
     async def _after_cancellation(self, job: Job) -> bytes:
         await self._chat.wait_for_stops()
@@ -173,6 +192,8 @@ class RunStream(ThreadStream[Thread]):
     async def _reconcile(self, turn_id: str, response: TurnResponse) -> bytes:
         """Bring the client to what the history has. Parts die with their worker, and not all that is said streams."""
         own = (await history_since(self._chat, turn_id))[:2]
+        if self._has_unkept:  # the host has kept it meanwhile, with more than its finished tools
+            self._earlier = _before(await self._chat.history(), turn_id)
         ends_with_text = response.refusal is None and any(message.kind == "text" for message in self._open.values())
         events = [self._end_texts()]
         for text in self._unstreamed(own, ends_with_text=ends_with_text):
@@ -209,6 +230,10 @@ class RunStream(ThreadStream[Thread]):
     def _state_event(self, state: dict[str, Any]) -> bytes:
         is_known, self._state = state == self._state, state
         return b"" if is_known else encode_event("STATE_SNAPSHOT", snapshot=state)
+
+
+def _before(history: list[HistoryEntry], *turn_ids: str) -> list[HistoryEntry]:
+    return list(takewhile(lambda entry: entry.turn_id not in turn_ids, history))
 
 
 def _state_in(message: object) -> Any:

@@ -150,6 +150,7 @@ class AssistantMessage(Thread):
             "turnId": self._turn_id,
             "usage": {**tokens, "totalTokens": sum(tokens.values())},
             "stopped": any(entry.stopped or entry.cancelled for entry in self._entries),
+            **({"failed": True} if any(entry.failed for entry in self._entries) else {}),
         }
 
     def steps(self) -> list[list[Part]]:

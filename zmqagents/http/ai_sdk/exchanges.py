@@ -2,39 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass, field
-from http import HTTPStatus
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from zmqagents.conversations import HistoryEntry, TurnInput
-from zmqagents.errors import JobNotFoundError
 from zmqagents.http.ai_sdk.answer import AssistantMessage, ShowFile, file_part
-from zmqagents.http.jobs import UNFINISHED, document_of
+from zmqagents.http.pending import PendingTurn, read_pending
 from zmqagents.http.threads.starter import message_id_of
 from zmqagents.http.turns import (
     FIRST_SEARCHED_TURNS,
-    ConversationService,
     MaskedConversation,
-    input_of,
-    is_superseded,
     open_requests,
-    replaced_by,
-    response_of,
 )
-from zmqagents.runtime.api.jobs import Job
 
 ANSWER_SUFFIX = ":answer"
-
-
-class PendingTurn(NamedTuple):
-    """A turn that the history lacks."""
-
-    job: Job
-    given: TurnInput
-    replaces: str = ""
-    is_over: bool = False
-    """Whether it has failed, or was stopped without being kept. Otherwise it is unfinished."""
 
 
 @dataclass
@@ -83,27 +64,29 @@ class RecentExchanges(NamedTuple):
 
     exchanges: list[Exchange]
     history: list[HistoryEntry]
-    unfinished: list[Job]
+    pending: list[PendingTurn]
 
     def find(self, message_id: str) -> Exchange | None:
         """Return the exchange that begins with this message."""
         return next((exchange for exchange in reversed(self.exchanges) if exchange.message_id == message_id), None)
 
 
-async def read_exchanges(
-    service: ConversationService, chat: MaskedConversation, count: int | None, until: str | None = None
-) -> RecentExchanges:
+async def read_exchanges(chat: MaskedConversation, count: int | None, until: str | None = None) -> RecentExchanges:
     """Read at least ``count`` exchanges, or all for None. With ``until``, count from before that message."""
-    turns = await _pending_turns(service, chat)  # first, so that a turn which ends now is in one of the two readings
-    if count is not None and until in [message_id_of(turn.job.id) for turn in turns]:
-        count, until = count + 1, None  # the history lacks that message, or ends with the exchange that it replaces
-    history = await _history_with(chat, count, until)
+
+    async def read_history(turns: list[PendingTurn]) -> list[HistoryEntry]:
+        if any(turn.state == "cancelled" for turn in turns):
+            await chat.wait_for_stops()
+        if count is not None and until in [message_id_of(turn.job.id) for turn in turns]:
+            # The history lacks that message, or ends with the exchange that it replaces.
+            return await _history_with(chat, count + 1, None)
+        return await _history_with(chat, count, until)
+
+    listed, history = await read_pending(chat, read_history, or_last=True)
+    turns = [turn for turn in listed if not await turn.was_refused()]  # that one has never been part of the chat
     exchanges = _exchanges_of(history)
     open_ids = {request.id for request in open_requests(history)}
     for turn in turns:
-        has_just_ended = any(entry.turn_id == turn.job.id for entry in history)  # between the two readings
-        if has_just_ended or (turn.is_over and is_superseded(turn.job, history)):
-            continue
         if turn.given.answers is not None:
             if open_ids & turn.given.answers.keys():  # else they were answered or dismissed since
                 next(asking for asking in reversed(exchanges) if asking.entries).pending.append(turn)
@@ -111,28 +94,7 @@ async def read_exchanges(
             exchanges = [exchange for exchange in exchanges if exchange.turn_id != turn.replaces]
             exchanges.append(Exchange(turn.job.id, turn.given, pending=[turn]))
             open_ids = set()
-    return RecentExchanges(exchanges, history, [turn.job for turn in turns if not turn.is_over])
-
-
-async def _pending_turns(service: ConversationService, chat: MaskedConversation) -> list[PendingTurn]:
-    """Return the unfinished turns, or else the last one if a retry could continue it."""
-    with suppress(JobNotFoundError):  # the job has just expired
-        if jobs := await service.jobs_of(chat):
-            return [PendingTurn(job, await input_of(job), await replaced_by(job)) for job in jobs]
-        last = await chat.last_job()
-        if last is None or last.listed_status is None or (state := last.listed_status.state) == "succeeded":
-            return []
-        if state == "cancelled":
-            await chat.wait_for_stops()
-        # The host may refuse a turn that was queued behind another. That one has never been part of the chat.
-        if state != "failed" or not is_conflict((await document_of(last, response_of)).outcome()[1]):
-            return [PendingTurn(last, await input_of(last), await replaced_by(last), state not in UNFINISHED)]
-    return []
-
-
-def is_conflict(problem: dict[str, Any] | None) -> bool:
-    """Return whether a problem document says that the page disagrees with the conversation."""
-    return problem is not None and problem["status"] == HTTPStatus.CONFLICT
+    return RecentExchanges(exchanges, history, turns)
 
 
 async def _history_with(chat: MaskedConversation, count: int | None, until: str | None) -> list[HistoryEntry]:

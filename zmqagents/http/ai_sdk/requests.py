@@ -15,12 +15,13 @@ from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import ReplaceRefusedError
 from zmqagents.http.access import check_id
 from zmqagents.http.ai_sdk.answer import STAND_IN_PREFIX
-from zmqagents.http.ai_sdk.exchanges import ANSWER_SUFFIX, Exchange, PendingTurn, RecentExchanges
+from zmqagents.http.ai_sdk.exchanges import ANSWER_SUFFIX, Exchange, RecentExchanges
 from zmqagents.http.bodies import invalid_field
+from zmqagents.http.pending import PendingTurn, is_own, make_way
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.threads.files import FileLinks
 from zmqagents.http.threads.starter import TurnStarter, message_id_of
-from zmqagents.http.turns import ConversationService, MaskedConversation, is_superseded
+from zmqagents.http.turns import ConversationService, MaskedConversation
 
 _PARTS = "messages[-1].parts"
 
@@ -106,7 +107,7 @@ class ChatStarter(TurnStarter):
     """Finds or submits the turn of one chat request."""
 
     def __init__(self, service: ConversationService, chat: MaskedConversation, recent: RecentExchanges) -> None:
-        super().__init__(service, chat, recent.unfinished, recent.history)
+        super().__init__(service, chat, recent.pending, recent.history)
         self._recent = recent
 
     async def start(self, body: ChatRequest, links: FileLinks) -> Exchange:
@@ -131,9 +132,8 @@ class ChatStarter(TurnStarter):
 
     def _own_retriable(self, exchange: Exchange) -> PendingTurn | None:
         """Return the exchange's retriable turn, unless only approvers can continue it, by deciding again."""
-        guarded = {request.id for request in self._requests if request.approvers is not None}
         turn = exchange.retriable
-        return turn if turn is not None and guarded.isdisjoint(turn.given.answers or ()) else None
+        return turn if turn is not None and is_own(turn, self._history) else None
 
     async def _rejoin(self, exchange: Exchange) -> Exchange:
         if (turn := self._own_retriable(exchange)) is not None:
@@ -147,12 +147,10 @@ class ChatStarter(TurnStarter):
         if not body.is_new_message and await self._was_used(message_id):
             replaces = message_id
             attempt = await self._attempt_at(message_id)
-            if attempt is not None and attempt.is_over and is_superseded(attempt.job, self._history):
+            if attempt is not None and attempt.is_superseded(self._history):
                 raise ReplaceRefusedError(message_id)  # a retry would follow the messages that the page has dropped
         if not body.force and (replaced := self._recent.find(replaces)) and replaced.has_cut_off_call:
             raise ReplaceRefusedError(replaces)  # the host counts only finished tools
-        if self._recent.exchanges and (turn := self._own_retriable(self._recent.exchanges[-1])) is not None:
-            await self._give_up(turn, replaces, force=body.force)
         job = await self.send(
             message_id, given, body.context or {}, replaces=replaces, force=body.force, version=secrets.token_hex(8)
         )
@@ -160,19 +158,9 @@ class ChatStarter(TurnStarter):
             raise ProblemError("id-reused", "this id was used for another message")
         return Exchange(job.id, given, pending=[PendingTurn(job, given)])
 
-    async def _give_up(self, turn: PendingTurn, replaces: str, *, force: bool) -> None:
-        """Make way for a message that comes instead of a retry, so that the model remembers what the page shows.
-
-        A turn without effect is dropped, since its own message may be what the provider refuses.
-        """
-        has_tools, can_keep = await self._chat.keeping_of(turn.job)
-        if replaces:
-            if has_tools and not force:  # the host would miss the tools of a failed regeneration
-                raise ReplaceRefusedError(replaces)
-        elif turn.given.answers is not None:
-            await self._chat.dismiss(keep=can_keep)
-        elif can_keep and (has_tools or turn.replaces):
-            await self._chat.turn(turn.job.id).cancel(keep=True)
+    async def _make_way(self, replaces: str, *, force: bool) -> None:
+        if self._recent.exchanges and (turn := self._own_retriable(self._recent.exchanges[-1])) is not None:
+            await make_way(self._chat, turn, replaces, force=force)
 
     async def _take_answers(self, exchange: Exchange, answers: dict[str, Any]) -> Exchange:
         running = [turn for turn in exchange.pending if not turn.is_over]

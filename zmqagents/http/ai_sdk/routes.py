@@ -53,7 +53,7 @@ class AiSdkRoutes:
         body = await read_struct(request, ChatRequest)
         chat, message = self._service.open(request, body.id, "id"), body.message
         # Searching for a new message would read the whole history. If it is a repeat after all, the host knows.
-        recent = await read_exchanges(self._service, chat, 0, None if body.is_new_message else message.exchange_id)
+        recent = await read_exchanges(chat, 0, None if body.is_new_message else message.exchange_id)
         links = FileLinks(request, chat, "ai-sdk", name, body.id)
         exchange = await ChatStarter(self._service, chat, recent).start(body, links)
         is_continued = message.role == "assistant" and not body.is_regeneration
@@ -63,7 +63,7 @@ class AiSdkRoutes:
     async def _resume(self, request: Request) -> Response:
         """Replay the last answer even if it has ended: a page with only its start would take a 204 for its end."""
         chat = self._open(request)
-        recent = await read_exchanges(self._service, chat, 1)
+        recent = await read_exchanges(chat, 1)
         if not recent.exchanges:
             return Response(status_code=204)
         return _stream_response(request, AnswerStream(chat, recent.exchanges[-1], PageMessage()))
@@ -78,7 +78,7 @@ class AiSdkRoutes:
 
     async def _history(self, request: Request) -> Response:
         chat, last, before = self._open(request), last_of(request), request.query_params.get("before")
-        recent = await read_exchanges(self._service, chat, last, before)
+        recent = await read_exchanges(chat, last, before)
         ids = [*(exchange.message_id for exchange in recent.exchanges), None]
         if before not in ids:
             raise invalid_field("before", "the history has no user's message with this id, or no longer")

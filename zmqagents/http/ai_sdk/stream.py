@@ -9,10 +9,11 @@ from typing import Any
 
 from zmqagents.conversations import CustomEvent
 from zmqagents.http.ai_sdk.answer import AssistantMessage, Part, text_part
-from zmqagents.http.ai_sdk.exchanges import Exchange, is_conflict
+from zmqagents.http.ai_sdk.exchanges import Exchange
 from zmqagents.http.ai_sdk.page import PageMessage, chunk, text_start
 from zmqagents.http.bodies import encode_json
 from zmqagents.http.jobs import document_of
+from zmqagents.http.pending import is_conflict
 from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.threads.stream import ThreadStream
 from zmqagents.http.threads.thread import Card, Text

@@ -73,7 +73,7 @@ function outcome(chat, turn, steps) {
   const { input_tokens: tokensIn, output_tokens: tokensOut } = response?.usage ?? {};
   const isRepeatable = turn === chat.turns.at(-1) && chat.repeatable;
   return html`
-    ${response?.stopped ? html`<span>Stopped</span>` : null}
+    ${response?.stopped ? html`<span>${response.failed ? "Failed" : "Stopped"}</span>` : null}
     ${response?.truncated ? html`<span>Shortened in the history</span>` : null}
     ${tokensIn || tokensOut ? html`<span class="tokens">${tokensIn} tokens in, ${tokensOut} out</span>` : null}
     ${steps?.button()}

@@ -273,7 +273,9 @@ export class Conversation {
       if (keep === undefined) return redraw();
       if (keep && !(await this.#keepFailed())) return;
     }
-    const replacing = draft.replaces ? { replaces: draft.replaces, force } : {};
+    // Otherwise the host may keep the failed turn by itself.
+    const discarding = keep === false && this.failed ? { replaces: this.failed.id, force: true } : {};
+    const replacing = draft.replaces ? { replaces: draft.replaces, force } : discarding;
     if (await this.#submit({ text, files, data, ...replacing })) draft.clear(text);
   }
 

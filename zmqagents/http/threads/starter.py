@@ -8,19 +8,20 @@ succeeded, and retries one that has failed or was cancelled.
 from __future__ import annotations
 
 import re
-from typing import Any, NamedTuple, cast
+from abc import ABC, abstractmethod
+from typing import Any, cast
 
 from zmqagents.conversations import HistoryEntry, TurnInput
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import JobConflictError, UnsupportedError
 from zmqagents.http.access import check_id
 from zmqagents.http.jobs import UNFINISHED, state_of
+from zmqagents.http.pending import RETRIABLE, PendingTurn
 from zmqagents.http.threads.thread import is_frontend_call
-from zmqagents.http.turns import ConversationService, MaskedConversation, input_of, open_requests
+from zmqagents.http.turns import ConversationService, MaskedConversation, open_requests
 from zmqagents.runtime.api.jobs import Job, JobStatus
 
 _VERSION = re.compile(r"~v[0-9a-f]{12}$")
-_RETRIABLE = ("failed", "cancelled")
 
 
 def message_id_of(turn_id: str) -> str:
@@ -28,26 +29,21 @@ def message_id_of(turn_id: str) -> str:
     return _VERSION.sub("", turn_id)
 
 
-class _Attempt(NamedTuple):
-    """A version of a message that is not in the history: it is unfinished, has failed or was cancelled."""
-
-    job: Job
-    is_over: bool
-    replaces: str
-    force: bool
-
-
-class TurnStarter:
-    """Finds or submits the turn of one request. The unfinished ``jobs`` were listed before ``history`` was read."""
+class TurnStarter(ABC):
+    """Finds or submits the turn of one request. ``pending`` and ``history`` are from ``read_pending``."""
 
     def __init__(
-        self, service: ConversationService, chat: MaskedConversation, jobs: list[Job], history: list[HistoryEntry]
+        self,
+        service: ConversationService,
+        chat: MaskedConversation,
+        pending: list[PendingTurn],
+        history: list[HistoryEntry],
     ) -> None:
         self._service = service
         self._chat = chat
         self._history = history
         self._finished = {entry.turn_id for entry in history}
-        self._jobs = [job for job in jobs if job.id not in self._finished]
+        self._jobs = [turn.job for turn in pending if not turn.is_over]
         self._has_recalled = False
         self._requests = open_requests(history)
 
@@ -56,7 +52,7 @@ class TurnStarter:
         if self._has_recalled or not await self._was_used(turn_id):
             return
         self._has_recalled = True
-        listed = await self._service.jobs_of(self._chat, (*UNFINISHED, *_RETRIABLE))
+        listed = await self._chat.jobs((*UNFINISHED, *RETRIABLE))
         # A turn that has succeeded since the history was read is only in the first listing.
         by_id = {job.id: job for job in [*self._jobs, *listed] if job.id not in self._finished}
         self._jobs = sorted(by_id.values(), key=lambda job: cast("JobStatus", job.listed_status).submitted)
@@ -119,21 +115,22 @@ class TurnStarter:
         """
         is_new_version = replaces == message_id
         attempt = await self._attempt_at(message_id)
-        if attempt is not None and await input_of(attempt.job) == given:
+        if attempt is not None and attempt.given == given:  # a retry, or a request that was sent twice
             lacked_force = attempt.is_over and force and not attempt.force
             if not lacked_force:
                 return await self._continue(attempt.job)
-            is_new_version = True
+            is_new_version = True  # its job was refused, and can't be given `force` afterwards
         recorded = self._recorded(message_id)
         if not is_new_version and (attempt is not None or recorded is not None):
             if attempt is None and recorded is not None and (recorded.truncated or recorded.text == given.text):
-                return None
-            raise JobConflictError(message_id)
+                return None  # it has succeeded, or was kept
+            raise JobConflictError(message_id)  # the id belongs to another message
         turn_id = message_id
         if is_new_version:
             turn_id = check_id("messages[-1].id", f"{message_id}~v{digest_of(version)[:12]}")
-            if turn_id in self._finished:
+            if turn_id in self._finished:  # the same click was sent twice
                 return None
+        await self._make_way(replaces, force=force)
         if replaces:
             options = {"replaces": await self._turn_to_replace(replaces), "force": force}
             return await self._service.submit(self._chat, turn_id, given, context=context, **options)
@@ -148,19 +145,22 @@ class TurnStarter:
         except UnsupportedError:  # workers of release 0.3.0 take no context, and many pages always send one
             return await self._service.submit(self._chat, turn_id, given)
 
+    @abstractmethod
+    async def _make_way(self, replaces: str, *, force: bool) -> None:
+        """Give up the last turn if it is over, since a new message comes instead of its retry."""
+
     def _recorded(self, message_id: str) -> HistoryEntry | None:
         """Return the message's newest version in the history."""
         inputs = (entry for entry in reversed(self._history) if entry.role == "user")
         return next((entry for entry in inputs if message_id_of(entry.turn_id) == message_id), None)
 
-    async def _attempt_at(self, message_id: str) -> _Attempt | None:
+    async def _attempt_at(self, message_id: str) -> PendingTurn | None:
         """Return the message's newest version, unless that is in the history."""
         await self._recall_attempts(message_id)
         job = next((job for job in reversed(self._jobs) if message_id_of(job.id) == message_id), None)
         if job is None:
             return None
-        message = await job.message()
-        attempt = _Attempt(job, _is_over(job), getattr(message, "replaces", ""), getattr(message, "force", False))
+        attempt = await PendingTurn.of(job)
         recorded = self._recorded(message_id)
         is_superseded = attempt.is_over and recorded is not None and attempt.replaces != recorded.turn_id
         return None if is_superseded else attempt
@@ -174,7 +174,7 @@ class TurnStarter:
 
 
 def _is_over(job: Job) -> bool:
-    return job.listed_status is not None and job.listed_status.state in _RETRIABLE
+    return job.listed_status is not None and job.listed_status.state in RETRIABLE
 
 
 def _is_rejection(answer: Any) -> bool:

@@ -100,6 +100,12 @@ class Thread:
             self._add_recorded(message)
         self.end_turn(response.requests)
 
+    def add_failed(self, given: TurnInput | HistoryEntry, response: HistoryEntry) -> None:
+        """Add a failed turn that the history lacks. The requests that it has answered stay open."""
+        self.begin_turn(response.turn_id, given)
+        for message in response.messages:
+            self._add_recorded(message)
+
     def _add_recorded(self, message: TurnMessage) -> None:
         if message.kind != "tool":
             self.add_text(message.kind, message.source).pieces.append(message.text)

@@ -14,6 +14,7 @@ from zmqagents.runtime.durable.attempt.handler import (
     current_job_handler,
     current_steps,
 )
+from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.handler_life import (
     CANCELLED,
 )
@@ -60,6 +61,12 @@ async def commit_change(function: Callable[[], None]) -> None:
     """
     if (attempt := current_job_handler()) is not None and attempt.state is not None:
         await attempt.state.commit_change(function)
+
+
+def has_timed_out() -> bool:
+    """Return whether the calling job's handler was cancelled because its attempt has timed out."""
+    attempt = current_job_handler()
+    return attempt is not None and attempt.interruption is Interruption.TIMEOUT
 
 
 def warn_of_tool_change(text: str) -> None:

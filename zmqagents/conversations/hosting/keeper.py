@@ -1,0 +1,390 @@
+"""Decides what the model remembers of a turn that has not succeeded, whichever protocol or framework it has.
+
+To *keep* a turn is to commit its message and its finished calls, as ``stopping.py`` recovers them, and a closing
+message. A caller asks for that with ``keep=True``. The host also keeps a failed message that has finished a tool:
+
+1. The failure is noted in the transcript when it happens, so that no other turn has to look for a failed job.
+2. The turn stays retriable until the next message, which keeps it first. ``keep_failed`` says which turns that covers.
+
+A tool's result may be what the provider has refused, and would then fail every later turn. No error says so reliably.
+So a kept failure is *suspect* until a turn has succeeded after it, and may be replaced with its *short form*: the state
+before it, its text, and a closing message that names its finished tools.
+
+3. If the next message fails before it has done anything, it runs once more on the short form. If that fails at once
+   too, the kept turn was not the cause, and its whole form returns.
+4. If the next message fails later, a second run might repeat something. The following message gets the short form.
+
+*Rejected:* cutting long results, which helps against neither a full context window nor a content filter.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import TypeAlias
+
+from autogen_core import MessageContext
+
+from zmqagents._text import abridged, counted
+from zmqagents.conversations.adapter import TurnResult
+from zmqagents.conversations.admission import FailedAnswer, RunTurn, TurnRequest, TurnStart
+from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.history.message_log import messages_of
+from zmqagents.conversations.history.phases import Idle, Move, Paused
+from zmqagents.conversations.history.stored_turns import StoredTurn
+from zmqagents.conversations.history.transcript import Transcript, is_to_be_kept
+from zmqagents.conversations.hosting import answering
+from zmqagents.conversations.hosting.base import TurnOutcome, is_job
+from zmqagents.conversations.hosting.stopping import StoppedReplay, StoppedTurn
+from zmqagents.conversations.hosting.taker import TurnTaker, stored_turn
+from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, TurnInput, TurnPart, TurnResponse, dump
+from zmqagents.conversations.order import UNFINISHED
+from zmqagents.conversations.tool_errors import ToolErrors
+from zmqagents.conversations.turn import Turn
+from zmqagents.errors import (
+    DeliveryError,
+    InputRequiredError,
+    InvalidAnswerError,
+    JobNotFoundError,
+    ReplaceRefusedError,
+    StateError,
+    StoreError,
+)
+from zmqagents.runtime.api.client import internals_of
+from zmqagents.runtime.api.current_job import has_stored_steps, notes
+from zmqagents.runtime.api.jobs import Job, JobState
+
+logger = logging.getLogger("zmqagents")
+
+MAX_SHORT_TEXT_CHARS = 4_000  # of a message in the short form, which must leave room for the next one
+FAILED_CLOSING = "[This turn has failed.]"
+SHORT_CLOSING = (
+    "[This turn has failed after these tools had finished: {}. Their results, and their changes to this conversation's"
+    " state, are lost. Their other effects remain, so I won't repeat them without asking.]"
+)
+_FORGETS_TOOLS = "%s forgets the tools that a failed answer to turn %r has finished, and its model may repeat them: %s"
+_LOST_STEPS = "that answer's steps are no longer stored"
+_DROPS_FAILED = (
+    "a new message has dropped the failed turn %r of %s, so the model may repeat that turn's finished tools. To keep"
+    " such turns, submit them, and pass keep_failed=True to host(); keep_failed=False turns this warning off"
+)
+_KEEPS_UNASKED = (
+    "%s keeps turn %r, so that its model remembers the finished tools. To roll back what chat clients leave unfinished,"
+    " pass keep_failed=False to host(); keep_failed=True turns this warning off"
+)
+
+
+class Progress:
+    """Tells whether a run has failed before it has done anything that a second run would repeat."""
+
+    def __init__(self, *, has_earlier_steps: bool = False) -> None:
+        self._has_acted = has_earlier_steps
+        self.has_failed_at_once = False
+
+    def watching(self, request: TurnRequest) -> TurnRequest:
+        """Return the request with a sender that notes whether anything but the shared state has streamed."""
+        if (send := request.send) is None:
+            return request
+
+        def note_and_send(tool_errors: ToolErrors, part: TurnPart) -> Awaitable[None]:
+            is_state = isinstance(part, CustomEvent) and isinstance(part.data, dict) and SHARED_STATE in part.data
+            self._has_acted |= not is_state
+            return send(tool_errors, part)
+
+        return replace(request, send=note_and_send)
+
+    def note_failure(self, turn: TurnContext) -> None:
+        """Note that the run has raised."""
+        has_steps = bool(turn.notes.steps) or answering.has_finished_tools(turn)
+        self.has_failed_at_once = not (self._has_acted or has_steps)
+
+
+Run: TypeAlias = Callable[[TurnRequest, TurnStart, Progress], Awaitable[TurnOutcome]]
+
+
+class TurnKeeper(TurnTaker):
+    """The base of ``ConversationAgent`` that keeps or rolls back failed, stopped and dismissed turns."""
+
+    # -- failed messages -----------------------------------------------------------------------------------------------
+
+    async def _note_failure(
+        self, request: TurnRequest, start: TurnStart, turn: TurnContext, progress: Progress, ctx: MessageContext
+    ) -> None:
+        """Commit what the next message must know of a turn that has just failed. Raises StateError."""
+        transcript, turn_id = self._transcript, turn.identity.id
+        progress.note_failure(turn)
+        has_tools = answering.has_finished_tools(turn)
+        is_wanted = request.keep_failed if self._options.keep_failed is None else self._options.keep_failed
+        adds_suspicion = start.transcript.is_suspect and is_wanted and not progress.has_failed_at_once
+        if request.native is not None or not (has_tools or adds_suspicion):
+            return
+        response = turn.messages.added_to({})
+        response["messages"] = [message for message in messages_of(response) if message.get("has_result")]
+        noted = transcript.failure or {}
+        if not response["messages"] and noted.get("id") == turn_id and noted.get("tools"):
+            return  # an earlier attempt has got further
+        is_kept = is_wanted and is_job(ctx) and self._source.first.can_keep and isinstance(transcript.phase, Idle)
+        given = dump(TurnInput(start.given.text, answers=start.given.answers))
+        flags = {"failed": True, "stopped": is_kept, "tools": has_tools, "is_job": is_job(ctx)}
+        failure = stored_turn(request, turn_id, given, response, flags)
+        await self._commit_snapshot(self._state, replace(transcript, failure=failure))
+
+    async def _settle_failure(self, request: TurnRequest, ctx: MessageContext) -> None:
+        """Act on the noted failure before a new message is admitted. Raises StateError, and ReplaceRefusedError."""
+        own_id = request.id or ctx.message_id
+        failure = await self._standing_failure() or self._own_lost_failure(own_id, ctx)
+        if failure is None or request.given.answers is not None or not isinstance(self._transcript.phase, Idle):
+            return
+        if request.replaces:
+            if request.force and request.replaces == failure["id"]:  # it stays discarded even if this turn fails
+                await self._commit_snapshot(self._state, replace(self._transcript, failure=None))
+            return
+        before = self._state, self._transcript
+        if is_to_be_kept(failure):
+            await self._keep_failed_message(failure, request, ctx)
+        elif not failure.get("tools") and self._transcript.is_suspect:
+            await self._shorten(request)
+        else:
+            is_a_choice = self._options.keep_failed is False or failure["id"] == own_id
+            if failure.get("tools") and self._source.first.can_keep and not is_a_choice:
+                self._warn_once(_DROPS_FAILED, failure["id"], self.id)
+            return
+        await self._commit_changes_since(*before)
+
+    def _own_lost_failure(self, own_id: str, ctx: MessageContext) -> StoredTurn | None:
+        """Return the noted failure if the running job is no retry of it, but was submitted again after it expired."""
+        failure = self._transcript.failure
+        if failure is None or failure["id"] != own_id or not is_to_be_kept(failure):
+            return None
+        return failure if is_job(ctx) and not (has_stored_steps() or notes()) else None
+
+    async def _keep_failed_message(self, failure: StoredTurn, request: TurnRequest, ctx: MessageContext) -> None:
+        """Keep the turn whole if its job can be replayed, and otherwise in its short form."""
+        self._warn_of_default(failure["id"])
+        try:
+            is_resubmitted = failure["id"] == ctx.message_id
+            if not is_resubmitted and await self._keep_ended_turn(failure["id"], ctx, needs_all_steps=True):
+                return
+        except (DeliveryError, StoreError):  # an outage, which the next attempt may not have
+            raise
+        except Exception as error:  # noqa: BLE001 - ``options`` or the adapter may raise anything
+            logger.warning("%s keeps only the names of the tools of turn %r: %r", self.id, failure["id"], error)
+        turn = {name: value for name, value in failure.items() if name != "is_job"}
+        undo = self._undo(TurnStart(TurnInput(), self._transcript, self._state, {}), self._state, 1)
+        appended = self._transcript.appended(turn, self._max_history, may_share=False)
+        self._replace_snapshot(self._state, appended.moved(Move.KEEP, undo=undo))
+        await self._shorten(request)
+
+    async def _run_after_kept_turn(self, run: Run, request: TurnRequest, start: TurnStart) -> TurnOutcome:
+        """Run a turn. If it fails at once after a suspect exchange, run it once more on that one's short form."""
+        if not start.transcript.is_suspect:
+            return await run(request, start, Progress())
+        first, second = Progress(has_earlier_steps=has_stored_steps()), Progress()
+        try:
+            return await run(first.watching(request), start, first)
+        except Exception:
+            if not first.has_failed_at_once:
+                raise
+        state, whole = self._state, self._transcript
+        await self._shorten(request)
+        await self._commit_changes_since(state, whole)
+        start = replace(start, state=self._state, transcript=self._transcript)
+        try:
+            return await run(second.watching(request), start, second)
+        except Exception:
+            if second.has_failed_at_once:
+                self._was_aborted = True
+                # With its old revision, a retry would replay the first run's failure, which has not ended the attempt.
+                with suppress(StateError):  # it must not replace the turn's error
+                    await self._commit_snapshot(state, replace(whole, revision=self._transcript.revision + 1))
+            raise
+
+    async def _shorten(self, request: TurnRequest) -> None:
+        """Replace the last exchange in the agent's state with its short form. The history doesn't change."""
+        transcript, exchange = self._transcript, self._transcript.exchange
+        given = TurnInput(abridged(exchange[0]["input"].get("text", ""), MAX_SHORT_TEXT_CHARS) or "…")
+        # `options` may need a context, and only that of the next message is at hand.
+        start = TurnStart(given, transcript, self._state_before(), {**request.context, "state": None}, request.user)
+        state = start.state
+        if any(turn.get("tools") for turn in exchange):  # else its own text may be what the provider refuses
+            adapter = await self._ready_adapter(state)
+            turn = self._context(TurnRequest({}), f"short form {transcript.revision}", start, StoppedReplay(None))
+            turn.closing = SHORT_CLOSING.format(", ".join(_finished_tools(exchange)) or "unknown")
+            with suppress(Exception):  # most adapters need no options here, and the next turn reports the error
+                await self._set_options(turn)
+            try:
+                state = await adapter.stopped(turn)
+            except Exception as error:  # noqa: BLE001 - a graph may take no text
+                logger.warning("%s forgets the tools of turn %r: %r", self.id, exchange[0]["id"], error)
+            await self._after_abort(adapter, turn.token)
+        self._replace_snapshot(state, transcript.moved(Move.KEEP, undo=self._undo(start, state, len(exchange))))
+
+    async def _commit_changes_since(self, state: object, transcript: Transcript) -> None:
+        """Commit the snapshot that has replaced this one, whatever becomes of the running turn."""
+        after = self._state, self._transcript
+        self._state, self._transcript = state, transcript
+        await self._commit_snapshot(*after)
+
+    def _warn_of_default(self, turn_id: str) -> None:
+        if self._options.keep_failed is None:
+            self._warn_once(_KEEPS_UNASKED, self.id, turn_id)
+
+    def _warn_once(self, message: str, *arguments: object) -> None:
+        if message not in self.hosting.reported:
+            self.hosting.reported.add(message)
+            logger.warning(message, *arguments)
+
+    # -- open requests -------------------------------------------------------------------------------------------------
+
+    async def _dismiss(self, ctx: MessageContext, *, keeps_tools: bool = False) -> None:
+        """Close the open requests. Their exchange is rolled back, unless a failed answer has finished tools."""
+        # The answer may be waiting for a retry.
+        failed, has_lost_steps = await self._tools_under_answers((*answering.FAILED, *UNFINISHED))
+        can_keep, last_id = self._source.first.can_keep, self._transcript.turns[-1]["id"]
+        if keeps_tools and not failed and self._has_tools_to_keep(self._transcript.exchange):
+            self._warn_of_default(last_id)
+            await self._keep_waiting_turn(ctx)
+            return
+        if has_lost_steps or (failed and not can_keep):
+            reason = _LOST_STEPS if has_lost_steps else "its adapter can't keep a turn"
+            logger.warning(_FORGETS_TOOLS, self.id, last_id, reason)
+        if failed and can_keep:
+            await self._keep_failed_answer(failed, ctx)
+        else:
+            self._replace_snapshot(self._state_before(), self._transcript.rolled_back())
+
+    def _has_tools_to_keep(self, turns: Sequence[StoredTurn], *, has_more: bool = False) -> bool:
+        """Return whether to keep what a client has cancelled, if that client can't choose."""
+        return self._options.keep_failed is not False and (has_more or any(turn.get("tools") for turn in turns))
+
+    def _waiting_start(self) -> TurnStart:
+        transcript = self._transcript
+        context = transcript.phase.context or {}
+        return TurnStart(TurnInput(answers={}), transcript, self._state, context, transcript.phase.requester)
+
+    async def _tools_under_answers(self, states: tuple[JobState, ...]) -> tuple[list[FailedAnswer], bool]:
+        """Return the answers to the open requests that have finished tools, and whether one has lost its steps."""
+        transcript = self._transcript
+        failed = await answering.failed_answers(self.runtime, self.id, transcript.phase, states)
+        has_expired = bool(await answering.expired_job(self.runtime, self.id, transcript.phase))
+        return failed, has_expired or (not failed and bool(await self._approvers.used_decisions(transcript)))
+
+    async def _keep_failed_answer(self, failed: Sequence[FailedAnswer], ctx: MessageContext) -> None:
+        """Add a failed answer to the history as a kept turn, which shows who has decided."""
+        answer, start = answering.furthest(failed, self._waiting_start())
+        request = TurnRequest(answer.sent or dump(answer.given))
+        closing = None if answer.is_cancelled else FAILED_CLOSING
+        stopped = await self._replay(request, answer.turn_id, start, StoppedReplay(start.failed_journal), ctx, closing)
+        result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
+        self._finish(request, start, answer.turn_id, result, Move.KEEP, has_tools=True, messages=stopped.messages)
+        if not answer.is_cancelled:
+            self._transcript = self._transcript.after_kept_failure(is_final=True)
+
+    async def _keep_waiting_turn(self, ctx: MessageContext) -> None:
+        """Close the open requests, and keep the turn that has made them."""
+        transcript = self._transcript
+        start = self._waiting_start()
+        turn_id = transcript.turns[-1]["id"]
+        failed, has_lost_steps = await self._tools_under_answers(answering.FAILED)
+        if has_lost_steps:
+            logger.warning(_FORGETS_TOOLS, self.id, turn_id, _LOST_STEPS)
+        has_failed = False
+        if failed:
+            furthest, start = answering.furthest(failed, start)
+            has_failed = not furthest.is_cancelled
+        steps, closing = StoppedReplay(start.failed_journal), FAILED_CLOSING if has_failed else None
+        stopped = await self._replay(TurnRequest({}), turn_id, start, steps, ctx, closing)
+        undo = self._undo(start, stopped.state, start.phase.turns)
+        may_share = isinstance(start.phase, Paused) and self._all_hosts_are_current()
+        answer = stopped.messages.added_to({}) if failed else None
+        kept = transcript.without_requests(undo, answer, has_tools=bool(failed) or has_lost_steps)
+        kept = kept.after_kept_failure(is_final=True) if has_failed else kept
+        self._replace_snapshot(stopped.state, kept, may_share=may_share)
+
+    # -- a turn's job --------------------------------------------------------------------------------------------------
+
+    async def _keep_ended_turn(
+        self, turn_id: str, ctx: MessageContext, *, needs_tools: bool = False, needs_all_steps: bool = False
+    ) -> bool:
+        """Keep a turn whose job has failed or was cancelled. Returns False if nothing has changed."""
+        job = self._cluster.job(self.id, turn_id)
+        try:
+            message, status = await job.message(), await job.status()
+            if status.state == "succeeded":  # so long ago that it has left the history
+                return False
+            # The replay works for the turn's user, whoever has stopped the turn.
+            request = replace(TurnRequest.of(message), user=await internals_of(self._cluster).user_of(job))
+            verdict = await self._admit(request, turn_id, is_stopped=True)
+        except (JobNotFoundError, InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
+            return False  # that turn could not have run
+        if not isinstance(verdict, RunTurn):
+            return False
+        has_failed, failure = status.state == "failed", self._transcript.failure
+        closing = FAILED_CLOSING if has_failed else None
+        start, stopped = await self._progress_of(job, request, verdict.start, ctx, closing)
+        if needs_all_steps and stopped.is_partial:
+            return False
+        if needs_tools:
+            earlier = [] if isinstance(start.phase, Idle) else start.transcript.exchange
+            if not self._has_tools_to_keep(earlier, has_more=stopped.has_finished_tools):
+                return False
+            self._warn_of_default(turn_id)
+        result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
+        self._finish(
+            request, start, turn_id, result, Move.KEEP, has_tools=stopped.has_finished_tools, messages=stopped.messages
+        )
+        was_awaiting_retry = failure is not None and failure["id"] == turn_id
+        if has_failed or was_awaiting_retry:
+            self._transcript = self._transcript.after_kept_failure(is_final=has_failed)
+        return True
+
+    async def _progress_of(
+        self, job: Job, request: TurnRequest, start: TurnStart, ctx: MessageContext, closing: str | None
+    ) -> tuple[TurnStart, StoppedTurn]:
+        """Return how far a turn has got, from this process's memory or by a replay, and where it has started."""
+        if await answering.expired_job(self.runtime, self.id, start.phase):
+            logger.warning(_FORGETS_TOOLS, self.id, self._transcript.turns[-1]["id"], _LOST_STEPS)
+        stopped = self.hosting.stopped.take(Turn(self._name, self.id.key, job.id), self._transcript.revision)
+        if stopped is None or stopped.may_lag:
+            # This turn may have been refused, or not have got as far as an earlier answer.
+            is_answer = start.given.answers is not None
+            failed = await answering.failed_answers(self.runtime, self.id, start.phase) if is_answer else []
+            if failed:
+                _, start = answering.furthest(failed, start)
+                steps = StoppedReplay(start.failed_journal)
+            else:
+                steps = StoppedReplay(await internals_of(self._cluster).journal_of(job))
+            if stopped is None or failed or not steps.is_empty or isinstance(start.phase, Paused):
+                stopped = await self._replay(request, job.id, start, steps, ctx, closing)
+        return start, stopped
+
+    async def _replay(
+        self,
+        request: TurnRequest,
+        turn_id: str,
+        start: TurnStart,
+        steps: StoppedReplay,
+        ctx: MessageContext,
+        closing: str | None,
+    ) -> StoppedTurn:
+        adapter = await self._ready_adapter(start.state)
+        turn = self._context(request, turn_id, start, steps)
+        turn.closing = closing or turn.closing
+        await self._set_options(turn)
+        try:
+            return await steps.run(adapter, turn, ctx.cancellation_token)
+        finally:
+            await self._after_abort(adapter, turn.token)
+
+
+def _finished_tools(exchange: Sequence[StoredTurn]) -> Iterator[str]:
+    """Yield the name and count of each tool that has succeeded. A declined call has a result too, but has not run."""
+    answers = {key: answer for turn in exchange for key, answer in turn["input"].get("answers", {}).items()}
+    requests = (request for turn in exchange for request in turn["response"].get("requests", ()))
+    declined = {request.get("tool_call_id") for request in requests if answers.get(request["id"]) is False}
+    calls = (message for turn in exchange for message in messages_of(turn["response"]) if message.get("has_result"))
+    counts = Counter(call["name"] for call in calls if not call.get("is_error") and call.get("id", "") not in declined)
+    return (f"{name} ({counted(count, 'call')})" for name, count in counts.items())
