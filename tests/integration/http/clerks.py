@@ -1,0 +1,153 @@
+"""One clerk in each framework, whose model calls a tool again unless its prompt shows that the tool has finished.
+
+A user's message is a list of wishes, such as ``<m1 mail refund fail>``. After the tools, "fail" makes the model raise,
+and "hold" makes it wait. Effects and prompts go to the conversation's ``Log``, so a worker may be another process.
+"""
+
+import asyncio
+import json
+import re
+import uuid
+
+import pytest
+
+from tests.integration.conversations.conformance.script import Call, Log
+from zmqagents.conversations import ask
+
+WINDOW_CHARS = 50_000
+
+
+async def mail() -> str:
+    """Sends a mail."""
+    Log().add("did mail")
+    return "Receipt-mail"
+
+
+async def export() -> str:
+    """Returns more than the model can read."""
+    Log().add("did export")
+    return "Receipt-export " + "17,tea " * WINDOW_CHARS
+
+
+async def refund() -> str:
+    """Needs an approval."""
+    Log().add("did refund")
+    return "Receipt-refund"
+
+
+async def respond(messages):
+    """Returns a call or a text."""
+    prompt = repr(messages)
+    if len(prompt) > WINDOW_CHARS:
+        raise ValueError("the prompt exceeds the context window")
+    Log().add(f"prompt {prompt}")
+    *_, (name, wishes) = re.findall(r"<(m\d)((?: \w+)*)>", prompt)
+    for tool in wishes.split():
+        is_known = f"Receipt-{tool}" in prompt or f"{tool} (1 call)" in prompt or f"call-{tool}-{name}" in prompt
+        if tool in ("mail", "export", "refund") and not is_known:
+            return Call(f"call-{tool}-{name}-{uuid.uuid4().hex[:8]}", tool, {})
+    if "fail" in wishes and "repaired" not in Log().lines():
+        raise ConnectionError("the provider is overloaded")
+    if "hold" in wishes:
+        Log().add("holding")
+        await asyncio.Event().wait()
+    return f"Answer-{name}"
+
+
+def pydantic_ai():
+    from pydantic_ai import Agent, Tool
+    from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+
+    async def stream(messages, info):
+        said = await respond(messages)
+        yield said if isinstance(said, str) else {0: DeltaToolCall(said.name, "{}", tool_call_id=said.id)}
+
+    return Agent(FunctionModel(stream_function=stream), tools=[mail, export, Tool(refund, requires_approval=True)])
+
+
+def langgraph():
+    from langchain.agents import create_agent
+    from langchain.agents.middleware import HumanInTheLoopMiddleware
+    from langchain_core.language_models import BaseChatModel
+    from langchain_core.messages import AIMessage
+    from langchain_core.outputs import ChatGeneration, ChatResult
+
+    class Model(BaseChatModel):
+        _llm_type = "scripted"
+        _generate = None
+
+        def bind_tools(self, tools, **options):
+            return self
+
+        async def _agenerate(self, messages, *args, **options):
+            said = await respond(messages)
+            calls = [] if isinstance(said, str) else [{"id": said.id, "name": said.name, "args": {}}]
+            return ChatResult(generations=[ChatGeneration(message=AIMessage("" if calls else said, tool_calls=calls))])
+
+    return create_agent(Model(), [mail, export, refund], middleware=[HumanInTheLoopMiddleware({"refund": True})])
+
+
+def openai_agents():
+    agents = pytest.importorskip("agents")
+    from agents.testing import assistant_message, function_call
+    from openai.types.responses import Response, ResponseCompletedEvent, ResponseTextDeltaEvent
+
+    class Model(agents.Model):
+        get_response = None
+
+        async def stream_response(self, instructions, items, *args, **options):
+            said = await respond(items)
+            if isinstance(said, str):
+                yield ResponseTextDeltaEvent.construct(type="response.output_text.delta", delta=said)
+                item = assistant_message(said, item_id=uuid.uuid4().hex)
+            else:
+                item = function_call(said.name, {}, call_id=said.id)
+            response = Response.construct(id="response", output=[item])
+            yield ResponseCompletedEvent.construct(type="response.completed", response=response)
+
+    agents.set_tracing_disabled(disabled=True)
+    tools = [*map(agents.function_tool, (mail, export)), agents.function_tool(refund, needs_approval=True)]
+    return agents.Agent("clerk", model=Model(), tools=tools)
+
+
+def agentchat():
+    from autogen_agentchat.agents import AssistantAgent
+    from autogen_core import FunctionCall
+    from autogen_core.models import CreateResult, RequestUsage
+    from autogen_core.tools import FunctionTool
+    from autogen_ext.models.replay import ReplayChatCompletionClient
+
+    class Model(ReplayChatCompletionClient):
+        async def create(self, messages, **options):
+            said = await respond(messages)
+            content = said if isinstance(said, str) else [FunctionCall(said.id, "{}", said.name)]
+            return CreateResult(finish_reason="stop", content=content, usage=RequestUsage(1, 1), cached=False)
+
+    async def refund_if_approved() -> str:
+        return await refund() if await ask("Refund?", kind="approval", tool="refund", arguments={}) else "denied"
+
+    model = Model([], model_info={**Model([]).model_info, "function_calling": True})
+    tools = [mail, export, FunctionTool(refund_if_approved, "Refunds", name="refund")]
+    return AssistantAgent("clerk", model, tools=tools, max_tool_iterations=10)
+
+
+def agent_framework():
+    framework = pytest.importorskip("agent_framework")
+
+    class Client(framework.FunctionInvocationLayer, framework.ChatMiddlewareLayer, framework.BaseChatClient):
+        def _inner_get_response(self, *, messages, stream, options, **others):
+            return self._build_response_stream(self._updates(messages))
+
+        async def _updates(self, messages):
+            said = await respond(json.dumps([message.to_dict() for message in messages]))
+            if isinstance(said, str):
+                content = framework.Content.from_text(said)
+            else:
+                content = framework.Content.from_function_call(said.id, said.name, arguments={})
+            yield framework.ChatResponseUpdate(role="assistant", contents=[content])
+
+    tools = [*map(framework.tool, (mail, export)), framework.tool(refund, approval_mode="always_require")]
+    return framework.Agent(Client(), tools=tools)
+
+
+CLERKS = {make.__name__: make for make in (pydantic_ai, langgraph, openai_agents, agentchat, agent_framework)}
