@@ -51,8 +51,8 @@ class Adapter(ABC, Generic[AgentT]):
 
     is_exclusive: ClassVar[bool] = False
     """Whether an agent object holds history itself, so that conversations that share one must take turns."""
-    can_keep: ClassVar[bool] = False
-    """Whether the adapter implements ``stopped``. If not, the host refuses ``keep=True``."""
+    can_keep: bool = False
+    """Whether ``stopped`` works, for the class or for this adapter's agent. If not, the host refuses ``keep=True``."""
     can_edit_arguments: ClassVar[bool] = False
     """Whether ``run`` applies the ``arguments`` in ``turn.input.decisions``. If not, the host refuses them."""
     takes_frontend_tools: ClassVar[bool] = False
@@ -94,13 +94,15 @@ class Adapter(ABC, Generic[AgentT]):
         await self.run(turn)
 
     async def stopped(self, turn: TurnContext) -> Any:
-        """Return the state after a turn that the user has stopped with ``keep=True``.
+        """Return the state after a turn that is kept, although it was stopped or has failed.
 
         The state holds the turn's message, and every model call and tool call that had finished, with its result. Each
         tool call without a result is closed or removed, so that the next turn can start from the state with a message.
+        Unless it ends with the model's finished reply, add an assistant message with the text ``turn.closing``: some
+        providers need roles to alternate. That message belongs in neither the history nor a response.
         This method calls no model and no tool, takes no step, emits nothing, and doesn't change ``turn.state``.
 
-        The host calls it in one of two situations:
+        The host calls it in one of three situations:
 
         - ``run(turn)`` was cancelled, on this adapter and with this same ``turn``, and its tasks have ended. So ``run``
           keeps its progress in the adapter as it goes. Or ``replay(turn)`` has taken its place. If the turn has
@@ -108,6 +110,8 @@ class Adapter(ABC, Generic[AgentT]):
           If ``turn.input`` has answers, ``turn.state`` still holds the requests that they answer.
         - The open requests that ``run`` had returned are dismissed. ``run`` is not called, ``turn.state`` is the state
           that holds those requests, and ``turn.input`` is ``TurnInput(answers={})``. None of the tools that wait runs.
+        - The turn's results can't be kept. ``run`` is not called, and ``turn.input`` has only a text. Return
+          ``turn.state`` with that text and the closing message, which then names the finished tools.
         """
         raise NotImplementedError(f"{type(self).__name__} can't keep a stopped turn")
 

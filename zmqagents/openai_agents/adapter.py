@@ -24,7 +24,7 @@ from zmqagents.conversations import Adapter, File, InputRequest, TurnContext, Tu
 from zmqagents.conversations.messages import base64_of, to_json
 from zmqagents.conversations.persisted_fields import PERSISTED, migrate_without_fields
 from zmqagents.openai_agents import copies
-from zmqagents.openai_agents.history import TurnSession, kept_items
+from zmqagents.openai_agents.history import TurnSession, closed, kept_items
 from zmqagents.openai_agents.parts import RootRun, parsed
 from zmqagents.openai_agents.runs import TRIPWIRES, TurnAttempt, current_run, guardrail_name
 from zmqagents.openai_agents.tools import flag_mcp_errors
@@ -148,14 +148,15 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
     async def stopped(self, turn: TurnContext) -> Any:
         """Return the state with the turn's message, and with what has finished and passed the guardrails."""
         if self._completed is not None and self._completed[0]() is turn:
-            return self._completed[1]
+            state = self._completed[1]
+            return {**state, "items": closed(state["items"], state["items"], turn.closing)}
         state = self._state_before(turn)
         run = self._run if self._run is not None and self._run.turn is turn else None
         added = run.accepted[len(state["items"]) :] if run else []
         if not added and turn.input.answers is None:
             added = agents.ItemHelpers.input_to_new_input_list(_input_of(turn.input))
         kept = kept_items(added, turn.notes.log, run.attempt.running_calls if run else [], turn.identity.id)
-        return _state_after(turn, state, state["items"] + kept, run)
+        return _state_after(turn, state, closed(state["items"] + kept, added, turn.closing), run)
 
     async def recover(self) -> bool:
         """Return True, since a turn runs only copies of the agents."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import takewhile
 from typing import Any
 
+from zmqagents.conversations.finished_calls import new_call_id
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.replay.recording import LOST_RESULT, NO_RESULT
-from zmqagents.conversations.turn import digest_of
 
 
 class TurnSession:
@@ -77,9 +77,7 @@ def kept_items(items: list[Any], log: list[Any], cut_off: list[Any], turn_id: st
     unanswered = [(entry, LOST_RESULT) for entry in log if "within" in entry]
     unanswered += [(entry, NO_RESULT) for entry in cut_off if entry["id"] not in stopped]
     lost = {
-        f"call_{digest_of([turn_id, entry])}": (entry, output)
-        for entry, output in unanswered
-        if entry["within"] not in answered
+        new_call_id(turn_id, entry): (entry, output) for entry, output in unanswered if entry["within"] not in answered
     }
     for call_id, (entry, output) in lost.items():
         kept += [
@@ -87,3 +85,14 @@ def kept_items(items: list[Any], log: list[Any], cut_off: list[Any], turn_id: st
             {"type": "function_call_output", "call_id": call_id, "output": output},
         ]
     return kept
+
+
+def closed(items: list[Any], added: list[Any], closing: str) -> list[Any]:
+    """End the items with the closing message, unless they end with the reply that the run has ``added`` last."""
+    if not items or items[-1].get("role") != "assistant":
+        return [*items, {"role": "assistant", "content": closing}]
+    if not added or items[-1] is added[-1]:
+        return items
+    # The model has said this before a call that is dropped. Roles must alternate, so no second message can follow.
+    content = [*items[-1]["content"], {"type": "output_text", "text": closing, "annotations": []}]
+    return [*items[:-1], {**items[-1], "content": content}]

@@ -19,6 +19,9 @@ from pydantic_ai.messages import (
     ModelMessage,
     ModelMessagesTypeAdapter,
     ModelRequest,
+    ModelResponse,
+    SystemPromptPart,
+    TextPart,
     ToolReturnPart,
     UserContent,
     UserPromptPart,
@@ -186,11 +189,19 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         has_message = is_complete or any(message.run_id == run_id for message in so_far)
         if turn.input.answers is None and not has_message:
             prompt = _prompt_of(turn.input)
-            given = {name: value for name, value in self.run_options(turn).items() if name in ("deps", "model")}
-            system = [] if messages else await self.agent.system_prompt_parts(prompt=prompt, **given)
+            system = [] if messages else await self._system_prompt(turn, prompt)
             messages.append(ModelRequest([*system, UserPromptPart(prompt)]))
         delegated = lost_calls(turn.notes.log, self._history(turn.state), messages)
-        return self._state_of([*_with_shown_results(repair_messages(messages), turn), *delegated], turn, latest)
+        messages = [*_with_shown_results(repair_messages(messages), turn), *delegated]
+        if not isinstance(messages[-1], ModelResponse):
+            messages.append(ModelResponse([TextPart(turn.closing)]))
+        return self._state_of(messages, turn, latest)
+
+    async def _system_prompt(self, turn: TurnContext, prompt: str | list[UserContent]) -> Sequence[SystemPromptPart]:
+        """Return the system prompts of a first turn that has not got that far. No later run would add them."""
+        options = {**turn.options, **self.run_options(turn)}
+        deps = self._deps_for(turn, options.get("deps")) if self._deps is None else self._deps
+        return await self.agent.system_prompt_parts(prompt=prompt, deps=deps, model=options.get("model"))
 
     async def recover(self) -> bool:
         """Drop the cached messages, which the aborted run may have changed in place. The agent holds no history."""

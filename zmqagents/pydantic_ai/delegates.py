@@ -16,6 +16,7 @@ from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, Tool
 
 from zmqagents._tasks import setting
 from zmqagents.conversations import ToolResult, TurnContext
+from zmqagents.conversations.finished_calls import new_call_id
 
 MAX_RESULT_CHARS = 20_000  # the call's step has all of it
 
@@ -36,7 +37,7 @@ async def log_call(turn: TurnContext, call: ToolCallPart, result: ToolResult) ->
     if len(text) > MAX_RESULT_CHARS:
         text = f"{text[:MAX_RESULT_CHARS]} [truncated]"
     entry = {
-        "delegated": f"call_{uuid.uuid4().hex}",  # the delegate's own id may occur in the history already
+        "delegated": new_call_id(uuid.uuid4().hex),  # the delegate's own id may occur in the history already
         "within": _enclosing_id.get(),
         "name": call.tool_name,
         "arguments": call.args_as_json_str(),

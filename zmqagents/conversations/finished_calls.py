@@ -1,0 +1,58 @@
+"""Collects the finished tool calls of a turn, for frameworks that store no result until all parallel calls have ended.
+
+A subagent's messages are lost with the tool that runs it, and a replay never enters an unfinished tool. So each call
+that a subagent finishes is an entry in the turn's log. Its result stays out, since the tool may not have passed it on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from zmqagents.conversations.context import TurnContext, current_call_id
+from zmqagents.conversations.turn import digest_of
+
+CallKey = tuple[str, str, str]
+"""A call's id, tool and JSON arguments. The id isn't enough, since some providers give all calls the same one."""
+
+_results: WeakKeyDictionary[TurnContext, dict[CallKey, Any]] = WeakKeyDictionary()
+
+
+class StartedCall:
+    """A tool call that is about to run or be replayed. Create it before ``current_call_id`` is set to it."""
+
+    def __init__(self, turn: TurnContext, key: CallKey) -> None:
+        self._turn = turn
+        self._key = key
+        self._within = current_call_id.get()
+        if self._within is None:
+            results_of(turn).pop(key, None)
+
+    async def finish(self, result: Any, *, is_error: bool) -> None:
+        """Note the result. If the call has run, do so within its step, since Stop may come before that is stored."""
+        entry = {"within": self._within, "finished": list(self._key)}
+        if self._within is None:
+            results_of(self._turn)[self._key] = result
+        elif not is_error and entry not in self._turn.notes.log:
+            await self._turn.log_from_any_loop(entry)
+
+
+def results_of(turn: TurnContext) -> dict[CallKey, Any]:
+    """Return the results of the finished calls that no other tool has made, in the order in which they came."""
+    return _results.setdefault(turn, {})
+
+
+def lost_calls(turn: TurnContext) -> Iterator[CallKey]:
+    """Yield the calls that have finished within unfinished tools. Each gets a new id: the history may have its own."""
+    entries = [entry for entry in turn.notes.log if "finished" in entry]
+    finished = {key[0] for key in [*results_of(turn), *(entry["finished"] for entry in entries)]}
+    for entry in entries:
+        if entry["within"] not in finished:
+            _, name, arguments = entry["finished"]
+            yield new_call_id(turn.identity.id, entry), name, arguments
+
+
+def new_call_id(*origin: Any) -> str:
+    """Return an id for a call that is added to a history. Mistral's models take only nine letters or digits."""
+    return digest_of(origin)[:9]
