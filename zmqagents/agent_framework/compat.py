@@ -6,6 +6,7 @@ These functions are wrapped for the whole process:
 - ``_auto_invoke_function`` and ``Executor._find_handler``, to make tool calls and handlers steps;
 - ``_process_model_function_calls``, to stream tool calls;
 - ``_replace_approval_contents_with_results``, to tell the model why a call was rejected;
+- ``HistoryProvider.before_run``, to learn the input of a turn that may be kept;
 - ``execute`` of the agent and chat middleware pipelines, to hold back text that middleware may reject.
 
 A name doesn't prove that the framework still calls the function. ``zmqagents doctor`` runs turns to find that out.
@@ -36,7 +37,9 @@ from zmqagents.conversations.private_names import require_names
 from zmqagents.runtime.api.agents import patch
 
 __all__ = [
+    "PENDING_APPROVALS",
     "REJECTION",
+    "RUN_BUDGET",
     "AgentMiddlewarePipeline",
     "ChatMiddlewarePipeline",
     "MCPTool",
@@ -49,6 +52,16 @@ __all__ = [
 
 REJECTION = "Error: Tool call invocation was rejected by user."
 """The result of a rejected call. Version 1.23 marks it in no other way."""
+PENDING_APPROVALS = (
+    "already_approved_approval_request_groups",
+    "collected_approval_responses",
+    "pending_approval_requests",
+    "pending_mixed_pause_batch",
+    "queued_approval_requests",
+)
+"""The keys under which the framework and its ``ToolApprovalMiddleware`` note open requests in a session."""
+RUN_BUDGET = "_function_invocation_budget_state"
+"""The key under which a session counts the calls of an unfinished run."""
 
 _STREAM_HOOKS = (
     "stream_buffer_updates stream_result_gates_after stream_result_gates_before stream_result_transforms"
@@ -82,7 +95,7 @@ require_names(
         ChatMiddlewarePipeline.execute: "context",
         _tools._auto_invoke_function: "custom_args function_call_content invocation_session live_tools"
         " middleware_pipeline tool_map",
-        _tools._process_model_function_calls: "response",
+        _tools._process_model_function_calls: "invocation_session response",
     },
 )
 

@@ -22,13 +22,14 @@ from agent_framework import (
 from agent_framework.exceptions import UserInputRequiredException
 
 from zmqagents._tasks import iterate_with, setting
-from zmqagents.agent_framework import checkpoints, executors, guardrails
+from zmqagents.agent_framework import checkpoints, executors, guardrails, stopping
 from zmqagents.agent_framework.compat import REJECTION, _tools, intercept, named_arguments
 from zmqagents.agent_framework.contents import agents_in_tool, workflows_with_history
 from zmqagents.agent_framework.effects import Holder, StepEffects, dump_record, is_data, load_record
 from zmqagents.agent_framework.unfinished import counted_once
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.context import TurnContext, current_call_id
+from zmqagents.conversations.finished_calls import StartedCall
 from zmqagents.conversations.messages import ToolCall, ToolResult, Usage, shows_dialogue, unstreamed_message
 from zmqagents.conversations.model_streams import may_require_stream, warn_of_missing_usage
 from zmqagents.conversations.turn import digest_of
@@ -53,6 +54,7 @@ def install_patches() -> None:
     intercept(_tools, "_replace_approval_contents_with_results", _add_reasons)
     executors.install_patches()
     guardrails.install_patches()
+    stopping.install_patches()
 
 
 # -- model calls -------------------------------------------------------------------------------------------------------
@@ -191,16 +193,18 @@ async def _announce_calls(turn: TurnContext, process: partial[Any]) -> Any:
     for call in (content for message in response.messages for content in message.contents):
         if call.type == "function_call":
             await turn.emit(ToolCall(call.call_id or "", call.name or "", arguments_of(call), executors.source.get()))
-    return await process()
+    with stopping.noting_response(turn, response, named_arguments(process).get("invocation_session")):
+        return await process()
 
 
-def _add_reasons(_turn: TurnContext, replace_approvals: partial[Any]) -> Any:
+def _add_reasons(turn: TurnContext, replace_approvals: partial[Any]) -> Any:
     """Add each rejection's reason to the result that reports it, since an approval's response has no such field."""
     results, reasons = replace_approvals(), rejections.get() or {}
     for result in results:
         if result.call_id in reasons and result.result == REJECTION:  # an approved call may have the same id
             result.result = f"{result.result} Reason: {reasons[result.call_id]}"
             result.items = [Content.from_text(result.result)]
+    stopping.note_answered(turn, results)
     return results
 
 
@@ -235,6 +239,7 @@ class _ToolCall:
         self._effects = StepEffects(turn, options["invocation_session"], dict(self._holders()))
         self._result: Content | None = None
         self._is_last = False
+        self._started = StartedCall(turn, stopping.key_of(call))
 
     def _holders(self) -> Iterator[tuple[str, Holder]]:
         """Yield the objects that the call may change, with their labels.
@@ -272,6 +277,7 @@ class _ToolCall:
             await checkpoints.restore(workflow, saved)
         result: Content = record["result"]
         result.id = result.id and self._call.id  # the framework generates these anew in each run
+        await self._started.finish(result, is_error=result.exception is not None)
         return result, record.get("is_last", False)
 
     def _placeholder(self, text: str) -> dict[str, Any]:
@@ -288,6 +294,8 @@ class _ToolCall:
             added = [tool for tool in own or () if not any(tool is old for old in before)]
             removed = [_name_of(tool) for tool in before if not any(tool is kept for kept in own or ())]
             self._change_tools(added, removed)
+        if self._result.type == "function_result":
+            await self._started.finish(self._result, is_error=self._result.exception is not None)
         workflows = [await checkpoints.save(workflow) for workflow in self._workflows]
         if added:
             self._turn.decline("it adds tools to its run")

@@ -26,6 +26,7 @@ from zmqagents.agentchat.compat import Participant, inner_agents, is_shipped, le
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.tool_events import dump_events, load_events
 from zmqagents.conversations.context import TurnContext, current_call_id, current_context
+from zmqagents.conversations.finished_calls import StartedCall
 from zmqagents.conversations.objects import copied, referenced_by
 from zmqagents.runtime.api.agents import patch
 
@@ -79,10 +80,12 @@ def _recorded_tool_call(original: Callable[..., Any]) -> Callable[..., Any]:
             return await original(*arguments, **options)
         if arguments:  # from a subclass
             options = inspect.signature(original).bind(*arguments, **options).arguments
+        call = options["tool_call"]
+        started = StartedCall(turn, (call.id, call.name, call.arguments))
         try:
             # AgentChat starts this task, and never cancels it.
-            with turn.token.including_this_task(), setting(current_call_id, options["tool_call"].id):
-                return options["tool_call"], await _tool_step(turn, original, options)
+            with turn.token.including_this_task(), setting(current_call_id, call.id):
+                return call, await _tool_step(turn, original, options, started)
         except BaseException:
             options["stream"].put_nowait(None)  # or the agent would wait for more events forever
             raise
@@ -90,7 +93,9 @@ def _recorded_tool_call(original: Callable[..., Any]) -> Callable[..., Any]:
     return _Static(execute_tool_call)
 
 
-async def _tool_step(turn: TurnContext, execute: Callable[..., Any], options: dict[str, Any]) -> Any:
+async def _tool_step(
+    turn: TurnContext, execute: Callable[..., Any], options: dict[str, Any], started: StartedCall
+) -> Any:
     """Run or replay a tool call. Its record has its events, its inner agents' states, and its changes to the run."""
     call: FunctionCall = options["tool_call"]
     tee, inner, results = _EventTee(options["stream"]), lease.get(), []
@@ -107,6 +112,7 @@ async def _tool_step(turn: TurnContext, execute: Callable[..., Any], options: di
         agents = [agent for tool in tools for agent in inner_agents(tool, named=True)]
         if agents and inner is not None:
             record["agents"] = await inner.save(agents)
+        await started.finish(record, is_error=bool(record["is_error"]))
         return record
 
     def dump(record: dict[str, Any]) -> dict[str, Any]:
@@ -121,6 +127,7 @@ async def _tool_step(turn: TurnContext, execute: Callable[..., Any], options: di
     )
     if results:
         return results[0]
+    await started.finish(record, is_error=bool(record["is_error"]))
     for event in load_events(record):
         await tee.put(event)
     if "agents" in record and inner is not None:
