@@ -7,6 +7,7 @@ import json
 import logging
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Any, TypeAlias
 
 from agent_framework import (
@@ -24,7 +25,7 @@ from agent_framework import (
 from pydantic import BaseModel
 
 from zmqagents._tasks import setting
-from zmqagents.agent_framework import checkpoints, steps
+from zmqagents.agent_framework import checkpoints, steps, stopping
 from zmqagents.agent_framework.answers import as_type, check_speaks_as_user, expected_type
 from zmqagents.agent_framework.compat import MCPTool
 from zmqagents.agent_framework.contents import agents_in, tools_of, why_unguarded, workflows_with_history
@@ -33,6 +34,7 @@ from zmqagents.agent_framework.sessions import check_keys
 from zmqagents.agent_framework.streams import as_stream
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
+from zmqagents.conversations.admission import cannot_keep
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import File, InputRequest, TurnInput, TurnResponse
 from zmqagents.conversations.objects import copied
@@ -86,6 +88,11 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
     def accepts(cls, agent: object) -> bool:
         """Return whether this is an agent of Agent Framework."""
         return isinstance(agent, SupportsAgentRun)
+
+    @cached_property
+    def can_keep(self) -> bool:
+        """Whether this is an ``Agent`` without workflows, whose whole history is in its session."""
+        return not self._workflows and stopping.history_key(self.agent) is not None
 
     def unsupported(self) -> Iterator[str]:
         """Yield why any of the agents or their context providers can't be persisted and rolled back."""
@@ -202,7 +209,10 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         session = cached[1] if cached is not None and is_cached else AgentSession.from_dict(copied(state["session"]))
         if (turn := current_context()) is not None:
             session.state.update(copied(turn.client_state))
+        progress = None if turn is None else self._follow(turn, session, messages)
         response = await self.respond(messages, session, _with_options(arguments), send)
+        if progress is not None:  # the turn can still be stopped until its commit
+            progress.restart()
         requests = dict(self._requests_of(response))
         check_keys(self.agent.name or "", session)
         after = {"session": session.to_dict(), "revision": uuid.uuid4().hex, "workflows": await self.save()}
@@ -235,6 +245,26 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
             response, result = await self.converse(state, [Message(role, contents)], {}, send)
         await text.finish(response)
         return result
+
+    def _follow(self, turn: TurnContext, session: AgentSession, given: Sequence[Message]) -> stopping.Progress | None:
+        """Start to collect the turn's messages. Returns None if the turn can't be kept."""
+        key = stopping.history_key(self.agent, turn.options.get("options"))
+        if key is None or self._workflows or session.service_session_id is not None:
+            return None
+        stopping.progress[turn] = stopping.Progress(session, key, given)
+        return stopping.progress[turn]
+
+    async def stopped(self, turn: TurnContext) -> Any:
+        """Return the session as the tools have left it, with the turn's messages so far and a result for each call."""
+        state, self._cached = turn.state or new_state(), None
+        progress = stopping.progress.get(turn)
+        if progress is None:  # the agent has not run
+            session = AgentSession.from_dict(copied(state["session"]))
+            session.state.update(copied(turn.client_state))
+            progress = self._follow(turn, session, [Message("user", list(_contents_of(turn.input)))])
+        if progress is None:  # this conversation's agent or options differ from those that the host has checked
+            raise cannot_keep(turn.identity.agent)
+        return {**state, "session": progress.kept(turn).to_dict(), "revision": uuid.uuid4().hex, "requests": {}}
 
     def _requests_of(self, response: AgentResponse[Any]) -> Iterator[tuple[str, tuple[Content, InputRequest]]]:
         for content in (content for message in response.messages for content in message.contents):

@@ -6,7 +6,9 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, closing
+from functools import cached_property
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 from autogen_agentchat.base import ChatAgent, Response, TaskResult, Team
 from autogen_agentchat.messages import (
@@ -17,15 +19,17 @@ from autogen_agentchat.messages import (
     TextMessage,
 )
 from autogen_core import CancellationToken, Image
+from autogen_core.models import LLMMessage
 
 from zmqagents._tasks import setting
-from zmqagents.agentchat import gaps, steps
+from zmqagents.agentchat import gaps, steps, stopping
 from zmqagents.agentchat.compat import Participant, is_shipped, resources_of, speaker
 from zmqagents.agentchat.images import file_of, image_of
 from zmqagents.agentchat.parts import TurnParts, output_of, text_of
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.seat import ChatSnapshot, Seat
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
+from zmqagents.conversations.admission import cannot_keep
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.messages import File, TurnInput, TurnResponse
 
@@ -44,6 +48,8 @@ class AgentChatAdapter(Adapter[Participant]):
         self.seat = agent if isinstance(agent, Seat) else Seat(agent, is_shared=is_shared)
         super().__init__(self.seat.agent)
         self.history = ChatSnapshot()
+        self._progress: WeakKeyDictionary[TurnContext, list[LLMMessage]] = WeakKeyDictionary()
+        """The messages in the model context, as each turn has left them."""
 
     @classmethod
     def _create(cls, agent: Any, *, is_shared: bool) -> AgentChatAdapter:
@@ -53,6 +59,11 @@ class AgentChatAdapter(Adapter[Participant]):
     def accepts(cls, agent: object) -> bool:
         """Return whether this is an AgentChat agent or team."""
         return isinstance(agent, ChatAgent | Team | Seat)
+
+    @cached_property
+    def can_keep(self) -> bool:
+        """Whether this is an ``AssistantAgent`` that runs and stores its messages as AgentChat's own does."""
+        return stopping.can_keep(self.agent)
 
     def unsupported(self) -> Iterable[str]:
         """Return why any of the agents can't be isolated, persisted and rolled back."""
@@ -99,11 +110,36 @@ class AgentChatAdapter(Adapter[Participant]):
     async def run(self, turn: TurnContext) -> TurnResult:
         """Run the agent or team on the turn's input."""
         task = await _task_of(turn.input)
+
+        async def work(agent: Participant) -> BaseChatMessage | None:
+            if not stopping.can_keep(agent):
+                return await _run_task(agent, task, turn, parts)
+            self._progress[turn] = stopping.messages_of(agent)  # for a run that ignores its cancellation
+            try:
+                return await _run_task(agent, task, turn, parts)
+            finally:  # a tool may have replaced the list
+                self._progress[turn] = list(stopping.messages_of(agent))
+
         with closing(TurnParts(turn, self.agent.name, self.seat.members.agents.values())) as parts:
-            message, state = await self.using(turn.state, turn.token, lambda agent: _run_task(agent, task, turn, parts))
+            message, state = await self.using(turn.state, turn.token, work)
         if isinstance(message, MultiModalMessage):  # its images may need encoding
             return TurnResult(state, await asyncio.to_thread(neutral, message))
         return TurnResult(state, TurnResponse() if message is None else neutral(message))
+
+    async def stopped(self, turn: TurnContext) -> Any:
+        """Return the state with the model context as the turn has left it, and a result for each call."""
+        if not stopping.can_keep(self.agent):  # the factory has given this conversation another kind of agent
+            raise cannot_keep(turn.identity.agent)
+        state = turn.state or {"agent": await self.initial_state()}
+        earlier, messages = [], self._progress.get(turn)
+        if not messages:  # the agent has not run
+            task = await _task_of(turn.input)
+            said = TextMessage(content=task, source="user") if isinstance(task, str) else task
+            earlier, messages = state["agent"]["llm_context"]["messages"], [said.to_model_message()]
+        messages = [*messages, *stopping.ending(turn, messages[-1], self.agent.name)]
+        context = {"messages": [*earlier, *(message.model_dump() for message in messages)]}
+        inner = {**(state.get("inner") or {}), **stopping.inner_states(turn)}
+        return {"agent": {**state["agent"], "llm_context": context}, "inner": inner, "begun": True}
 
 
 async def _run_task(
