@@ -418,7 +418,7 @@ def needs_upgrade(feature: str, name: str) -> UnsupportedError:
 def cannot_keep(name: str) -> UnsupportedError:
     """Return the error for an adapter without ``stopped``."""
     return UnsupportedError(
-        f"{name!r} can't keep a stopped turn: keep=True works for Pydantic AI, LangGraph and OpenAI's Agents SDK"
+        f"{name!r} can't keep a stopped turn: keep=True rules out teams, workflows, custom agents and remote histories"
     )
 
 
