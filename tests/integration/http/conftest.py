@@ -9,6 +9,8 @@ from tests.integration.http.servers import SERVED, bearer_is_user, running
 from tests.timeouts import DEADLINE_S
 from zmqagents.http import create_app
 
+pytest.register_assert_rewrite("tests.integration.http.stories")
+
 
 @pytest.fixture
 def store(tmp_path):

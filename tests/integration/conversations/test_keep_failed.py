@@ -1,0 +1,282 @@
+"""What the next message does to a turn that has finished a tool and then failed."""
+
+import pytest
+
+from tests.integration.clusters import within
+from tests.integration.conversations.conformance.script import Log
+from tests.integration.conversations.test_late_answers import expire
+from tests.integration.http import clerks
+from tests.integration.http.clerks import CLERKS
+from tests.integration.http.stories import facts_in
+from tests.timeouts import NEVER_S
+from zmqagents import ConfigError, JobCancelledError, ReplaceRefusedError, Retry, is_replaying
+from zmqagents.conversations import Conversation, host
+
+pytestmark = pytest.mark.integration
+
+WHOLE = ["<m1", "Receipt-mail", "This turn has failed.", "<m2"]
+SHORT = ["<m1", "mail (1 call)", "<m2"]
+
+
+@pytest.fixture(autouse=True)
+def log(tmp_path, monkeypatch):
+    monkeypatch.setattr(Log, "folder", tmp_path)
+    return Log(tmp_path / "ann")
+
+
+@pytest.fixture
+def open_chat(there):
+    async def host_clerk(agent=None, **options):
+        await host(there, agent or clerks.pydantic_ai(), name="clerk", **{"keep_failed": True, **options})
+        return Conversation(there, "clerk", "ann")
+
+    return host_clerk
+
+
+@pytest.fixture
+def outage(monkeypatch):
+    """While the list has an item, the provider refuses every request."""
+    is_down, respond = [], clerks.respond
+
+    async def respond_unless_down(messages):
+        if is_down:
+            Log().add("refused")
+            raise ConnectionError("the provider is down")
+        return await respond(messages)
+
+    monkeypatch.setattr(clerks, "respond", respond_unless_down)
+    return is_down
+
+
+async def fail(chat, text="<m1 mail fail>", turn_id="m1", **options):
+    turn = await chat.submit(text, turn_id=turn_id, **options)
+    with pytest.raises(Exception, match=r"provider|window|cancelled after|limit"):
+        await within(turn.result())
+    return turn
+
+
+async def say(chat, text, **options):
+    return (await within((await chat.submit(text, **options)).result())).text
+
+
+def last_prompt(log):
+    prompt = [line for line in log.lines() if line.startswith("prompt ")][-1]
+    return facts_in(prompt, r"\w+ \(1 call\)|This turn has failed\.")
+
+
+async def flags(chat):
+    return [(entry.stopped, entry.failed) for entry in await chat.history() if entry.role == "assistant"]
+
+
+@pytest.mark.parametrize(("keep_failed", "warnings"), [(None, 1), (False, 0)])
+async def test_python_stays_atomic_and_the_log_names_the_option_once(open_chat, log, caplog, keep_failed, warnings):
+    chat = await open_chat(keep_failed=keep_failed)
+    for turn_id in ("first", "second"):
+        await fail(chat, turn_id=turn_id)
+        await say(chat, "<m2>")
+    assert last_prompt(log) == ["<m2"]
+    assert sum("keep_failed=True" in message for message in caplog.messages) == warnings
+
+
+async def test_failed_call_is_not_kept_and_the_log_says_to_submit_it(open_chat, log, caplog):
+    chat = await open_chat()
+    with pytest.raises(ConnectionError):
+        await within(chat.send("<m1 mail fail>"))
+    await say(chat, "<m2>")
+    assert last_prompt(log) == ["<m2"]
+    assert "submit them" in caplog.text
+
+
+async def test_turn_without_a_finished_tool_is_dropped(open_chat, log):
+    chat = await open_chat()
+    await fail(chat, "<m1 fail>")
+    await say(chat, "<m2>")
+    assert (last_prompt(log), await flags(chat)) == (["<m2"], [(False, False)])
+
+
+@pytest.mark.parametrize("is_call", [False, True])
+async def test_another_host_keeps_the_turn_and_a_resend_is_refused(cluster, there, store, open_chat, log, is_call):
+    await fail(await open_chat())
+    await there.close()
+    successor = await cluster.host(state=store)
+    await host(successor, clerks.pydantic_ai(), name="clerk", keep_failed=True)
+    chat = Conversation(successor, "clerk", "ann")
+    await (within(anext(chat.stream("<m2 mail>"))) if is_call else say(chat, "<m2 mail>"))
+    assert last_prompt(log) == WHOLE
+    assert (await flags(chat))[0] == (True, True)
+    with pytest.raises(JobCancelledError, match="has failed, and was kept"):
+        await within(chat.send("<m1 mail fail>", turn_id="m1"))
+
+
+async def test_message_that_was_queued_behind_the_failure_keeps_it(open_chat, log):
+    chat = await open_chat()
+    first = await chat.submit("<m1 mail fail>", retry=Retry(attempts=2, backoff_s=0.1))
+    await say(chat, "<m2 mail>")
+    assert ((await first.status()).attempts, last_prompt(log)) == (2, WHOLE)
+
+
+async def test_retry_continues_the_turn_instead_of_keeping_it(open_chat, log):
+    chat = await open_chat()
+    turn = await fail(chat)
+    log.add("repaired")
+    await turn.retry()
+    assert (await within(turn.result())).text == "Answer-m1"
+    assert (log.lines().count("did mail"), await flags(chat)) == (1, [(False, False)])
+
+
+async def test_attempt_that_times_out_is_kept(open_chat, log):
+    chat = await open_chat()
+    await say(chat, "<m0>")  # so that the attempt spends no time on imports
+    await fail(chat, "<m1 mail hold>", attempt_timeout_s=1)
+    await say(chat, "<m2 mail>")
+    assert log.lines().count("did mail") == 1
+
+
+async def awaiting_retry(chat, text):
+    turn = await chat.submit(text, retry=Retry(attempts=2, backoff_s=NEVER_S, max_backoff_s=NEVER_S))
+    async for item in turn.parts(with_status=True):
+        if getattr(item, "last_error", None):
+            return turn
+
+
+async def test_turn_that_is_cancelled_before_its_retry_is_rolled_back(open_chat, log):
+    chat = await open_chat()
+    await (await within(awaiting_retry(chat, "<m1 mail fail>"))).cancel()
+    await say(chat, "<m2>")
+    assert last_prompt(log) == ["<m2"]
+
+
+async def test_oversized_result_that_is_stopped_before_its_retry_does_not_end_the_chat(open_chat):
+    chat = await open_chat()
+    await (await within(awaiting_retry(chat, "<m1 export>"))).cancel(keep=True)
+    assert await say(chat, "<m2>") == "Answer-m2"
+    assert (await flags(chat))[0] == (True, False)
+
+
+async def test_force_discards_the_turn_even_if_the_replacing_one_fails(open_chat, log):
+    chat = await open_chat()
+    await fail(chat)
+    await fail(chat, "<m2 fail>", "m2", replaces="m1", force=True)
+    await say(chat, "<m3>")
+    assert last_prompt(log) == ["<m3"]
+
+
+async def test_replacing_the_turn_before_the_failed_one_needs_force(open_chat):
+    chat = await open_chat()
+    await say(chat, "<m0>", turn_id="m0")
+    await fail(chat)
+    with pytest.raises(ReplaceRefusedError, match="'m1'"):
+        await within(chat.send("<m2>", replaces="m0"))
+
+
+async def test_keeping_calls_options_as_a_replay_and_runs_no_tool(open_chat, log):
+    calls = []
+    chat = await open_chat(options=lambda turn: calls.append((turn.identity.id, is_replaying())) or {})
+    await fail(chat)
+    await say(chat, "<m2>", turn_id="m2")
+    assert calls == [("m1", False), ("m1", True), ("m2", False)]
+    assert log.lines().count("did mail") == 1
+
+
+async def test_option_must_be_a_bool(open_chat):
+    with pytest.raises(ConfigError, match="keep_failed='yes'"):
+        await open_chat(keep_failed="yes")
+
+
+# -- the short form ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", CLERKS)
+async def test_short_form_is_kept_once_the_job_has_expired(there, open_chat, log, framework):
+    chat = await open_chat(CLERKS[framework]())
+    await expire(there, await fail(chat, turn_id="failed"))
+    await say(chat, "<m2 mail>")
+    assert last_prompt(log) == SHORT
+    assert [message.result for message in (await chat.history())[1].messages] == ["Receipt-mail"]
+
+
+async def test_message_that_is_submitted_again_after_its_job_has_expired_repeats_no_tool(there, open_chat, log):
+    chat = await open_chat()
+    await expire(there, await fail(chat, turn_id="failed"))
+    with pytest.raises(JobCancelledError, match="was kept"):
+        await say(chat, "<m1 mail fail>", turn_id="failed")
+    await say(chat, "<m2 mail>")
+    assert last_prompt(log) == SHORT
+
+
+async def test_short_form_is_kept_if_the_replay_raises(open_chat, log):
+    def options(turn):
+        if turn.identity.id == "m1" and "did mail" in log.lines():
+            raise KeyError("a deploy has changed the context")
+        return {}
+
+    chat = await open_chat(options=options)
+    await fail(chat)
+    await say(chat, "<m2 mail>")
+    assert last_prompt(log) == SHORT
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", CLERKS)
+async def test_whole_form_returns_if_the_short_one_fails_too(open_chat, log, outage, framework):
+    chat = await open_chat(CLERKS[framework]())
+    await fail(chat)
+    outage.append(True)
+    turn = await fail(chat, "<m2 mail>", "m2")
+    assert log.lines().count("refused") == 2
+    outage.clear()
+    await turn.retry()
+    await within(turn.result())
+    assert (last_prompt(log), (await turn.status()).warnings) == (WHOLE, ())
+
+
+async def test_retry_of_a_second_run_continues_on_the_short_form(open_chat, log):
+    chat = await open_chat()
+    await fail(chat, "<m1 export>")
+    turn = await fail(chat, "<m2 mail fail>", "m2")
+    log.add("repaired")
+    await turn.retry()
+    assert (await within(turn.result())).text == "Answer-m2"
+    assert (log.lines().count("did mail"), (await turn.status()).warnings) == (1, ())
+
+
+async def test_call_gets_a_second_run_too(open_chat):
+    chat = await open_chat()
+    await fail(chat, "<m1 export>")
+    assert [part async for part in chat.stream("<m2>")][-1].text == "Answer-m2"
+
+
+def graph_with_a_node_before_its_model():
+    from langgraph.graph import START, MessagesState, StateGraph
+
+    graph = StateGraph(MessagesState).add_node("audit", lambda _: Log().add("audited"))
+    return graph.add_node("clerk", clerks.langgraph()).add_edge(START, "audit").add_edge("audit", "clerk").compile()
+
+
+@pytest.mark.slow
+async def test_message_that_fails_after_a_step_runs_once_and_the_following_gets_the_short_form(open_chat, log):
+    chat = await open_chat(graph_with_a_node_before_its_model())
+    await fail(chat, "<m1 export>")
+    await fail(chat, "<m2>", "m2", retry=Retry(attempts=2, backoff_s=0.01))
+    assert await say(chat, "<m3 export>") == "Answer-m3"
+    assert (log.lines().count("audited"), log.lines().count("did export")) == (3, 1)
+
+
+@pytest.mark.slow
+async def test_graph_that_reaches_its_recursion_limit_is_kept(open_chat, log):
+    limits = iter([2])
+    chat = await open_chat(clerks.langgraph(), options=lambda _: {"config": {"recursion_limit": next(limits, 25)}})
+    await fail(chat, "<m1 mail>")
+    await say(chat, "<m2 mail>")
+    assert last_prompt(log) == WHOLE
+
+
+async def test_short_form_does_not_name_a_declined_tool(open_chat, log):
+    chat = await open_chat()
+    [request] = (await within((await chat.submit("<m1 refund export>")).result())).requests
+    with pytest.raises(ValueError, match="window"):
+        await within((await chat.answer({request.id: False})).result())
+    await chat.dismiss()
+    await say(chat, "<m2>")
+    assert last_prompt(log) == ["<m1", "export (1 call)", "<m2"]
