@@ -13,7 +13,7 @@ import logging
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
@@ -90,8 +90,10 @@ class PausedError(Exception):
 
 HOST_MEMBERS = (
     "__init__",
+    "catching_up",
     "has_ended",
     "has_finished_tools",
+    "mark_start",
     "messages",
     "notes",
     "notes_after_failure",
@@ -219,6 +221,14 @@ class TurnContext(metaclass=_HidesHostMembers):
     def end_catching_up(self) -> None:
         """Treat all further parts as new, as when an earlier attempt had got beyond the ``ask``."""
         self._recording.is_catching_up = False
+
+    def catching_up(self) -> AbstractContextManager[None]:
+        """Make ``is_replaying()`` follow this turn in a block outside ``run``."""
+        return self._recording.catching_up()
+
+    def mark_start(self, prefix: str) -> None:
+        """Tell ``is_replaying()`` that the caller begins the work of a step which another task holds open."""
+        self._recording.mark(is_replayed=any(path.startswith(prefix) for path in self.notes.answers))
 
     @property
     def usage(self) -> Usage:
@@ -402,7 +412,8 @@ class TurnContext(metaclass=_HidesHostMembers):
         task = create_task(self.step(name, wait_for_block, dump=dump, load=load, usage=usage, key=key, is_tool=False))
         task.add_done_callback(end)
         try:
-            if await is_replayed:
+            self._recording.mark(is_replayed=await is_replayed)  # the step's task has its own context
+            if is_replayed.result():
                 yield OpenStep(True, task.result())
                 return
             try:
@@ -552,6 +563,7 @@ class TurnContext(metaclass=_HidesHostMembers):
             await self._wait_for_pause(replace(request, id=path))
         if path in self.notes.newest_answers:
             self._recording.is_catching_up = False
+            self._recording.mark(is_replayed=False)
         if self.notes.answers[path] is False and path not in self.notes.read_refusals:
             self.notes.read_refusals.append(path)
             self._ledger.add_read_refusal(path)

@@ -205,6 +205,7 @@ class Recorder:
             self.report(f"the graph that {caller.node!r} calls", why)
             return
         self._tasks[task.id] = task
+        self._turn.mark_start(f"{task.name}/")
         if self.context is not None:
             self.context.task_started(task)
         self._submit(partial(self._begin_step, task))

@@ -33,6 +33,7 @@ from zmqagents.conversations.turn import digest_of
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.branches import RunTree, is_spawned_by_application
 from zmqagents.langgraph.memos import Memo, text_of
+from zmqagents.runtime.api.replay import note_new_work
 
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 
@@ -355,6 +356,8 @@ class TaskTracker(BaseCallbackHandler):
         self._end_call(run_id=run_id)
 
     def _start_call(self, run_id: UUID, kind: str) -> None:
+        if kind == "model":  # it is paid for, even in a task that runs again up to an answered ``ask``
+            note_new_work()
         if (task := current_task()) is None:
             return
         self._calls[run_id] = task, kind

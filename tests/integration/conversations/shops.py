@@ -8,7 +8,7 @@ from zmqagents.conversations import TurnResponse
 
 
 def scripted(framework):
-    pytest.importorskip(framework if framework != "agentchat" else "autogen_agentchat")
+    pytest.importorskip({"agentchat": "autogen_agentchat", "openai_agents": "agents"}.get(framework, framework))
     return import_module(f"tests.integration.conversations.conformance.with_{framework}")
 
 

@@ -31,6 +31,9 @@ class TurnJournal:
         answered: The dumped input of a turn that answers. Its message may have only some of the answers.
     """
 
+    only_replays = False
+    """Whether no step may run."""
+
     def __init__(self, revision: int, answered: dict[str, Any] | None = None) -> None:
         self.revision = revision
         self.answered = answered
@@ -49,6 +52,10 @@ class TurnJournal:
     async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
         """Run or replay a step. The options are ``is_tool`` and ``is_ordered``, as for ``TurnContext.step``."""
         return await current_job.adapter_step(self.stored_name(path[-1]), function, is_ordered=options["is_ordered"])
+
+    def has_begun(self, path: Path) -> bool:
+        """Return whether earlier attempts have stored steps inside the calling one. The turn's own path is empty."""
+        return any(name.endswith(f" @{self.revision}") for name in current_job.stored_names())
 
     def discard(self) -> None:
         """Store nothing of the running step, except the steps inside it."""

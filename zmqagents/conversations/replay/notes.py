@@ -55,7 +55,8 @@ class TurnNotes(RecordedSteps):
     """The questions whose answer False has been returned to the code that asked."""
 
     def __post_init__(self) -> None:
-        self._due = dict.fromkeys(self.order)
+        self.due = dict.fromkeys(self.order)
+        """The outcomes of earlier turns that the replay has yet to reach, in order."""
         self._advanced = asyncio.Event()
         self._unhandled: dict[str, Exception | float] = {}
         self.newest_answers: frozenset[str] = frozenset()
@@ -143,6 +144,10 @@ class TurnNotes(RecordedSteps):
         key = text_of(path)
         return any(known.startswith(key) for known in self.steps)
 
+    def has_begun(self, key: str) -> bool:
+        """Return whether there are results or answers inside the step with this key. The turn's own key is empty."""
+        return any(known.startswith(key) for known in (*self.steps, *self.answers))
+
     def has_outcome(self, path: Path) -> bool:
         """Return whether the step has a result or a final failure."""
         return self._has(text_of(path))
@@ -153,7 +158,7 @@ class TurnNotes(RecordedSteps):
     async def replay(self, path: Path) -> Any:
         """Return the step's record or raise its failure, after those of the steps that had ended before it."""
         key = text_of(path)
-        while key in self._due and next(iter(self._due)) != key:
+        while key in self.due and next(iter(self.due)) != key:
             try:
                 await asyncio.wait_for(self._advanced.wait(), ORDER_S)
             except asyncio.TimeoutError:
@@ -164,19 +169,19 @@ class TurnNotes(RecordedSteps):
         return self.steps[key]
 
     def _pass(self, key: str) -> None:
-        self._due.pop(key, None)
+        self.due.pop(key, None)
         self._advanced.set()
         self._advanced = asyncio.Event()
 
     def _pass_all_before(self, key: str) -> None:
-        if key in self._due:  # else a later step has passed it over meanwhile
-            for skipped in list(takewhile(lambda due: due != key, self._due)):
+        if key in self.due:  # else a later step has passed it over meanwhile
+            for skipped in list(takewhile(lambda due: due != key, self.due)):
                 self._pass(skipped)
 
     def forget_failure(self, path: Path) -> None:
         """Forget a failure that has ended an attempt, so that its step runs again."""
         self.failures.pop(text_of(path), None)
-        self._due.pop(text_of(path), None)
+        self.due.pop(text_of(path), None)
 
     def forget(self, path: Path) -> None:
         """Make a step run again, however it has ended."""

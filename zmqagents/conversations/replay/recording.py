@@ -11,7 +11,8 @@ give a warning.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,7 +30,7 @@ from zmqagents.conversations.replay.step_names import StepNames
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.errors import JobError, MessageTooLargeError, SerializationError
 from zmqagents.runtime.api.current_job import warn_of_tool_change
-from zmqagents.runtime.api.replay import step_prefix
+from zmqagents.runtime.api.replay import CatchUp, ReplayMark, note_new_work, note_replayed, replay_mark, step_prefix
 
 T = TypeVar("T")
 
@@ -137,6 +138,7 @@ class Recording:
         self._root = StepScope(object())
         self.running: set[StepScope] = set()
         self.is_catching_up = bool(notes.steps)
+        self._catch_up = CatchUp(notes.due)
 
     async def run(self, work: Callable[[], Awaitable[T]]) -> T:
         """Run the turn, with what earlier attempts have left."""
@@ -149,7 +151,11 @@ class Recording:
             self._notes.forget_failure(names)
         changed_objects = ChangedObjects()
         try:
-            with self._token.sharing(_scope, self._root), self._token.sharing(attempt_changed_objects, changed_objects):
+            with (
+                self._token.sharing(_scope, self._root),
+                self._token.sharing(attempt_changed_objects, changed_objects),
+                self.catching_up(),
+            ):
                 result = await work()
         except BaseException as error:
             is_failed_call = isinstance(error, Exception) and self._journal is None and not self._notes.answers
@@ -160,6 +166,29 @@ class Recording:
             raise
         changed_objects.release()
         return result
+
+    # -- is_replaying() ------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def catching_up(self) -> Iterator[None]:
+        """Make ``is_replaying()`` follow this attempt during the block."""
+        is_endless = self._journal is not None and self._journal.only_replays
+        self._catch_up = catch_up = CatchUp(self._notes.due, is_endless, is_active=is_endless or self._has_begun(()))
+        try:
+            with self._token.sharing(replay_mark, ReplayMark(catch_up)):
+                yield
+        finally:
+            catch_up.is_active = False
+
+    def _has_begun(self, path: Path) -> bool:
+        return self._notes.has_begun(text_of(path)) or (self._journal is not None and self._journal.has_begun(path))
+
+    def mark(self, *, is_replayed: bool) -> None:
+        """Count the caller's next lines as replayed or as new. Any thread may call this."""
+        if is_replayed:
+            note_replayed(self._catch_up)
+        else:
+            note_new_work()
 
     # -- the caller's place --------------------------------------------------------------------------------------
 
@@ -262,6 +291,8 @@ class Recording:
             raise
         finally:
             self.running.remove(scope)
+            # A declined step runs in every replay, so it doesn't show that the recorded ones are over.
+            self.mark(is_replayed=not scope.has_run or (scope.is_declined and bool(self._notes.due)))
             is_from_journal = not (is_noted or scope.has_run or self._token.is_cancelled())
             if is_from_journal:
                 self._replay_messages(scope)
@@ -315,6 +346,7 @@ class Recording:
     async def _perform(self, scope: StepScope, call: StepArguments[Any]) -> Any:
         previous = _scope.set(scope)
         scope.has_run = True
+        self.mark(is_replayed=self._has_begun(scope.names))
         try:
             call.results.append(await call.function())
             return self._dump(scope, call)

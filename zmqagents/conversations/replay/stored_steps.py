@@ -67,6 +67,9 @@ class StoredSteps(TurnJournal, RecordedSteps):
     async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
         return await (self.replay(path) if self.has_outcome(path) else function())
 
+    def has_begun(self, path: Path) -> bool:
+        return self.has_steps_in(path) if path else bool(self._steps)
+
     def discard(self) -> None:
         """Do nothing, since no step is stored."""
 

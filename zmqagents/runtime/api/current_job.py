@@ -163,6 +163,12 @@ def notes() -> list[Any]:
     return [] if steps is None else steps.notes.earlier()
 
 
+def stored_names() -> list[str]:
+    """Return the names of the journal's entries directly inside the calling step, or at the job's top level."""
+    steps = current_steps()
+    return [] if steps is None else [name for _, name in steps.journal.entries.names_in(steps.current_scope().path)]
+
+
 def has_stored_steps() -> bool:
     """Return whether an earlier attempt of the calling job has stored a step."""
     steps = current_steps()

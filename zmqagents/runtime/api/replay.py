@@ -2,6 +2,7 @@
 
 from zmqagents.runtime.durable.core.matching import MatchKind, NameUse, match_arguments
 from zmqagents.runtime.durable.core.message import MAX_ERROR_CHARS
+from zmqagents.runtime.durable.replay.catch_up import CatchUp, ReplayMark, note_new_work, note_replayed, replay_mark
 from zmqagents.runtime.durable.replay.digests import add_run_contexts
 from zmqagents.runtime.durable.replay.operations import new_id
 from zmqagents.runtime.durable.replay.outcomes import StoredJournal
@@ -13,8 +14,10 @@ from zmqagents.runtime.events.storage import current_step, step_prefix
 __all__ = [
     "GO_AHEAD",
     "MAX_ERROR_CHARS",
+    "CatchUp",
     "MatchKind",
     "NameUse",
+    "ReplayMark",
     "StepRunner",
     "StoredJournal",
     "TextPiece",
@@ -22,5 +25,8 @@ __all__ = [
     "current_step",
     "match_arguments",
     "new_id",
+    "note_new_work",
+    "note_replayed",
+    "replay_mark",
     "step_prefix",
 ]

@@ -26,6 +26,7 @@ from zmqagents.runtime.durable.core.handler_life import (
 )
 from zmqagents.runtime.durable.core.message import NEVER_MS
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
+from zmqagents.runtime.durable.replay.catch_up import is_turn_replaying
 from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, StepPolicy
 from zmqagents.runtime.durable.replay.patches import decide_patch
 from zmqagents.runtime.durable.replay.steps import StepRunner
@@ -303,12 +304,20 @@ async def patched(name: str, *, replaces: Collection[str] = ()) -> bool:
 
 
 def is_replaying() -> bool:
-    """Return whether the calling job is repeating code that it ran in an earlier attempt.
+    """Return whether the calling job or turn is repeating code that it ran in an earlier attempt.
 
     Use it to keep logs and metrics from repeating, never to decide what the job does. It is True until the handler
     reaches its last stored outcome or wait, so the lines after that may still repeat. It is False inside a step's
     function, and outside a job.
+
+    In a hosted agent's turn, whether or not that is a job, it is True after a retry or an answer until new work begins:
+    a model or tool call that runs, or the code after the answered request. That includes the hooks after the last
+    finished call, and those before the call that was cut off. So a crash between a call and its hook loses that hook's
+    guarded effect. Check it at the start of a hook. In a tool that runs again, it is True up to the answered ``ask``,
+    and around the finished calls of an agent that the tool runs.
     """
+    if is_turn_replaying():
+        return True
     # Not ``current_steps``, with which a mere log line would evict a dormant handler.
     attempt = current_job_handler()
     if attempt is None or attempt.steps is None or attempt.phase in CLOSED:

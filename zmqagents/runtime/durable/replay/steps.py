@@ -40,6 +40,7 @@ from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.parts import PartBuffer
 from zmqagents.runtime.durable.replay.agent_state import MAX_KEYS, AgentState
 from zmqagents.runtime.durable.replay.audit import ReplayAudit
+from zmqagents.runtime.durable.replay.catch_up import note_new_work
 from zmqagents.runtime.durable.replay.control import AttemptView, Control
 from zmqagents.runtime.durable.replay.digests import Arguments, is_self_contained
 from zmqagents.runtime.durable.replay.identities import Identities
@@ -220,6 +221,8 @@ class StepRunner:
         scope_token = _scope.set(inner)
         path_token = current_step.set(repr(entry.path))
         self.has_begun_step = True
+        if not policy.is_of_adapter:  # a turn knows better whether its own step only leads to recorded ones
+            note_new_work()
         self.control.running_steps += 1
         self.running[inner] = entry
         is_watched = self.attempt.state is not None and scope is self.root and not is_self_contained(function)

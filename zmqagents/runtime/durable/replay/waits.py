@@ -25,6 +25,7 @@ from zmqagents.runtime.durable.core.handler_life import (
     WINDING_DOWN,
 )
 from zmqagents.runtime.durable.core.message import Payload, Wait, WaitKind
+from zmqagents.runtime.durable.replay.catch_up import note_new_work
 from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
 from zmqagents.runtime.durable.replay.open_waits import WaitEnd
 from zmqagents.runtime.durable.replay.scopes import Scope
@@ -126,6 +127,7 @@ class WaitRunner:
         with self._control.activity(-1):
             end = await self._control.waits.until_end(wait, entry)
         self._control.check_running()
+        note_new_work()
         return end
 
     async def _until_decided(self, entry: Entry, asked: ApprovalAsked) -> WaitEnd:
