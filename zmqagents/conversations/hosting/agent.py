@@ -646,11 +646,12 @@ class ConversationAgent(LoadedConversation):
     ) -> StoppedTurn:
         adapter = await self._ready_adapter(start.state)
         turn = self._context(request, turn_id, start, steps)
-        await self._set_options(turn)
-        try:
-            return await steps.run(adapter, turn, ctx.cancellation_token)
-        finally:
-            await self._after_abort(adapter, turn.token)
+        with turn.catching_up():
+            await self._set_options(turn)
+            try:
+                return await steps.run(adapter, turn, ctx.cancellation_token)
+            finally:
+                await self._after_abort(adapter, turn.token)
 
 
 def _count_tokens(runtime: object, agent_type: str, usage: Usage) -> None:

@@ -100,6 +100,8 @@ class StoppedTurns:
 class StoppedReplay(StoredSteps):
     """Replays a stopped turn: a stored step ends as it did, and any other never does."""
 
+    only_replays = True
+
     def __init__(self, stored: StoredJournal | None) -> None:
         super().__init__(stored)
         self._records: list[RecordedSteps] = [self]
