@@ -213,10 +213,11 @@ class TurnKeeper(TurnTaker):
             adapter = await self._ready_adapter(state)
             turn = self._context(TurnRequest({}), f"short form {transcript.revision}", start, StoppedReplay(None))
             turn.closing = SHORT_CLOSING.format(", ".join(_finished_tools(exchange)) or "unknown")
-            with suppress(Exception):  # most adapters need no options here, and the next turn reports the error
-                await self._set_options(turn)
             try:
-                state = await adapter.stopped(turn)
+                with turn.catching_up():
+                    with suppress(Exception):  # most adapters need no options here; the next turn reports the error
+                        await self._set_options(turn)
+                    state = await adapter.stopped(turn)
             except Exception as error:  # noqa: BLE001 - a graph may take no text
                 logger.warning("%s forgets the tools of turn %r: %r", self.id, exchange[0]["id"], error)
             await self._after_abort(adapter, turn.token)
@@ -373,11 +374,12 @@ class TurnKeeper(TurnTaker):
         adapter = await self._ready_adapter(start.state)
         turn = self._context(request, turn_id, start, steps)
         turn.closing = closing or turn.closing
-        await self._set_options(turn)
-        try:
-            return await steps.run(adapter, turn, ctx.cancellation_token)
-        finally:
-            await self._after_abort(adapter, turn.token)
+        with turn.catching_up():
+            await self._set_options(turn)
+            try:
+                return await steps.run(adapter, turn, ctx.cancellation_token)
+            finally:
+                await self._after_abort(adapter, turn.token)
 
 
 def _finished_tools(exchange: Sequence[StoredTurn]) -> Iterator[str]:
