@@ -152,13 +152,15 @@ async def make_way(chat: MaskedConversation, turn: PendingTurn, replaces: str = 
             await chat.turn(turn.job.id).cancel(keep=True)
 
 
-async def make_way_if_failed(chat: MaskedConversation, replaces: str = "", *, force: bool = False) -> None:
-    """Call ``make_way`` for a client that doesn't show turns without effect, and whose cancelled turns are settled.
+async def make_way_if_failed(
+    chat: MaskedConversation, replaces: str = "", *, force: bool = False, is_likely: bool = False
+) -> None:
+    """Call ``make_way`` for a client that is shown neither a failed edit nor a cancelled turn as part of the chat.
 
-    The jobs are read only if a request is open or the host is too old, so an ordinary turn reads nothing.
+    An ordinary turn reads no job here. That takes an open request, an old host, or the caller's ``is_likely``.
     """
     history, is_host_too_old = await chat.last_turn_and_host()
-    if not (is_host_too_old or open_requests(history)):
+    if not (is_likely or is_host_too_old or open_requests(history)):
         return
     turn = await failed_turn(chat, history)
     if turn is not None and is_own(turn, history) and not await turn.was_refused():

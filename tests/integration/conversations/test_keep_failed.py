@@ -134,9 +134,8 @@ async def test_attempt_that_times_out_is_kept(open_chat, log):
 
 async def awaiting_retry(chat, text):
     turn = await chat.submit(text, retry=Retry(attempts=2, backoff_s=NEVER_S, max_backoff_s=NEVER_S))
-    async for item in turn.parts(with_status=True):
-        if getattr(item, "last_error", None):
-            return turn
+    await anext(item async for item in turn.parts(with_status=True) if getattr(item, "last_error", None))
+    return turn
 
 
 async def test_turn_that_is_cancelled_before_its_retry_is_rolled_back(open_chat, log):
@@ -265,9 +264,10 @@ async def test_message_that_fails_after_a_step_runs_once_and_the_following_gets_
 
 @pytest.mark.slow
 async def test_graph_that_reaches_its_recursion_limit_is_kept(open_chat, log):
-    limits = iter([2])
+    limits = iter([3])
     chat = await open_chat(clerks.langgraph(), options=lambda _: {"config": {"recursion_limit": next(limits, 25)}})
     await fail(chat, "<m1 mail>")
+    assert log.lines()[-1] == "did mail"
     await say(chat, "<m2 mail>")
     assert last_prompt(log) == WHOLE
 

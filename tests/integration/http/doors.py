@@ -83,14 +83,14 @@ class UseChatDoor(JsonDoor):
 
 
 class AgUiDoor(JsonDoor):
-    def __init__(self, client, program):
+    def __init__(self, client, program, user):
         super().__init__(client)
-        self.program, self.report = program, None
+        self.program, self.user, self.report = program, user, None
 
     async def run(self, **fields):
         fresh = {"open": "c"} if self.report is None else {}
         url = f"{self.client.base_url}/ag-ui/clerk"
-        self.report = await self.program.ask("run", **{"url": url, "token": "ann", **fresh, **fields})
+        self.report = await self.program.ask("run", **{"url": url, "token": self.user, **fresh, **fields})
 
     async def send(self, text):
         await self.run(add={"id": uuid.uuid4().hex, "content": text})
@@ -158,14 +158,14 @@ class A2aDoor(JsonDoor):
 
 
 @contextlib.asynccontextmanager
-async def door_of(protocol, client):
+async def door_of(protocol, client, user="ann"):
     if protocol == "use_chat":
         async with ai_sdk_page(NEWEST, client.base_url) as tab:
-            await tab.open("clerk")
+            await tab.open("clerk", token=user)
             yield UseChatDoor(client, tab)
     elif protocol == "ag_ui":
         async with ag_ui_client() as program:
-            yield AgUiDoor(client, program)
+            yield AgUiDoor(client, program, user)
     else:
         yield {"json": JsonDoor, "a2a": A2aDoor}[protocol](client)
 

@@ -61,7 +61,7 @@ async def overflow(door, log):
 STORIES = {story.__name__: story for story in (failure, stop, declined, dismissed, expired, failed_approval, overflow)}
 
 
-async def check_story(name, door, log, *, has_page=True):
+async def check_story(name, door, log):
     """Tells a story, asks for the same tools again, and checks what the model and the user have seen."""
     done = await STORIES[name](door, log)
     await door.send(f"<m2 {' '.join(done)}>")
@@ -72,8 +72,7 @@ async def check_story(name, door, log, *, has_page=True):
     remembered = [f"{tool} (1 call)" for tool in done] if name == "overflow" else receipts
     assert facts_in(prompt, r"\w+ \(1 call\)") == ["<m1", *remembered, "<m2"]
     shown = ["<m1", *receipts, "<m2", "Answer-m2"]
-    if has_page:
-        assert facts_in(await door.page(), "Answer-m2") == shown
+    assert facts_in(await door.page(), "Answer-m2") == shown
     assert facts_in(await door.reload(), "Answer-m2") == shown
     assert "This turn" not in await door.page()  # the closing message is only for the model
 

@@ -93,6 +93,9 @@ class RunInput(Struct, rename="camel"):
 class RunStarter(TurnStarter):
     """Finds or submits the turn of one run."""
 
+    _has_unrecorded_message = False
+    """Whether the history lacks the page's previous message, as after that has failed."""
+
     async def start(self, run: RunInput, links: FileLinks) -> Job | None:
         """Return the run's turn; None if it has succeeded already, or if the client only wants the thread."""
         results = self._frontend_results(run.messages) if self._requests else {}
@@ -106,6 +109,8 @@ class RunStarter(TurnStarter):
         given = await self._input_of(last, links)
         message_id = message_id_of(check_id("messages[-1].id", last.id))
         replaces, force = run.replacement()
+        previous = next((message for message in reversed(run.messages[:-1]) if message.role == "user"), None)
+        self._has_unrecorded_message = previous is not None and self._recorded(previous.id) is None
         return await self.send(
             message_id, given, run.turn_context(), replaces=replaces, force=force, version=run.run_id
         )
@@ -119,7 +124,7 @@ class RunStarter(TurnStarter):
         return None if turn is None or turn.job.id != failure[0].turn_id else await self._continue(turn.job)
 
     async def _make_way(self, replaces: str, *, force: bool) -> None:
-        await make_way_if_failed(self._chat, replaces, force=force)
+        await make_way_if_failed(self._chat, replaces, force=force, is_likely=self._has_unrecorded_message)
 
     def _frontend_results(self, sent: list[ThreadMessage]) -> dict[str, Any]:
         """Return what the page has sent for the open calls of its own tools, by the ids of their requests."""
