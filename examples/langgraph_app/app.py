@@ -37,4 +37,4 @@ async def setup(runtime: ZmqAgentRuntime) -> None:
     graph.add_edge(START, "assistant")
     graph.add_conditional_edges("assistant", tools_condition)
     graph.add_edge("tools", "assistant")
-    await host(runtime, graph.compile(), name="support")  # the host supplies the checkpointer
+    await host(runtime, graph.compile(), name="support", keep_failed=True)  # the host supplies the checkpointer

@@ -60,5 +60,5 @@ agent = Agent(FunctionModel(stream_function=scripted_model), tools=[ask_for_orde
 
 
 async def setup(runtime: ZmqAgentRuntime) -> None:
-    await host(runtime, agent, name="support", answer_timeout_s=120)
+    await host(runtime, agent, name="support", answer_timeout_s=120, keep_failed=True)
     print(f"To crash this worker: kill -9 {os.getpid()}", flush=True)

@@ -76,6 +76,8 @@ async def test_new_server_makes_an_old_worker_keep_in_every_protocol(deployment,
     for protocol in CHAT_PROTOCOLS:
         for story in ("failure", "stop", "dismissed", "failed_approval"):
             async with deployment.door(protocol, f"{protocol}-{story}") as (door, log):
+                if protocol == "a2a":  # a task gets a failed turn's tools only once that is kept
+                    door.page = door.reload
                 await check_story(story, door, log)
 
 

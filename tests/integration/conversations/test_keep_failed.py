@@ -216,6 +216,18 @@ async def test_short_form_is_kept_if_the_replay_raises(open_chat, log):
     assert last_prompt(log) == SHORT
 
 
+async def test_short_form_is_kept_if_the_results_do_not_fit_into_the_state(cluster, store, log, monkeypatch):
+    monkeypatch.setattr(clerks, "WINDOW_CHARS", 10_000_000)
+    runtime = await cluster.host(state=store, max_message_bytes=1 << 20)
+    await host(runtime, clerks.pydantic_ai(), name="clerk", keep_failed=True)
+    chat = Conversation(runtime, "clerk", "ann")
+    for _ in range(4):
+        await say(chat, "<m0> " + "x" * 180_000)
+    await fail(chat, "<m1 export fail>")
+    await say(chat, "<m2 export>")
+    assert last_prompt(log) == ["<m0", "<m1", "export (1 call)", "<m2"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("framework", CLERKS)
 async def test_whole_form_returns_if_the_short_one_fails_too(open_chat, log, outage, framework):

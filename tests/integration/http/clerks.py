@@ -26,7 +26,7 @@ async def mail() -> str:
 async def export() -> str:
     """Returns more than the model can read."""
     Log().add("did export")
-    return "Receipt-export " + "17,tea " * WINDOW_CHARS
+    return "Receipt-export " + "17,tea " * 50_000
 
 
 async def refund() -> str:

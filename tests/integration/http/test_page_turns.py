@@ -106,7 +106,7 @@ async def test_failed_turn_is_retried_after_a_reload_and_from_another_browser(wo
 
 
 async def test_other_message_asks_whether_to_keep_a_failed_turn_only_if_a_tool_has_finished(worker, cashier, visit):
-    await cashier.host(worker)
+    await cashier.host(worker, keep_failed=True)
     page = await visit()
     await fail(page, cashier, "Hello")
     await say(page, "one")
@@ -124,6 +124,8 @@ async def test_other_message_asks_whether_to_keep_a_failed_turn_only_if_a_tool_h
     await button(page, "Keep and send").click()
     await ends_with(page, "one, two, pay much, three")
     await expect(page.locator(".message.user, .tool.done b")).to_have_text(["one", "two", "pay much", "pay", "three"])
+    await expect(page.get_by_text("Failed", exact=True)).to_have_count(1)
+    await expect(page.get_by_text("Stopped", exact=True)).to_have_count(0)
 
 
 async def test_page_warns_of_finished_tools_without_their_events_and_offers_no_keeping_that_would_fail(

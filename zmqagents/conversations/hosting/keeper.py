@@ -24,7 +24,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from autogen_core import MessageContext
 
@@ -142,17 +142,13 @@ class TurnKeeper(TurnTaker):
             if request.force and request.replaces == failure["id"]:  # it stays discarded even if this turn fails
                 await self._commit_snapshot(self._state, replace(self._transcript, failure=None))
             return
-        before = self._state, self._transcript
+        is_a_choice = self._options.keep_failed is False or failure["id"] == own_id
         if is_to_be_kept(failure):
             await self._keep_failed_message(failure, request, ctx)
         elif not failure.get("tools") and self._transcript.is_suspect:
-            await self._shorten(request)
-        else:
-            is_a_choice = self._options.keep_failed is False or failure["id"] == own_id
-            if failure.get("tools") and self._source.first.can_keep and not is_a_choice:
-                self._warn_once(_DROPS_FAILED, failure["id"], self.id)
-            return
-        await self._commit_changes_since(*before)
+            await self._shorten_suspect(request)
+        elif failure.get("tools") and self._source.first.can_keep and not is_a_choice:
+            self._warn_once(_DROPS_FAILED, failure["id"], self.id)
 
     def _own_lost_failure(self, own_id: str, ctx: MessageContext) -> StoredTurn | None:
         """Return the noted failure if the running job is no retry of it, but was submitted again after it expired."""
@@ -164,19 +160,19 @@ class TurnKeeper(TurnTaker):
     async def _keep_failed_message(self, failure: StoredTurn, request: TurnRequest, ctx: MessageContext) -> None:
         """Keep the turn whole if its job can be replayed, and otherwise in its short form."""
         self._warn_of_default(failure["id"])
+        state, transcript = self._state, self._transcript
         try:
             is_resubmitted = failure["id"] == ctx.message_id
             if not is_resubmitted and await self._keep_ended_turn(failure["id"], ctx, needs_all_steps=True):
+                await self._commit_changes_since(state, transcript)
                 return
-        except (DeliveryError, StoreError):  # an outage, which the next attempt may not have
-            raise
-        except Exception as error:  # noqa: BLE001 - ``options`` or the adapter may raise anything
+        except Exception as error:
+            if isinstance(error, DeliveryError | StoreError):  # an outage, which the next attempt may not have
+                raise
+            # `options` or the adapter may have raised anything, or the results may not fit into the state.
             logger.warning("%s keeps only the names of the tools of turn %r: %r", self.id, failure["id"], error)
         turn = {name: value for name, value in failure.items() if name != "is_job"}
-        undo = self._undo(TurnStart(TurnInput(), self._transcript, self._state, {}), self._state, 1)
-        appended = self._transcript.appended(turn, self._max_history, may_share=False)
-        self._replace_snapshot(self._state, appended.moved(Move.KEEP, undo=undo))
-        await self._shorten(request)
+        await self._shorten(transcript.appended(turn, self._max_history, may_share=False), [turn], state, request)
 
     async def _run_after_kept_turn(self, run: Run, request: TurnRequest, start: TurnStart) -> TurnOutcome:
         """Run a turn. If it fails at once after a suspect exchange, run it once more on that one's short form."""
@@ -189,8 +185,7 @@ class TurnKeeper(TurnTaker):
             if not first.has_failed_at_once:
                 raise
         state, whole = self._state, self._transcript
-        await self._shorten(request)
-        await self._commit_changes_since(state, whole)
+        await self._shorten_suspect(request)
         start = replace(start, state=self._state, transcript=self._transcript)
         try:
             return await run(second.watching(request), start, second)
@@ -202,13 +197,17 @@ class TurnKeeper(TurnTaker):
                     await self._commit_snapshot(state, replace(whole, revision=self._transcript.revision + 1))
             raise
 
-    async def _shorten(self, request: TurnRequest) -> None:
-        """Replace the last exchange in the agent's state with its short form. The history doesn't change."""
-        transcript, exchange = self._transcript, self._transcript.exchange
+    async def _shorten_suspect(self, request: TurnRequest) -> None:
+        await self._shorten(self._transcript, self._transcript.exchange, self._state_before(), request)
+
+    async def _shorten(
+        self, transcript: Transcript, exchange: Sequence[StoredTurn], state: Any, request: TurnRequest
+    ) -> None:
+        """Commit the short form of the transcript's last exchange, which began in this state. ``request`` is next."""
+        committed = self._state, self._transcript
         given = TurnInput(abridged(exchange[0]["input"].get("text", ""), MAX_SHORT_TEXT_CHARS) or "…")
         # `options` may need a context, and only that of the next message is at hand.
-        start = TurnStart(given, transcript, self._state_before(), {**request.context, "state": None}, request.user)
-        state = start.state
+        start = TurnStart(given, transcript, state, {**request.context, "state": None}, request.user)
         if any(turn.get("tools") for turn in exchange):  # else its own text may be what the provider refuses
             adapter = await self._ready_adapter(state)
             turn = self._context(TurnRequest({}), f"short form {transcript.revision}", start, StoppedReplay(None))
@@ -222,6 +221,7 @@ class TurnKeeper(TurnTaker):
                 logger.warning("%s forgets the tools of turn %r: %r", self.id, exchange[0]["id"], error)
             await self._after_abort(adapter, turn.token)
         self._replace_snapshot(state, transcript.moved(Move.KEEP, undo=self._undo(start, state, len(exchange))))
+        await self._commit_changes_since(*committed)
 
     async def _commit_changes_since(self, state: object, transcript: Transcript) -> None:
         """Commit the snapshot that has replaced this one, whatever becomes of the running turn."""

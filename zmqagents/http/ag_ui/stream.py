@@ -133,7 +133,7 @@ class RunStream(ThreadStream[Thread]):
         """Return the history's thread, with the finished tools of a failed turn after it."""
         history, failure = await self._chat.history_and_failure()
         thread = Thread(history)
-        # A failed edit has not replaced its turn, and one that the next message drops is no part of the thread.
+        # A message that the next one drops is no part of the thread.
         if failure and (failure[0].stopped or failure[0].answers is not None):
             thread.add_failed(*failure)
         return thread
