@@ -222,7 +222,7 @@ async def test_short_form_is_kept_if_the_results_do_not_fit_into_the_state(clust
     await host(runtime, clerks.pydantic_ai(), name="clerk", keep_failed=True)
     chat = Conversation(runtime, "clerk", "ann")
     for _ in range(4):
-        await say(chat, "<m0> " + "x" * 180_000)
+        await say(chat, "<m0> " + "x " * 90_000)
     await fail(chat, "<m1 export fail>")
     await say(chat, "<m2 export>")
     assert last_prompt(log) == ["<m0", "<m1", "export (1 call)", "<m2"]

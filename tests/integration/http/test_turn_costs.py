@@ -14,7 +14,7 @@ from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, UserProm
 from pydantic_ai.models.function import FunctionModel
 
 from tests.integration.clusters import within
-from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.http.ai_sdk_clients import chat_request
 from tests.integration.http.indexes import backfilled
 from tests.integration.http.servers import all_events
@@ -22,7 +22,7 @@ from tests.internals import registry_of
 from zmqagents.conversations import TextDelta, ask, host
 from zmqagents.conversations.history import blocks
 from zmqagents.http.access import user_key
-from zmqagents.http.turns import masked_response
+from zmqagents.http.turns import MaskedConversation, masked_response
 from zmqagents.runtime.activations import state_manager
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.durable import parts
@@ -229,3 +229,13 @@ async def test_no_way_of_submitting_reads_the_finished_jobs_even_with_limits_per
         costs.clear()
         await submit(client)
         assert not costs["finished headers"], submit.__name__
+
+
+@pytest.mark.parametrize("submit", [by_ag_ui, by_a2a])
+async def test_ordinary_turn_does_not_look_for_a_failed_one(start, costs, monkeypatch, submit):
+    client = await start(PlainAgent(stream_tokens), adapter=KeepingAdapter, keep_failed=True)
+    await take_turn(client, "earlier")
+    monkeypatch.delattr(MaskedConversation, "last_job")
+    costs.clear()
+    await submit(client)
+    assert (costs["finished headers"], costs["commits"]) == (0, 3)

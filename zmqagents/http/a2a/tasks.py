@@ -45,7 +45,7 @@ _STATES = {
 }
 
 
-_FAILED_ANSWER = "The answer's turn has failed{}. Give the same answer again; no finished tool will run twice."
+_FAILED_ANSWER = "The answer's turn did not finish{}. Give the same answer again; no finished tool will run twice."
 
 
 class TaskId(NamedTuple):
