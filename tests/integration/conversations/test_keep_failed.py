@@ -242,6 +242,16 @@ async def test_whole_form_returns_if_the_short_one_fails_too(open_chat, log, out
     assert (last_prompt(log), (await turn.status()).warnings) == (WHOLE, ())
 
 
+async def test_outage_that_outlasts_all_attempts_loses_no_result(open_chat, log, outage):
+    chat = await open_chat()
+    await fail(chat)
+    outage.append(True)
+    await fail(chat, "<m3>", "m3", retry=Retry(attempts=3, backoff_s=0.01))
+    outage.clear()
+    await say(chat, "<m2 mail>")
+    assert last_prompt(log) == WHOLE
+
+
 async def test_retry_of_a_second_run_continues_on_the_short_form(open_chat, log):
     chat = await open_chat()
     await fail(chat, "<m1 export>")

@@ -42,6 +42,7 @@ from zmqagents.conversations.hosting.stopping import StoppedReplay, StoppedTurn
 from zmqagents.conversations.hosting.taker import TurnTaker, stored_turn
 from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, TurnInput, TurnPart, TurnResponse, dump
 from zmqagents.conversations.order import UNFINISHED
+from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn
 from zmqagents.errors import (
@@ -178,7 +179,8 @@ class TurnKeeper(TurnTaker):
         """Run a turn. If it fails at once after a suspect exchange, run it once more on that one's short form."""
         if not start.transcript.is_suspect:
             return await run(request, start, Progress())
-        first, second = Progress(has_earlier_steps=has_stored_steps()), Progress()
+        has_earlier_steps = TurnJournal(start.transcript.revision).has_begun(())  # which a graph's retry skips
+        first, second = Progress(has_earlier_steps=has_earlier_steps), Progress()
         try:
             return await run(first.watching(request), start, first)
         except Exception:
