@@ -1,0 +1,98 @@
+"""An agent of each framework on each of its real clients, which are pointed at a ``StrictProvider``.
+
+Each function takes the API, the provider's URL, the tools, and one more tool that needs an approval.
+"""
+
+from functools import wraps
+
+import pytest
+
+from tests.integration.openai_provider import client_of
+from zmqagents.conversations import ask
+
+GPT, GEMINI, CLAUDE = "gpt-5-scripted", "gemini-3-scripted", "claude-scripted"  # clients warn when a real one retires
+
+
+def anthropic_at(url):
+    return pytest.importorskip("anthropic").AsyncAnthropic(base_url=url, api_key="unused", max_retries=0)
+
+
+def google_at(url):
+    return pytest.importorskip("google.genai").Client(api_key="unused", vertexai=False, http_options={"base_url": url})
+
+
+def pydantic_ai(api, url, tools, guarded):
+    framework = pytest.importorskip("pydantic_ai")
+    name = {"messages": "anthropic", "contents": "google"}.get(api, "openai")
+    models, providers = (pytest.importorskip(f"pydantic_ai.{kind}.{name}") for kind in ("models", "providers"))
+    if api == "messages":
+        model = models.AnthropicModel(CLAUDE, provider=providers.AnthropicProvider(anthropic_client=anthropic_at(url)))
+    elif api == "contents":
+        model = models.GoogleModel(GEMINI, provider=providers.GoogleProvider(client=google_at(url)))
+    else:
+        cls = models.OpenAIResponsesModel if api == "responses" else models.OpenAIChatModel
+        model = cls(GPT, provider=providers.OpenAIProvider(openai_client=client_of(url)))
+    return framework.Agent(model, tools=[*tools, framework.Tool(guarded, requires_approval=True)])
+
+
+def chat_model(api, url):
+    options = {"base_url": url, "api_key": "unused", "max_retries": 0}
+    if api == "messages":
+        return pytest.importorskip("langchain_anthropic").ChatAnthropic(model=CLAUDE, **options)
+    if api == "contents":
+        return pytest.importorskip("langchain_google_genai").ChatGoogleGenerativeAI(model=GEMINI, **options)
+    cls = pytest.importorskip("langchain_openai").ChatOpenAI
+    return cls(model=GPT, use_responses_api=api == "responses", stream_usage=True, **options)
+
+
+def langgraph(api, url, tools, guarded):
+    review = pytest.importorskip("langchain.agents.middleware").HumanInTheLoopMiddleware({guarded.__name__: True})
+    create_agent = pytest.importorskip("langchain.agents").create_agent
+    return create_agent(chat_model(api, url), [*tools, guarded], middleware=[review])
+
+
+def openai_agents(api, url, tools, guarded):
+    sdk = pytest.importorskip("agents")
+    sdk.set_tracing_disabled(disabled=True)
+    cls = sdk.OpenAIResponsesModel if api == "responses" else sdk.OpenAIChatCompletionsModel
+    tools = [*map(sdk.function_tool, tools), sdk.function_tool(guarded, needs_approval=True)]
+    return sdk.Agent("shop", model=cls(GPT, client_of(url)), tools=tools)
+
+
+def agentchat(api, url, tools, guarded):
+    @wraps(guarded)
+    async def asking():
+        return await guarded() if await ask("May I?", kind="approval") else "Declined."
+
+    info = {"vision": False, "function_calling": True, "json_output": False, "structured_output": False}
+    options = {"base_url": url, "api_key": "unused", "max_retries": 0, "model_info": info | {"family": "unknown"}}
+    if api == "messages":
+        model = pytest.importorskip("autogen_ext.models.anthropic").AnthropicChatCompletionClient(model=CLAUDE, **options)
+    else:
+        model = pytest.importorskip("autogen_ext.models.openai").OpenAIChatCompletionClient(model="local", **options)
+    cls = pytest.importorskip("autogen_agentchat.agents").AssistantAgent
+    return cls("shop", model, tools=[*tools, asking], max_tool_iterations=5)
+
+
+def agent_framework(api, url, tools, guarded):
+    framework, options = pytest.importorskip("agent_framework"), {}
+    if api == "messages":
+        cls = pytest.importorskip("agent_framework_anthropic").AnthropicClient
+        client = cls(model=CLAUDE, anthropic_client=anthropic_at(url))
+    elif api == "contents":
+        client = pytest.importorskip("agent_framework_gemini").GeminiChatClient(model=GEMINI, client=google_at(url))
+    else:
+        clients = pytest.importorskip("agent_framework_openai")
+        cls = clients.OpenAIChatClient if api == "responses" else clients.OpenAIChatCompletionClient
+        client, options = cls(model=GPT, async_client=client_of(url)), {"store": False}
+    tools = [*map(framework.tool, tools), framework.tool(guarded, approval_mode="always_require")]
+    return framework.Agent(client, name="shop", tools=tools, default_options=options)
+
+
+APIS = {
+    pydantic_ai: ["completions", "responses", "messages", "contents"],
+    langgraph: ["completions", "responses", "messages", "contents"],
+    openai_agents: ["completions", "responses"],
+    agentchat: ["completions", "messages"],
+    agent_framework: ["completions", "responses", "messages", "contents"],
+}

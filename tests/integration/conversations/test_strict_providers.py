@@ -1,0 +1,181 @@
+"""A kept turn is valid for strict providers, and tells their models what its tools have done.
+
+Each story ends a turn early. Then comes a new message, whose prompt goes through the framework's real client.
+"""
+
+import asyncio
+import json
+
+import pytest
+
+from tests.integration.clusters import eventually, within
+from tests.integration.conversations import real_clients
+from tests.integration.strict_provider import ANSWER, DOWN, HOLD, SEARCH, StrictProvider
+from zmqagents import JobFailedError, Retry
+from zmqagents.conversations import Conversation, TurnContext, host
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+REPORT = "Row. " * 2_000 + "The end."  # longer than what the history has of a result
+
+
+class Shop:
+    """A conversation, its provider, and the tools of its agent."""
+
+    def __init__(self, chat, provider):
+        self.chat, self.provider = chat, provider
+        self.results = []
+        """What each finished tool has returned."""
+
+    def tools(self):
+        async def pay() -> list[dict]:
+            """Returns records, which are no content blocks."""
+            return [{"receipt": self._finish("Receipt 4711")}]
+
+        async def report() -> str:
+            """Returns a long text."""
+            return self._finish(REPORT)
+
+        async def wait() -> str:
+            """Never returns."""
+            await asyncio.Event().wait()
+
+        async def refund() -> str:
+            """Needs an approval."""
+            return self._finish("Refund 815")
+
+        return [pay, report, wait], refund
+
+    def _finish(self, result):
+        self.results.append(result)
+        return result
+
+    async def submit(self, *replies, **given):
+        self.provider.replies += replies
+        return await self.chat.submit(**given or {"text": "Please."}, retry=Retry(attempts=1))
+
+    async def fail(self, *replies, **given):
+        turn = await self.submit(*replies, DOWN, **given)
+        with pytest.raises(JobFailedError):
+            await turn.result()
+        return turn
+
+    async def stop_in_model(self, *replies):
+        turn = await self.submit(*replies, HOLD)
+        await self.provider.is_holding.wait()
+        assert await turn.cancel(keep=True)
+
+    async def request(self):
+        (request,) = (await (await self.submit(["pay"], ["refund"])).result()).requests
+        return request.id
+
+
+async def failure(shop):
+    assert await (await shop.fail(["pay"])).cancel(keep=True)
+
+
+async def stop_at_once(shop):
+    await shop.stop_in_model()
+
+
+async def stop_in_answer(shop):
+    await shop.stop_in_model(["pay"])
+
+
+async def stop_in_parallel_tool(shop):
+    turn = await shop.submit(["wait", "pay"])
+    await eventually(lambda: shop.results)
+    assert await turn.cancel(keep=True)
+
+
+async def declined(shop):
+    await shop.chat.answer({await shop.request(): False})
+
+
+async def dismissed(shop):
+    await shop.request()
+    assert await shop.chat.dismiss(keep=True)
+
+
+async def failure_after_approval(shop):
+    await shop.fail(answers={await shop.request(): True})
+    assert await shop.chat.dismiss(keep=True)
+
+
+async def long_result(shop):
+    assert await (await shop.fail(["report"])).cancel(keep=True)
+
+
+async def pending_server_tool(shop):
+    await shop.stop_in_model([SEARCH, "pay"])
+
+
+STORIES = {
+    failure: ["Receipt 4711"],
+    stop_at_once: [],
+    stop_in_answer: ["Receipt 4711"],
+    stop_in_parallel_tool: ["Receipt 4711"],
+    declined: ["Receipt 4711"],
+    dismissed: ["Receipt 4711"],
+    failure_after_approval: ["Receipt 4711", "Refund 815"],
+    long_result: [REPORT],
+    pending_server_tool: ["Receipt 4711"],
+}
+"""The results of the tools that finish in each story."""
+
+
+def cells():
+    """Yield the whole table. Its sample has each story once for each framework, on the APIs in rotation."""
+    for framework, apis in real_clients.APIS.items():
+        for number, story in enumerate(STORIES):
+            has_server_tools = "messages" in apis and framework is not real_clients.agentchat  # its client drops them
+            usable = apis if story is not pending_server_tool else ["messages"] * has_server_tools
+            for api in usable:
+                for stream in (True, False):
+                    is_sample = stream and api == usable[number % len(usable)]
+                    name = f"{framework.__name__}-{api}-{story.__name__}-{'streamed' if stream else 'whole'}"
+                    yield pytest.param(framework, api, story, stream, id=name, marks=[] if is_sample else pytest.mark.soak)
+
+
+@pytest.fixture
+async def provider():
+    server = StrictProvider()
+    yield server
+    await server.close()
+
+
+@pytest.mark.parametrize(("framework", "api", "story", "stream"), list(cells()))
+async def test_next_prompt_is_valid_and_has_each_result(provider, there, framework, api, story, stream):
+    shop = Shop(Conversation(there, "shop", "ann"), provider)
+    await host(there, framework(api, provider.url, *shop.tools()), name="shop", stream=stream)
+    await within(story(shop))
+    (reply,) = await within(asyncio.gather(shop.chat.send("And now?"), return_exceptions=True))
+    assert provider.refusals == []
+    assert (reply.text, shop.results) == (ANSWER, STORIES[story])
+    prompt, history = provider.prompts[-1], repr(await shop.chat.history())
+    assert [prompt.count(text) for text in ["Please.", *shop.results]] == [1] * (1 + len(shop.results))
+    assert prompt.count(TurnContext.closing) == (story is not declined)
+    assert TurnContext.closing not in history
+    assert all(result[:100] in history for result in shop.results)
+
+
+@pytest.mark.parametrize("found", [[{"title": "Tea"}], {"title": "Tea"}, [], 7])
+async def test_tool_that_a_node_calls_itself_is_kept_as_json(provider, there, found):
+    graphs = pytest.importorskip("langgraph.graph")
+    model = real_clients.chat_model("completions", provider.url)
+
+    @pytest.importorskip("langchain_core.tools").tool
+    async def search():
+        """Searches the handbook."""
+        return found
+
+    async def answer(state):
+        await search.ainvoke({})
+        return {"messages": [await model.ainvoke(state["messages"])]}
+
+    graph = graphs.StateGraph(graphs.MessagesState).add_node(answer).add_edge(graphs.START, "answer").compile()
+    await host(there, graph, name="shop")
+    shop = Shop(Conversation(there, "shop", "ann"), provider)
+    await within(shop.stop_in_model())
+    assert (await shop.chat.send("And now?")).text == ANSWER
+    assert json.loads(provider.prompts[-1])["messages"][2]["content"] == json.dumps(found)
