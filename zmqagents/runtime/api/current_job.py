@@ -14,6 +14,7 @@ from zmqagents.runtime.durable.attempt.handler import (
     current_job_handler,
     current_steps,
 )
+from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.handler_life import (
     CANCELLED,
 )
@@ -60,6 +61,12 @@ async def commit_change(function: Callable[[], None]) -> None:
     """
     if (attempt := current_job_handler()) is not None and attempt.state is not None:
         await attempt.state.commit_change(function)
+
+
+def has_timed_out() -> bool:
+    """Return whether the calling job's handler was cancelled because its attempt has timed out."""
+    attempt = current_job_handler()
+    return attempt is not None and attempt.interruption is Interruption.TIMEOUT
 
 
 def warn_of_tool_change(text: str) -> None:
@@ -161,6 +168,12 @@ def notes() -> list[Any]:
     """Return the data that the calling job's earlier attempts have stored with ``add_note``, in order."""
     steps = current_steps()
     return [] if steps is None else steps.notes.earlier()
+
+
+def stored_names() -> list[str]:
+    """Return the names of the journal's entries directly inside the calling step, or at the job's top level."""
+    steps = current_steps()
+    return [] if steps is None else [name for _, name in steps.journal.entries.names_in(steps.current_scope().path)]
 
 
 def has_stored_steps() -> bool:
