@@ -148,7 +148,11 @@ async def message(_request, whole, calls):
     for index, block in enumerate(blocks):
         is_text = block["type"] == "text"
         delta = {**block, "type": "text_delta"} if is_text else {"type": "input_json_delta", "partial_json": "{}"}
-        yield {"type": "content_block_start", "index": index, "content_block": block | ({"text": ""} if is_text else {})}
+        yield {
+            "type": "content_block_start",
+            "index": index,
+            "content_block": block | ({"text": ""} if is_text else {}),
+        }
         yield {"type": "content_block_delta", "index": index, "delta": delta}
         yield {"type": "content_block_stop", "index": index}
     whole.update(content=blocks, stop_reason="tool_use" if calls else "end_turn")
@@ -157,7 +161,10 @@ async def message(_request, whole, calls):
 
 
 async def content(_request, whole, calls):
-    parts = [{"text": PREAMBLE if calls else ANSWER}, *({"functionCall": {"name": name, "args": {}}} for _, name in calls)]
+    parts = [
+        {"text": PREAMBLE if calls else ANSWER},
+        *({"functionCall": {"name": name, "args": {}}} for _, name in calls),
+    ]
     whole.update(responseId=whole.pop("id"), modelVersion=whole.pop("model"))
     whole["candidates"] = [{"content": {"role": "model", "parts": parts}, "finishReason": "STOP", "index": 0}]
     whole["usageMetadata"] = {"promptTokenCount": 10, "candidatesTokenCount": 2, "totalTokenCount": 12}

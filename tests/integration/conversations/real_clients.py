@@ -1,13 +1,17 @@
 """An agent of each framework on each of its real clients, which are pointed at a ``StrictProvider``.
 
-Each function takes the API, the provider's URL, the tools, and one more tool that needs an approval.
+Each framework's function takes the API, the provider's URL, the tools, and one more tool that needs an approval.
 """
 
+import asyncio
 from functools import wraps
 
+import httpx
 import pytest
 
 from tests.integration.openai_provider import client_of
+from tests.integration.strict_provider import DOWN, HOLD
+from zmqagents import Retry
 from zmqagents.conversations import ask
 
 GPT, GEMINI, CLAUDE = "gpt-5-scripted", "gemini-3-scripted", "claude-scripted"  # clients warn when a real one retires
@@ -18,7 +22,9 @@ def anthropic_at(url):
 
 
 def google_at(url):
-    return pytest.importorskip("google.genai").Client(api_key="unused", vertexai=False, http_options={"base_url": url})
+    # With a transport, the client does without aiohttp, whose sessions would need closing.
+    options = {"base_url": url, "async_client_args": {"transport": httpx.AsyncHTTPTransport()}}
+    return pytest.importorskip("google.genai").Client(api_key="unused", vertexai=False, http_options=options)
 
 
 def pydantic_ai(api, url, tools, guarded):
@@ -40,7 +46,9 @@ def chat_model(api, url):
     if api == "messages":
         return pytest.importorskip("langchain_anthropic").ChatAnthropic(model=CLAUDE, **options)
     if api == "contents":
-        return pytest.importorskip("langchain_google_genai").ChatGoogleGenerativeAI(model=GEMINI, **options)
+        model = pytest.importorskip("langchain_google_genai").ChatGoogleGenerativeAI(model=GEMINI, **options)
+        model.client = google_at(url)
+        return model
     cls = pytest.importorskip("langchain_openai").ChatOpenAI
     return cls(model=GPT, use_responses_api=api == "responses", stream_usage=True, **options)
 
@@ -59,22 +67,28 @@ def openai_agents(api, url, tools, guarded):
     return sdk.Agent("shop", model=cls(GPT, client_of(url)), tools=tools)
 
 
-def agentchat(api, url, tools, guarded):
+def agentchat(api, url, tools, guarded, **fields):
     @wraps(guarded)
     async def asking():
         return await guarded() if await ask("May I?", kind="approval") else "Declined."
 
     info = {"vision": False, "function_calling": True, "json_output": False, "structured_output": False}
-    options = {"base_url": url, "api_key": "unused", "max_retries": 0, "model_info": info | {"family": "unknown"}}
+    info |= {"family": "unknown", "multiple_system_messages": True}
+    options = {"base_url": url, "api_key": "unused", "max_retries": 0, "model_info": info}
     if api == "messages":
-        model = pytest.importorskip("autogen_ext.models.anthropic").AnthropicChatCompletionClient(model=CLAUDE, **options)
+        model = pytest.importorskip("autogen_ext.models.anthropic").AnthropicChatCompletionClient(
+            model=CLAUDE, **options
+        )
+        create = model._client.messages.create
+        # AutoGen always passes a temperature, which Anthropic's SDK no longer takes.
+        model._client.messages.create = lambda temperature, **arguments: create(**arguments)
     else:
         model = pytest.importorskip("autogen_ext.models.openai").OpenAIChatCompletionClient(model="local", **options)
     cls = pytest.importorskip("autogen_agentchat.agents").AssistantAgent
-    return cls("shop", model, tools=[*tools, asking], max_tool_iterations=5)
+    return cls("shop", model, tools=[*tools, asking], max_tool_iterations=5, **fields)
 
 
-def agent_framework(api, url, tools, guarded):
+def agent_framework(api, url, tools, guarded, **fields):
     framework, options = pytest.importorskip("agent_framework"), {}
     if api == "messages":
         cls = pytest.importorskip("agent_framework_anthropic").AnthropicClient
@@ -86,7 +100,7 @@ def agent_framework(api, url, tools, guarded):
         cls = clients.OpenAIChatClient if api == "responses" else clients.OpenAIChatCompletionClient
         client, options = cls(model=GPT, async_client=client_of(url)), {"store": False}
     tools = [*map(framework.tool, tools), framework.tool(guarded, approval_mode="always_require")]
-    return framework.Agent(client, name="shop", tools=tools, default_options=options)
+    return framework.Agent(client, name="shop", tools=tools, **{"default_options": options, **fields})
 
 
 APIS = {
@@ -96,3 +110,56 @@ APIS = {
     agentchat: ["completions", "messages"],
     agent_framework: ["completions", "responses", "messages", "contents"],
 }
+
+REPORT = "Row. " * 2_000 + "The end."  # longer than what the history has of a result
+
+
+class Shop:
+    """A conversation, its provider, and the tools of its agent."""
+
+    def __init__(self, chat, provider):
+        self.chat, self.provider = chat, provider
+        self.results = []
+        """What each finished tool has returned."""
+
+    def tools(self):
+        async def pay() -> list[dict]:
+            """Returns records, which are no content blocks."""
+            return [{"receipt": self._finish("Receipt 4711")}]
+
+        async def report() -> str:
+            """Returns a long text."""
+            return self._finish(REPORT)
+
+        async def wait() -> str:
+            """Never returns."""
+            await asyncio.Event().wait()
+
+        async def refund() -> str:
+            """Needs an approval."""
+            return self._finish("Refund 815")
+
+        return [pay, report, wait], refund
+
+    def _finish(self, result):
+        self.results.append(result)
+        return result
+
+    async def submit(self, *replies, **given):
+        self.provider.replies += replies
+        return await self.chat.submit(**given or {"text": "Please."}, retry=Retry(attempts=1))
+
+    async def fail(self, *replies, **given):
+        turn = await self.submit(*replies, DOWN, **given)
+        with pytest.raises(Exception, match="out of credit"):
+            await turn.result()
+        return turn
+
+    async def stop_in_model(self, *replies):
+        turn = await self.submit(*replies, HOLD)
+        await self.provider.is_holding.wait()
+        assert await turn.cancel(keep=True)
+
+    async def request(self):
+        (request,) = (await (await self.submit(["pay"], ["refund"])).result()).requests
+        return request.id

@@ -29,7 +29,7 @@ from zmqagents.agentchat import RemoteAgent
 from zmqagents.agentchat.images import EncodedImage
 from zmqagents.conversations import Conversation, File, Usage, ask, host
 from zmqagents.conversations.private_names import require_names
-from zmqagents.errors import InvalidAnswerError, UnsupportedError
+from zmqagents.errors import InvalidAnswerError
 
 pytestmark = pytest.mark.integration
 
@@ -184,7 +184,7 @@ async def test_input_function_may_wait_for_a_signal(there):
     assert (await within(turn.result())).text == "Yes"
 
 
-async def test_keep_and_edited_arguments_are_refused(there):
+async def test_edited_arguments_are_refused(there):
     async def refund(task: str) -> str:
         return str(await ask("Refund?", kind="approval", tool="refund", arguments={"task": task}))
 
@@ -192,8 +192,6 @@ async def test_keep_and_edited_arguments_are_refused(there):
     ann = Conversation(there, "desk", "ann")
     [request] = (await within(ann.send("7"))).requests
 
-    with pytest.raises(UnsupportedError, match="keep"):
-        await ann.dismiss(keep=True)
     with pytest.raises(InvalidAnswerError, match="arguments"):
         await ann.send(answers={request.id: {"approved": True, "arguments": {"task": "8"}}})
     assert await ann.pending() == [request]

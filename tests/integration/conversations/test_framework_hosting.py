@@ -102,8 +102,9 @@ async def test_model_sees_the_reason_of_a_rejection(there, ann, probe, is_workfl
 
     await host(there, desk)
     [request] = (await within(ann.send("Refund"))).requests
-    with pytest.raises(UnsupportedError, match="keep"):
-        await ann.dismiss(keep=True)
+    if is_workflow:
+        with pytest.raises(UnsupportedError, match="keep"):
+            await ann.dismiss(keep=True)
     with pytest.raises(InvalidAnswerError, match="arguments"):
         await ann.send(answers={request.id: {"approved": True, "arguments": {"item": "all"}}})
 

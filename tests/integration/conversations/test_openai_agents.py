@@ -51,6 +51,7 @@ pytestmark = pytest.mark.integration
 agents.set_tracing_disabled(disabled=True)
 
 RETRY = Retry(attempts=2, backoff_s=0.01)
+CLOSING = "[This turn was stopped.]"
 MANAGERS = {"pay": "managers"}
 
 
@@ -390,7 +391,7 @@ async def test_stopped_turn_keeps_nothing_unchecked(there, shop, kind):
     await eventually(lambda: gate.reached.is_set() and hooks.has_responded)
     await within(turn.cancel(keep=True))
     gate.opened.set()
-    assert await shop.memory_of(chat) == (["Go", "pay", LOST_RESULT] if shop.paid else ["Go"])
+    assert await shop.memory_of(chat) == (["Go", "pay", LOST_RESULT, CLOSING] if shop.paid else ["Go", CLOSING])
     assert "paid" not in repr(await chat.history())
 
 
@@ -547,7 +548,7 @@ async def test_keep_does_not_separate_a_finished_call_from_its_reasoning(there, 
     agent = shop.agent([reasoning("Hm"), pay(500), pay(), pay(600)], tools=[shop.tool(needs_approval=is_large)])
     await recorded(chat := await chat_with(there, agent))
     await within(chat.dismiss(keep=True))
-    assert (await shop.memory_of(chat))[1:] == ["reasoning", "pay", "pay", "paid 7", NO_RESULT]
+    assert (await shop.memory_of(chat))[1:] == ["reasoning", "pay", "pay", "paid 7", NO_RESULT, CLOSING]
 
 
 async def test_agent_that_is_renamed_during_the_wait_repeats_nothing(there, shop, caplog):
@@ -593,7 +594,7 @@ async def test_shell_request_shows_its_commands_and_a_stop_does_not_run_them_aga
     assert request.arguments["action"]["commands"] == ["ls"]
     await answer(chat, True)
     await within(chat.dismiss(keep=True))
-    assert (await shop.memory_of(chat), shop.paid) == (["Go", "pay", LOST_RESULT], ["ls", 1])
+    assert (await shop.memory_of(chat), shop.paid) == (["Go", "pay", LOST_RESULT, CLOSING], ["ls", 1])
     assert "repeats tool shell" in caplog.text
 
 
@@ -626,7 +627,7 @@ async def test_keep_retains_the_speaker_the_finished_tools_and_their_changes(the
     await within(chat.dismiss(keep=True) if when == "waiting" else turn.cancel(keep=True))
 
     cut_off = ["stuck", NO_RESULT] if when == "running" else []
-    assert (await shop.memory_of(chat))[3:] == ["Paying", "pay", "paid 7", *cut_off]
+    assert (await shop.memory_of(chat))[3:] == ["Paying", "pay", "paid 7", *cut_off, CLOSING]
     assert (shop.paid, shop.requests[-1]["instructions"]) == ([7], "Cart(items=[7], visits=0)")
     assert (await outlines(chat))[-1] == ["Billing"]
 
@@ -680,7 +681,7 @@ async def test_keep_warns_if_a_failed_answer_has_used_a_removed_tool(there, shop
     if is_removed:
         tools.pop()
     await within(chat.dismiss(keep=True))
-    assert (await shop.memory_of(chat))[-2:] == ["pay", LOST_RESULT if is_removed else "paid 7"]
+    assert (await shop.memory_of(chat))[-3:] == ["pay", LOST_RESULT if is_removed else "paid 7", CLOSING]
     assert ("is kept without" in caplog.text) == is_removed
 
 
@@ -690,7 +691,7 @@ async def test_keep_retains_a_payment_of_an_unfinished_agent_tool(there, shop):
     chat = await chat_with(there, agent, **WITH_CART)
     await chat.send("Go")
     await within(chat.dismiss(keep=True))
-    assert await shop.memory_of(chat) == ["Go", "pay", LOST_RESULT]
+    assert await shop.memory_of(chat) == ["Go", "pay", LOST_RESULT, CLOSING]
     assert shop.requests[-1]["instructions"] == "Cart(items=[1], visits=0)"
 
 
@@ -835,4 +836,4 @@ async def test_open_request_of_the_example_can_only_be_dismissed(*, cluster, sto
     with pytest.raises(ValueError, match="settle its open requests"):
         await answer(chat, True)
     await within(chat.dismiss(keep=keep))
-    assert await shop.memory_of(chat) == (["Go"] if keep else [])
+    assert await shop.memory_of(chat) == (["Go", CLOSING] if keep else [])

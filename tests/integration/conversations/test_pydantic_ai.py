@@ -449,7 +449,8 @@ async def test_turn_that_is_stopped_before_it_began_keeps_its_message(hosted):
     await within(began.wait())
     await turn.cancel(keep=True)
     await chat.send("Second")
-    assert [part.content for message in requests[0] for part in message.parts] == ["Be brief.", "First", "Second"]
+    prompt = [part.content for message in requests[0] for part in message.parts]
+    assert prompt == ["Be brief.", "First", "[This turn was stopped.]", "Second"]
 
 
 async def test_dismissed_request_keeps_the_tools_beside_it(hosted):

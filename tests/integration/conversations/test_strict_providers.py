@@ -10,64 +10,11 @@ import pytest
 
 from tests.integration.clusters import eventually, within
 from tests.integration.conversations import real_clients
-from tests.integration.strict_provider import ANSWER, DOWN, HOLD, SEARCH, StrictProvider
-from zmqagents import JobFailedError, Retry
-from zmqagents.conversations import Conversation, TurnContext, host
+from tests.integration.conversations.real_clients import REPORT, Shop
+from tests.integration.strict_provider import ANSWER, SEARCH, StrictProvider
+from zmqagents.conversations import Conversation, host
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
-
-REPORT = "Row. " * 2_000 + "The end."  # longer than what the history has of a result
-
-
-class Shop:
-    """A conversation, its provider, and the tools of its agent."""
-
-    def __init__(self, chat, provider):
-        self.chat, self.provider = chat, provider
-        self.results = []
-        """What each finished tool has returned."""
-
-    def tools(self):
-        async def pay() -> list[dict]:
-            """Returns records, which are no content blocks."""
-            return [{"receipt": self._finish("Receipt 4711")}]
-
-        async def report() -> str:
-            """Returns a long text."""
-            return self._finish(REPORT)
-
-        async def wait() -> str:
-            """Never returns."""
-            await asyncio.Event().wait()
-
-        async def refund() -> str:
-            """Needs an approval."""
-            return self._finish("Refund 815")
-
-        return [pay, report, wait], refund
-
-    def _finish(self, result):
-        self.results.append(result)
-        return result
-
-    async def submit(self, *replies, **given):
-        self.provider.replies += replies
-        return await self.chat.submit(**given or {"text": "Please."}, retry=Retry(attempts=1))
-
-    async def fail(self, *replies, **given):
-        turn = await self.submit(*replies, DOWN, **given)
-        with pytest.raises(JobFailedError):
-            await turn.result()
-        return turn
-
-    async def stop_in_model(self, *replies):
-        turn = await self.submit(*replies, HOLD)
-        await self.provider.is_holding.wait()
-        assert await turn.cancel(keep=True)
-
-    async def request(self):
-        (request,) = (await (await self.submit(["pay"], ["refund"])).result()).requests
-        return request.id
 
 
 async def failure(shop):
@@ -89,7 +36,7 @@ async def stop_in_parallel_tool(shop):
 
 
 async def declined(shop):
-    await shop.chat.answer({await shop.request(): False})
+    await shop.chat.send(answers={await shop.request(): False})
 
 
 async def dismissed(shop):
@@ -134,7 +81,9 @@ def cells():
                 for stream in (True, False):
                     is_sample = stream and api == usable[number % len(usable)]
                     name = f"{framework.__name__}-{api}-{story.__name__}-{'streamed' if stream else 'whole'}"
-                    yield pytest.param(framework, api, story, stream, id=name, marks=[] if is_sample else pytest.mark.soak)
+                    yield pytest.param(
+                        framework, api, story, stream, id=name, marks=[] if is_sample else pytest.mark.soak
+                    )
 
 
 @pytest.fixture
@@ -154,8 +103,8 @@ async def test_next_prompt_is_valid_and_has_each_result(provider, there, framewo
     assert (reply.text, shop.results) == (ANSWER, STORIES[story])
     prompt, history = provider.prompts[-1], repr(await shop.chat.history())
     assert [prompt.count(text) for text in ["Please.", *shop.results]] == [1] * (1 + len(shop.results))
-    assert prompt.count(TurnContext.closing) == (story is not declined)
-    assert TurnContext.closing not in history
+    assert prompt.count("[This turn ") == (story is not declined)
+    assert "[This turn " not in history
     assert all(result[:100] in history for result in shop.results)
 
 

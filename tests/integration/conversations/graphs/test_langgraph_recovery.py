@@ -462,7 +462,7 @@ async def test_stopped_turn_keeps_a_message_that_no_node_has_seen(hosted):
     turn = await chat.submit("First")
     await within(entered.wait())
     await within(turn.cancel(keep=True))
-    assert (await within(chat.send("Second"))).text == "First Second"
+    assert (await within(chat.send("Second"))).text == "First [This turn was stopped.] Second"
 
 
 # -- failed answers, and the context -----------------------------------------------------------------------------
