@@ -17,7 +17,7 @@ from tests.integration.openai_provider import _completion, _items, _response, ca
 HOLD, DOWN = "hold", "down"
 """Replies: none until the connection is closed, and an error that no client retries."""
 SEARCH = "web_search"
-"""Anthropic's own tool. Beside a client's tool, its result comes only with the next response."""
+"""Anthropic's own tool. Its result comes only with the next response."""
 ANSWER, PREAMBLE, THOUGHT = "Gladly.", "One moment.", "Hmm."
 
 
@@ -117,11 +117,11 @@ def check_contents(request):
     require(not waiting, "the calls and their responses don't match")
 
 
-# -- the replies: each yields the events of a stream, and fills in the whole response ------------------------------------
+# -- the replies: each yields the events of a stream, and fills in the whole response ----------------------------------
 
 
 def _openai_items(whole, calls, first=()):
-    made = [call(name) | {"call_id": call_id} for call_id, name in calls]
+    made = [call(name, **arguments) | {"call_id": call_id} for call_id, name, arguments in calls]
     return _items(whole["id"], [*first, PREAMBLE if calls else ANSWER, *made])
 
 
@@ -131,23 +131,29 @@ def completion(request, whole, calls):
 
 async def response(request, whole, calls):
     async for event in _response(request, whole, _openai_items(whole, calls, [reasoning(THOUGHT)])):
-        yield event
-        if event["type"] == "response.output_item.added" and event["item"]["type"] == "function_call":
-            place = {"item_id": event["item"]["id"], "output_index": event["output_index"], "sequence_number": 0}
-            if request.get("store") is False:  # Agent Framework reads no arguments from the item itself
-                yield {"type": "response.function_call_arguments.delta", "delta": "{}", **place}
+        if event["type"] != "response.output_item.added" or event["item"]["type"] != "function_call":
+            yield event
+            continue
+        item = event["item"]  # some clients read a call's arguments only from its deltas
+        place = {"item_id": item["id"], "output_index": event["output_index"], "sequence_number": 0}
+        yield event | {"item": item | {"arguments": ""}}
+        yield {"type": "response.function_call_arguments.delta", "delta": item["arguments"], **place}
 
 
 async def message(_request, whole, calls):
     blocks = [{"type": "text", "text": PREAMBLE if calls else ANSWER}]
-    for call_id, name in calls:
+    for call_id, name, arguments in calls:
         blocks.append({"type": "server_tool_use" if name == SEARCH else "tool_use", "id": call_id, "name": name})
-        blocks[-1]["input"] = {}
+        blocks[-1]["input"] = arguments
     whole.update(type="message", role="assistant", content=[], usage={"input_tokens": 10, "output_tokens": 2})
     yield {"type": "message_start", "message": whole}
     for index, block in enumerate(blocks):
         is_text = block["type"] == "text"
-        delta = {**block, "type": "text_delta"} if is_text else {"type": "input_json_delta", "partial_json": "{}"}
+        delta = (
+            {**block, "type": "text_delta"}
+            if is_text
+            else {"type": "input_json_delta", "partial_json": json.dumps(block["input"])}
+        )
         yield {
             "type": "content_block_start",
             "index": index,
@@ -155,7 +161,8 @@ async def message(_request, whole, calls):
         }
         yield {"type": "content_block_delta", "index": index, "delta": delta}
         yield {"type": "content_block_stop", "index": index}
-    whole.update(content=blocks, stop_reason="tool_use" if calls else "end_turn")
+    reasons = {"text": "end_turn", "tool_use": "tool_use", "server_tool_use": "pause_turn"}
+    whole.update(content=blocks, stop_reason=reasons[blocks[-1]["type"]])
     yield {"type": "message_delta", "delta": {"stop_reason": whole["stop_reason"]}, "usage": whole["usage"]}
     yield {"type": "message_stop"}
 
@@ -163,7 +170,7 @@ async def message(_request, whole, calls):
 async def content(_request, whole, calls):
     parts = [
         {"text": PREAMBLE if calls else ANSWER},
-        *({"functionCall": {"name": name, "args": {}}} for _, name in calls),
+        *({"functionCall": {"name": name, "args": arguments}} for _, name, arguments in calls),
     ]
     whole.update(responseId=whole.pop("id"), modelVersion=whole.pop("model"))
     whole["candidates"] = [{"content": {"role": "model", "parts": parts}, "finishReason": "STOP", "index": 0}]
@@ -180,13 +187,14 @@ APIS = {
 
 
 class StrictProvider:
-    """Gives the ``replies`` in order, and then ``ANSWER``. A reply is ``HOLD``, ``DOWN``, or a list of tools to call."""
+    """Gives the ``replies`` in order, and then ``ANSWER``. A reply is ``HOLD``, ``DOWN``, or the tools to call."""
 
     def __init__(self):
         listener = socket.create_server(("127.0.0.1", 0))
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         self.replies = []
+        self.arguments = {}
         self.prompts = []
         """The body of each request, as text."""
         self.refusals = []
@@ -228,7 +236,7 @@ class StrictProvider:
         if reply == HOLD:
             self.is_holding.set()
             await asyncio.Event().wait()
-        calls = [(f"call{next(self._numbers):05}", name) for name in reply]
+        calls = [(f"call{next(self._numbers):05}", name, self.arguments) for name in reply]
         whole = {"id": f"r{next(self._numbers)}", "model": request.get("model", "gemini")}
         events = [_framed(event) async for event in events_of(request, whole, calls)]
         if request.get("stream") or "stream" in path:

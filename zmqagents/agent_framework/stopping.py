@@ -30,6 +30,7 @@ from zmqagents.agent_framework import guardrails
 from zmqagents.agent_framework.compat import PENDING_APPROVALS, RUN_BUDGET, intercept, named_arguments
 from zmqagents.conversations.context import TurnContext, current_call_id
 from zmqagents.conversations.finished_calls import CallKey, lost_calls, results_of
+from zmqagents.conversations.messages import ToolResult
 from zmqagents.conversations.replay.recording import LOST_RESULT, NO_RESULT
 
 _APPROVALS = ("function_approval_request", "function_approval_response")
@@ -71,10 +72,8 @@ class Progress:
     def kept(self, turn: TurnContext) -> AgentSession:
         """Return the session, with a result for each call, the closing message, and no pending approval."""
         messages, waiting = _settled(self.messages)
-        results = results_of(turn)
         if waiting:
-            missing = (Content.from_function_result(call.call_id or "", result=NO_RESULT) for call in waiting)
-            messages.append(Message("tool", list(map(results.get, map(key_of, waiting), missing))))
+            messages.append(Message("tool", [_result_of(turn, call) for call in waiting]))
         for call_id, name, arguments in lost_calls(turn):
             messages.append(Message("assistant", [Content.from_function_call(call_id, name, arguments=arguments)]))
             messages.append(Message("tool", [Content.from_function_result(call_id, result=LOST_RESULT)]))
@@ -95,6 +94,15 @@ progress: WeakKeyDictionary[TurnContext, Progress] = WeakKeyDictionary()
 def key_of(call: Content) -> CallKey:
     """Return what identifies a function call among the finished ones."""
     return call.call_id or "", call.name or "", json.dumps(call.parse_arguments() or {}, default=str)
+
+
+def _result_of(turn: TurnContext, call: Content) -> Content:
+    result: Content | None = results_of(turn).get(key_of(call))
+    if result is None:
+        return Content.from_function_result(call.call_id or "", result=NO_RESULT)
+    if result.exception is None and call.call_id not in turn.messages.results():  # Stop has met its step's commit
+        turn.messages.add(ToolResult(call.call_id or "", call.name or "", result.result))
+    return result
 
 
 def _copies(messages: Iterable[Message]) -> list[Message]:

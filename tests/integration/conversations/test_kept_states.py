@@ -15,10 +15,11 @@ from tests.integration.strict_provider import ANSWER, HOLD, StrictProvider
 from zmqagents.conversations import Conversation, TurnContext, TurnInput, TurnResponse, ask, host
 from zmqagents.conversations.hosting.keeper import FAILED_CLOSING
 from zmqagents.conversations.hosting.registration import source_of
+from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.recording import LOST_RESULT, NO_RESULT
 from zmqagents.conversations.turn import Turn, TurnToken
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 CLOSING, RECEIPT = TurnContext.closing, "Receipt 4711"
 BOTH = [real_clients.agentchat, real_clients.agent_framework]
@@ -125,7 +126,10 @@ async def test_graph_has_its_results_in_the_order_of_their_calls(shop, there, is
         return [*messages, *(message for written in writes for message in written)]
 
     channel = need("langgraph.channels").DeltaChannel(extend) if is_delta else operator.add
-    state = TypedDict("State", {"messages": Annotated[list, channel]})
+
+    class State(TypedDict):
+        messages: Annotated[list, channel]
+
     graphs, model = need("langgraph.graph"), real_clients.chat_model("completions", shop.provider.url)
 
     async def reply(state):
@@ -134,7 +138,7 @@ async def test_graph_has_its_results_in_the_order_of_their_calls(shop, there, is
     def route(state):
         return [need("langgraph.types").Send("tools", [made]) for made in state["messages"][-1].tool_calls]
 
-    builder = graphs.StateGraph(state).add_node(reply).add_node(need("langgraph.prebuilt").ToolNode(shop.tools()[0]))
+    builder = graphs.StateGraph(State).add_node(reply).add_node(need("langgraph.prebuilt").ToolNode(shop.tools()[0]))
     await host(
         there, builder.add_edge(graphs.START, "reply").add_conditional_edges("reply", route).compile(), name="shop"
     )
@@ -214,6 +218,36 @@ async def test_shared_agent_keeps_a_turn_while_it_serves_another_conversation(sh
     await turn.cancel(keep=True)
     await other.cancel()
     assert await memory_of(shop) == ["Hello.", ANSWER, "Please.", "pay", RECEIPT, CLOSING]
+
+
+@pytest.mark.parametrize("framework", BOTH)
+async def test_result_is_kept_if_stop_meets_its_commit(shop, there, monkeypatch, framework):
+    step, is_stalled = TurnJournal.step, asyncio.Event()
+
+    async def stall_once(*arguments, **options):
+        result = await step(*arguments, **options)
+        if shop.results and not is_stalled.is_set():
+            is_stalled.set()
+            await asyncio.Event().wait()
+        return result
+
+    monkeypatch.setattr(TurnJournal, "step", stall_once)
+    await host(there, agent_of(framework, shop), name="shop")
+    turn = await shop.submit(["pay"])
+    await within(is_stalled.wait())
+    await within(turn.cancel(keep=True))
+    assert await memory_of(shop) == ["Please.", "pay", RECEIPT, CLOSING]
+    assert RECEIPT in repr(await shop.chat.history())
+
+
+async def test_agent_in_a_finished_tool_remembers_the_kept_turn(shop, there):
+    inner = agent_of(real_clients.agentchat, shop)
+    tool = need("autogen_agentchat.tools").AgentTool(inner)
+    await host(there, type(inner)("desk", inner._model_client, tools=[tool], reflect_on_tool_use=True), name="shop")
+    shop.provider.arguments = {"task": "Pay."}
+    await within((await shop.fail(["shop"], [])).cancel(keep=True))
+    await within((await shop.submit(["shop"])).result())
+    assert shop.provider.prompts[-2].count("Pay.") == 2
 
 
 async def test_bounded_context_with_memory_loses_no_message(shop, there):

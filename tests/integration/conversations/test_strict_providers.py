@@ -69,17 +69,25 @@ STORIES = {
     pending_server_tool: ["Receipt 4711"],
 }
 """The results of the tools that finish in each story."""
+SAMPLE = [
+    (stop_at_once, "completions"),
+    (long_result, "completions"),
+    (stop_in_parallel_tool, "completions"),
+    (failure_after_approval, "responses"),
+    (dismissed, "messages"),
+    (pending_server_tool, "messages"),
+]
 
 
 def cells():
-    """Yield the whole table. Its sample has each story once for each framework, on the APIs in rotation."""
+    """Yield the whole table. All but a sample are soaks."""
     for framework, apis in real_clients.APIS.items():
-        for number, story in enumerate(STORIES):
+        for story in STORIES:
             has_server_tools = "messages" in apis and framework is not real_clients.agentchat  # its client drops them
             usable = apis if story is not pending_server_tool else ["messages"] * has_server_tools
             for api in usable:
                 for stream in (True, False):
-                    is_sample = stream and api == usable[number % len(usable)]
+                    is_sample = stream and (story, api) in SAMPLE
                     name = f"{framework.__name__}-{api}-{story.__name__}-{'streamed' if stream else 'whole'}"
                     yield pytest.param(
                         framework, api, story, stream, id=name, marks=[] if is_sample else pytest.mark.soak
@@ -106,6 +114,15 @@ async def test_next_prompt_is_valid_and_has_each_result(provider, there, framewo
     assert prompt.count("[This turn ") == (story is not declined)
     assert "[This turn " not in history
     assert all(result[:100] in history for result in shop.results)
+
+
+@pytest.mark.parametrize("stream", [True, False])
+async def test_response_that_the_provider_has_paused_is_not_left_open(provider, there, stream):
+    shop = Shop(Conversation(there, "shop", "ann"), provider)
+    await host(there, real_clients.pydantic_ai("messages", provider.url, *shop.tools()), name="shop", stream=stream)
+    await within(shop.stop_in_model(["pay"], [SEARCH]))
+    assert (await shop.chat.send("And now?")).text == ANSWER
+    assert [provider.prompts[-1].count(text) for text in ("Receipt 4711", "[This turn ")] == [1, 1]
 
 
 @pytest.mark.parametrize("found", [[{"title": "Tea"}], {"title": "Tea"}, [], 7])
