@@ -90,7 +90,7 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         return isinstance(agent, SupportsAgentRun)
 
     @cached_property
-    def can_keep(self) -> bool:
+    def can_keep(self) -> bool:  # type: ignore[override]
         """Whether this is an ``Agent`` without workflows, whose whole history is in its session."""
         return not self._workflows and stopping.history_key(self.agent) is not None
 

@@ -61,7 +61,7 @@ class AgentChatAdapter(Adapter[Participant]):
         return isinstance(agent, ChatAgent | Team | Seat)
 
     @cached_property
-    def can_keep(self) -> bool:
+    def can_keep(self) -> bool:  # type: ignore[override]
         """Whether this is an ``AssistantAgent`` that runs and stores its messages as AgentChat's own does."""
         return stopping.can_keep(self.agent)
 
