@@ -51,7 +51,7 @@ pytestmark = pytest.mark.integration
 agents.set_tracing_disabled(disabled=True)
 
 RETRY = Retry(attempts=2, backoff_s=0.01)
-CLOSING = "[This turn was stopped.]"
+CLOSING, FAILED = "[This turn was stopped.]", "[This turn has failed.]"
 MANAGERS = {"pay": "managers"}
 
 
@@ -681,7 +681,7 @@ async def test_keep_warns_if_a_failed_answer_has_used_a_removed_tool(there, shop
     if is_removed:
         tools.pop()
     await within(chat.dismiss(keep=True))
-    assert (await shop.memory_of(chat))[-3:] == ["pay", LOST_RESULT if is_removed else "paid 7", CLOSING]
+    assert (await shop.memory_of(chat))[-3:] == ["pay", LOST_RESULT if is_removed else "paid 7", FAILED]
     assert ("is kept without" in caplog.text) == is_removed
 
 
@@ -836,4 +836,4 @@ async def test_open_request_of_the_example_can_only_be_dismissed(*, cluster, sto
     with pytest.raises(ValueError, match="settle its open requests"):
         await answer(chat, True)
     await within(chat.dismiss(keep=keep))
-    assert await shop.memory_of(chat) == (["Go", CLOSING] if keep else [])
+    assert await shop.memory_of(chat) == (["Go", FAILED] if keep else [])
