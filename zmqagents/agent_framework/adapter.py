@@ -36,6 +36,7 @@ from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.admission import cannot_keep
 from zmqagents.conversations.context import TurnContext, current_context
+from zmqagents.conversations.finished_calls import collect_calls
 from zmqagents.conversations.messages import File, InputRequest, TurnInput, TurnResponse
 from zmqagents.conversations.objects import copied
 
@@ -251,6 +252,7 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         key = stopping.history_key(self.agent, turn.options.get("options"))
         if key is None or self._workflows or session.service_session_id is not None:
             return None
+        collect_calls(turn)
         stopping.progress[turn] = stopping.Progress(session, key, given)
         return stopping.progress[turn]
 

@@ -31,6 +31,7 @@ from zmqagents.agentchat.seat import ChatSnapshot, Seat
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.admission import cannot_keep
 from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.finished_calls import collect_calls
 from zmqagents.conversations.messages import File, TurnInput, TurnResponse
 
 T = TypeVar("T")
@@ -114,6 +115,7 @@ class AgentChatAdapter(Adapter[Participant]):
         async def work(agent: Participant) -> BaseChatMessage | None:
             if not stopping.can_keep(agent):
                 return await _run_task(agent, task, turn, parts)
+            collect_calls(turn)
             self._progress[turn] = stopping.messages_of(agent)  # for a run that ignores its cancellation
             try:
                 return await _run_task(agent, task, turn, parts)

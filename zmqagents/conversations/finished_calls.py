@@ -19,6 +19,11 @@ CallKey = tuple[str, str, str]
 _results: WeakKeyDictionary[TurnContext, dict[CallKey, Any]] = WeakKeyDictionary()
 
 
+def collect_calls(turn: TurnContext) -> None:
+    """Start to collect a turn's calls. Other turns are left alone, since their adapters may use the log themselves."""
+    _results[turn] = {}
+
+
 class StartedCall:
     """A tool call that is about to run or be replayed. Create it before ``current_call_id`` is set to it."""
 
@@ -34,13 +39,13 @@ class StartedCall:
         entry = {"within": self._within, "finished": list(self._key)}
         if self._within is None:
             results_of(self._turn)[self._key] = result
-        elif not is_error and entry not in self._turn.notes.log:
+        elif self._turn in _results and not is_error and entry not in self._turn.notes.log:
             await self._turn.log_from_any_loop(entry)
 
 
 def results_of(turn: TurnContext) -> dict[CallKey, Any]:
     """Return the results of the finished calls that no other tool has made, in the order in which they came."""
-    return _results.setdefault(turn, {})
+    return _results.get(turn, {})
 
 
 def lost_calls(turn: TurnContext) -> Iterator[CallKey]:

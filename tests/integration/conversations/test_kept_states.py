@@ -206,6 +206,20 @@ async def test_model_learns_what_a_subagent_has_finished_in_a_tool_that_was_cut_
 
 
 @pytest.mark.parametrize("framework", BOTH)
+async def test_subagent_in_a_tool_of_another_framework_leaves_its_log_alone(shop, there, framework):
+    inner = agent_of(framework, shop)
+    await host(there, agent_of(framework, shop), name="other")  # which installs the framework's patches
+
+    async def delegate() -> str:
+        """Runs a subagent."""
+        return str(await (inner.run(task="Pay.") if framework is real_clients.agentchat else inner.run("Pay.")))
+
+    await host(there, agent_of(real_clients.openai_agents, shop, delegate), name="shop")
+    await within(shop.stop_in_model(["delegate"], ["pay"]))
+    assert (await memory_of(shop))[-2:] == [NO_RESULT, CLOSING]
+
+
+@pytest.mark.parametrize("framework", BOTH)
 async def test_shared_agent_keeps_a_turn_while_it_serves_another_conversation(shop, there, framework):
     await host(there, agent_of(framework, shop), name="shop")
     await shop.chat.send("Hello.")
@@ -304,6 +318,7 @@ async def test_open_approval_leaves_the_session_and_can_be_asked_again(shop, the
     if is_approved:
         await shop.fail(answers={request: True})
     await within(shop.chat.dismiss(keep=True))
+    assert "function_approval_request" not in str((await there.agent_save_state(await shop.chat.agent_id()))["session"])
     ending = ["Refund 815", FAILED_CLOSING] if is_approved else [NO_RESULT, CLOSING]
     assert await memory_of(shop) == ["Please.", "pay", RECEIPT, "refund", *ending]
     await shop.chat.send(answers={await shop.request(): True})
