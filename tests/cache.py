@@ -68,6 +68,17 @@ def mcp_2():
     return cached_packages("mcp", [sys.version, requirement], install, unbounded=["mcp"])
 
 
+def instrumentation():
+    """A folder for PYTHONPATH with Logfire and OpenInference. Logfire needs an older OpenTelemetry than the tests."""
+    frameworks = ["agent-framework", "autogen-agentchat", "langchain", "openai-agents", "pydantic-ai"]
+    requirements = ["logfire", *(f"openinference-instrumentation-{name}" for name in frameworks)]
+
+    def install(folder, constraints):
+        uv("pip", "install", "--python", sys.executable, "--target", folder, "--constraint", constraints, *requirements)
+
+    return cached_packages("instrumentation", [sys.version, *requirements], install)
+
+
 def declared_requirements(extras, **platform):
     """What setup.cfg requires where the environment markers have these values."""
     metadata = configparser.ConfigParser()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Iterator, Sequence
+from functools import update_wrapper
 from typing import Any
 
 from autogen_agentchat.agents import AssistantAgent, CodeExecutorAgent, UserProxyAgent
@@ -87,7 +88,7 @@ def _recorded_tool_call(original: Callable[..., Any]) -> Callable[..., Any]:
             options["stream"].put_nowait(None)  # or the agent would wait for more events forever
             raise
 
-    return _Static(execute_tool_call)
+    return update_wrapper(_Static(execute_tool_call), original, updated=())  # instrumentation finds it by its names
 
 
 async def _tool_step(turn: TurnContext, execute: Callable[..., Any], options: dict[str, Any]) -> Any:

@@ -56,13 +56,21 @@ def recorded_agent(attempt: TurnAttempt, original: Agent[Any]) -> Agent[Any]:
         return attempt.copies[id(original)][1]
     agent = copy.copy(original)
     attempt.copies[id(original)] = attempt.copies[id(agent)] = original, agent
-    vars(agent)["get_all_tools"] = partial(_prepare_model_call, attempt, agent, agent.get_all_tools)
+    _intercept(attempt, agent)
     # Before a call, the SDK checks ``is_enabled`` again, but only for the very objects in this list.
     agent.tools = [recorded_tool(attempt, tool) for tool in agent.tools]
     agent.handoffs = [_recorded_handoff(attempt, given) for given in agent.handoffs]
     agent.hooks = agent.hooks and unrecorded_hooks(agent.hooks)
     agent.input_guardrails = recorded_guardrails(agent.input_guardrails)
     agent.output_guardrails = recorded_guardrails(agent.output_guardrails)
+    return agent
+
+
+def _intercept(attempt: TurnAttempt, agent: Agent[Any]) -> Agent[Any]:
+    """Override the methods of a copy, and of its clones. Instrumentation may run a clone, which has only the fields."""
+    clone = agent.clone
+    vars(agent)["get_all_tools"] = partial(_prepare_model_call, attempt, agent, agent.get_all_tools)
+    vars(agent)["clone"] = lambda **fields: _intercept(attempt, clone(**fields))
     return agent
 
 

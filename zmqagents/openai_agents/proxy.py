@@ -15,12 +15,19 @@ class _Proxy:
     """Passes for another object, also in ``isinstance``, and shares all attributes but its own with it."""
 
     __class__ = property(lambda self: self._proxied.__class__)
+    _is_copy = False
+
+    def __copy__(self) -> _Proxy:
+        """Return a proxy that keeps assignments to itself. Instrumentation patches a copy of a model for each call."""
+        copied = _Proxy()
+        vars(copied).update(vars(self), _is_copy=True)
+        return copied
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_proxied"), name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        object.__setattr__(self if name in vars(self) else self._proxied, name, value)
+        object.__setattr__(self if self._is_copy or name in vars(self) else self._proxied, name, value)
 
 
 def overriding(original: T, **methods: Any) -> T:

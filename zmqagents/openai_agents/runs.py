@@ -5,6 +5,7 @@ The copies of agents, tools and models serve all runs of a turn. Each finds the 
 
 from __future__ import annotations
 
+import copy
 import inspect
 import logging
 from collections.abc import Callable
@@ -140,7 +141,9 @@ class SdkRun:
             await getattr(hooks, name)(*arguments)
             await getattr(self, name)(*arguments)
 
-        return overriding(hooks, **{name: partial(call_both, name) for name in dir(self) if name.startswith("on_")})
+        both = {name: partial(call_both, name) for name in dir(self) if name.startswith("on_")}
+        # Instrumentation flags the hooks that it has patched. On the application's, that would exempt later turns.
+        return copy.copy(overriding(hooks, **both))
 
     def pause_watching(self) -> Callable[[], None] | None:
         """Pause the watcher, unless a tool in a thread may change the context meanwhile."""
