@@ -256,6 +256,32 @@ async def test_stream_without_a_finish_reason_counts_as_unhosted_but_warns(there
     assert "may have been cut off" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("stream", "include_usage", "expected"),
+    [(True, None, {"include_usage": True}), (True, False, {"include_usage": False}), (False, None, None)],
+)
+async def test_only_stream_false_omits_stream_options(there, shop, stream, include_usage, expected):
+    settings = ModelSettings(include_usage=include_usage)
+    agent = shop.agent(api=agents.OpenAIChatCompletionsModel, model_settings=settings)
+    await recorded(await chat_with(there, agent, stream=stream))
+    assert shop.requests[0].get("stream_options") == expected
+
+
+async def test_citations_of_a_hosted_search_reach_only_the_model(there, shop):
+    citation = {"type": "url_citation", "url": "https://example.com/tea", "title": "Tea", "start_index": 0}
+    content = [{"type": "output_text", "text": "Green", "annotations": [{**citation, "end_index": 5}]}]
+    search = {"type": "web_search_call", "status": "completed", "action": {"type": "search", "query": "tea"}}
+    cited = {"type": "message", "role": "assistant", "status": "completed", "content": content}
+    chat = await chat_with(there, shop.agent([search, cited], tools=[agents.WebSearchTool()]))
+
+    parts = await streamed(chat)
+
+    assert parts[-1].text == "Green"
+    assert citation["url"] not in repr([parts, await chat.history()])
+    await recorded(chat)
+    assert citation["url"] in repr(shop.requests[-1])
+
+
 async def test_tool_in_a_thread_is_recorded_although_its_sibling_fails_the_turn(there, shop):
     has_begun, may_end = threading.Event(), threading.Event()
 
