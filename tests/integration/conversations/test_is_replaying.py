@@ -1,6 +1,7 @@
 """A hook that ``is_replaying()`` guards meters each call of a turn once, however often the turn is replayed."""
 
 import asyncio
+from importlib import import_module
 
 import pytest
 
@@ -15,13 +16,10 @@ from zmqagents.conversations import Conversation, Usage, ask, host
 pytestmark = pytest.mark.integration
 
 RETRY = Retry(attempts=2, backoff_s=0.01)
-in_all_frameworks = pytest.mark.parametrize(
-    ("build", "options"),
-    [
-        *(pytest.param(build, {}, id=build.__name__) for build in metered.FRAMEWORKS),
-        pytest.param(metered.pydantic_ai, {"replay_tool_hooks": True}, id="replay_tool_hooks"),
-    ],
-)
+FRAMEWORKS = [
+    *(pytest.param(build, {}, id=build.__name__) for build in metered.FRAMEWORKS),
+    pytest.param(metered.pydantic_ai, {"replay_tool_hooks": True}, id="replay_tool_hooks"),
+]
 
 
 @pytest.fixture
@@ -43,7 +41,11 @@ async def send(chat, text="", **given):
     return await chat.send(text, **given)
 
 
-@in_all_frameworks
+def team():
+    return import_module("autogen_agentchat.teams").RoundRobinGroupChat([metered.agentchat()], max_turns=1)
+
+
+@pytest.mark.parametrize(("build", "options"), [*FRAMEWORKS, pytest.param(team, {}, id="team")])
 @pytest.mark.parametrize("say", [send, as_call, as_job])
 async def test_approvals_meter_each_call_once(there, log, build, options, say):
     chat = await chat_with(there, build, options)
@@ -57,7 +59,7 @@ async def test_approvals_meter_each_call_once(there, log, build, options, say):
     assert metered.counts(log) == (6, 6, 7, 7)
 
 
-@in_all_frameworks
+@pytest.mark.parametrize(("build", "options"), FRAMEWORKS)
 async def test_retry_meters_no_finished_call_again(there, log, build, options):
     chat = await chat_with(there, build, options)
     turn = await chat.submit(plan("one", [work("a")], [work("b"), work("c")], fail=True), retry=Retry(attempts=1))
@@ -72,7 +74,7 @@ async def test_retry_meters_no_finished_call_again(there, log, build, options):
     assert metered.counts(log) == (4 if build is metered.langgraph else 3, 3, 3, 3)
 
 
-@in_all_frameworks
+@pytest.mark.parametrize(("build", "options"), FRAMEWORKS)
 async def test_next_worker_meters_the_end_of_a_cut_off_tool_but_not_the_tool_beside_it(
     cluster, store, there, log, build, options
 ):
@@ -90,6 +92,34 @@ async def test_next_worker_meters_the_end_of_a_cut_off_tool_but_not_the_tool_bes
 
     before_model, after_model, _, after_tool = metered.counts(log)
     assert (before_model, after_model, after_tool) == (2, 2, 2)
+
+
+def openai_manager():
+    inner = metered.openai_agents()
+    return inner.clone(name="manager", tools=[inner.as_tool("delegate", None)])
+
+
+def pydantic_manager():
+    manager = metered.pydantic_ai()
+
+    @manager.tool_plain
+    async def delegate(input: str) -> str:  # noqa: A002
+        return (await metered.pydantic_ai().run(input)).output
+
+    return manager
+
+
+@pytest.mark.parametrize("build", [openai_manager, pydantic_manager])
+@pytest.mark.parametrize("say", [send, as_job])
+async def test_approvals_within_a_delegate_meter_each_call_once(there, log, build, say):
+    chat = await chat_with(there, build, {"replay_tool_hooks": False} if build is pydantic_manager else {})
+    inner = plan("two", [work("a")], [call("refund", order=1)], [call("refund", order=2)])
+
+    response = await within(say(chat, plan("one", [call("delegate", input=inner)])))
+    while response.requests:
+        response = await within(say(chat, answers={request.id: True for request in response.requests}))
+
+    assert metered.counts(log) == (6, 6, 4, 4)
 
 
 async def model(turn, name="model"):
