@@ -149,6 +149,7 @@ async def compare(pattern):
                 repeated |= assert_same(pattern, expected, run, log)
                 if pattern.is_stream_stable:
                     assert list(map(_shown, run.parts)) == list(map(_shown, unfailed.parts)), run.label
+    assert not [line for line in log if "model calls, but" in line], "the count of model calls gives a false warning"
     assert repeated == set(pattern.repeats), "the pattern declares calls that are never repeated"
 
 

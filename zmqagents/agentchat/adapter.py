@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from contextlib import aclosing, closing
 from typing import Any, TypeVar
 
+from autogen_agentchat.agents import AssistantAgent
 from autogen_agentchat.base import ChatAgent, Response, TaskResult, Team
 from autogen_agentchat.messages import (
     BaseAgentEvent,
@@ -16,6 +17,7 @@ from autogen_agentchat.messages import (
     StructuredMessage,
     TextMessage,
 )
+from autogen_agentchat.teams import BaseGroupChat
 from autogen_core import CancellationToken, Image
 
 from zmqagents._tasks import setting
@@ -116,7 +118,10 @@ async def _run_task(
         if (addressed := await gaps.addressed(agent, messages)) is not messages:
             options["task"] = addressed
         response = await _run_team(agent, options, parts.send, holds_last=False)
-        return None if response is None else response.chat_message
+        if response is None:
+            return None
+        _check_model_calls(turn, agent, [*(response.inner_messages or ()), response.chat_message])
+        return response.chat_message
     result = None
     with setting(speaker, agent):
         async with aclosing(agent.run_stream(**options)) as stream:
@@ -125,10 +130,17 @@ async def _run_task(
                     result = event
                 elif not isinstance(event, BaseChatMessage) or event.source != "user":  # the task comes back first
                     await parts.send(event)
-    message = None if result is None else _last_chat_message(result.messages)
-    if message is None:
+    if result is None or (message := _last_chat_message(result.messages)) is None:
         raise RuntimeError(f"{agent.name} did not respond: its on_messages_stream has to end with a Response")
+    _check_model_calls(turn, agent, result.messages)
     return message
+
+
+def _check_model_calls(turn: TurnContext, agent: Participant, said: Sequence[BaseAgentEvent | BaseChatMessage]) -> None:
+    """Count the messages with a usage. Only an ``AssistantAgent`` is known to give each model call one."""
+    members = agent._participants if isinstance(agent, BaseGroupChat) else [agent]  # noqa: SLF001
+    names = {member.name for member in members if isinstance(member, AssistantAgent)}
+    turn.check_model_calls(sum(one.models_usage is not None and one.source in names for one in said))
 
 
 async def respond(

@@ -51,7 +51,7 @@ from zmqagents.conversations.replay.recording import Recording, StepArguments
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
 from zmqagents.runtime.api.approvals import check_group
-from zmqagents.runtime.api.current_job import allow_waits
+from zmqagents.runtime.api.current_job import allow_waits, warn_of_tool_change
 
 logger = logging.getLogger("zmqagents")
 
@@ -455,6 +455,18 @@ class TurnContext(metaclass=_HidesHostMembers):
         if self._is_first_report(what):
             logger.warning("a retried turn of %r repeats %s: %s", self.identity.agent, what, why)
         return await self.add_to_timeline(f"not recorded: {what}", why)
+
+    def check_model_calls(self, count: int) -> None:
+        """Warn if the framework's result counts more model calls than this attempt has recorded or replayed.
+
+        Leave out the calls inside tools, which a replay doesn't reach.
+        """
+        if count > (recorded := self._recording.model_calls):
+            warn_of_tool_change(
+                f"the result of {self.identity.agent!r} counts {count} model calls, but {recorded} were recorded, so a"
+                " retry or an answer may repeat finished tools, and the usage is too low: look for instrumentation or a"
+                " wrapper that replaces the agent or its model"
+            )
 
     def warn_once(self, subject: str, text: str) -> None:
         """Log a warning about how the agent is hosted, unless this host has logged one with that subject."""

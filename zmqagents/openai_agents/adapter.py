@@ -194,7 +194,7 @@ async def _respond(run: RootRun, agent: agents.Agent[Any], options: dict[str, An
     """Run to the end, through all approvals."""
     given = _input_of(run.turn.input)
     try:
-        while (result := await agents.Runner.run(agent, given, **options)).interruptions:
+        while (result := await _checked_run(run.turn, agent, given, options)).interruptions:
             await run.release_texts()
             run.watcher.uncertain.clear()  # no tool was cut off, so none will run again
             given = result.to_state()
@@ -207,6 +207,14 @@ async def _respond(run: RootRun, agent: agents.Agent[Any], options: dict[str, An
     await run.finish(text)
     run.speaker = result.last_agent.name
     return TurnResponse(text, output, tuple(_images_in(result)))
+
+
+async def _checked_run(
+    turn: TurnContext, agent: agents.Agent[Any], given: Any, options: dict[str, Any]
+) -> agents.RunResult:
+    result = await agents.Runner.run(agent, given, **options)
+    turn.check_model_calls(len(result.raw_responses))  # they include those before an approval
+    return result
 
 
 def _streamed_id(call: agents.ToolApprovalItem, result: agents.RunResult) -> str | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from datetime import datetime, timezone
 from itertools import chain
 from typing import Any, ClassVar
 from weakref import ref
@@ -19,6 +20,7 @@ from pydantic_ai.messages import (
     ModelMessage,
     ModelMessagesTypeAdapter,
     ModelRequest,
+    ModelResponse,
     ToolReturnPart,
     UserContent,
     UserPromptPart,
@@ -141,8 +143,10 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         else:
             metadata = unpack(turn.state.get("deferred_metadata")) or {}
             options["deferred_tool_results"] = results_of(turn.input.answers, turn.input.decisions, metadata)
+        started = datetime.now(timezone.utc)
         with recording_delegates(hooks):
             result = await self.agent.run(message_history=self._history(turn.state), infer_name=False, **options)
+        turn.check_model_calls(_paid_calls_in(result, started))
         response = _response_of(result)
         if recorder.holds_text and result.response is not recorder.released:
             await turn.emit(ReasoningDelta((result.response.thinking or "").strip()))
@@ -298,6 +302,12 @@ def _marked(data: list[Any]) -> list[Any]:
 def _packed_metadata(metadata: dict[str, Any]) -> Any:
     packed = Packed(metadata)
     return pack(to_json(metadata)) if packed.opaque else packed.data
+
+
+def _paid_calls_in(result: AgentRunResult[Any], started: datetime) -> int:
+    """Count a run's model calls. Its ``usage.requests`` would include responses that a hook has made up or cached."""
+    responses = (message for message in result.new_messages() if isinstance(message, ModelResponse))
+    return sum(bool(one.usage.output_tokens) and one.timestamp.timestamp() >= started.timestamp() for one in responses)
 
 
 def _response_of(result: AgentRunResult[Any]) -> TurnResponse:

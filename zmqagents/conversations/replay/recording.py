@@ -136,6 +136,8 @@ class Recording:
         self._token = token
         self._names = StepNames(partial(_remember_key, notes, ledger))
         self._root = StepScope(object())
+        self.model_calls = 0
+        """How many model steps this attempt has begun to run or replay."""
         self.running: set[StepScope] = set()
         self.is_catching_up = bool(notes.steps)
         self._catch_up = CatchUp(notes.due)
@@ -241,6 +243,7 @@ class Recording:
     async def step(self, call: StepArguments[T]) -> tuple[T, StepScope]:
         """Return the call's result, and the scope, which says whether it was recorded."""
         outer, outer_names = self.scope(), self._outer_names()
+        self.model_calls += call.kind == "model"
         async with self._names.using(text_of(outer_names), call.name, call.key) as numbered:
             scope = StepScope(outer.attempt, outer, (*outer_names, numbered), call.kind)
             earlier = self._ledger.unsettled()
