@@ -12,7 +12,7 @@ import asyncio
 import logging
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -302,9 +302,23 @@ class TurnContext(metaclass=_HidesHostMembers):
             self.notes.sent.append(name)
         return is_repeat
 
+    def skip_parts(self, parts: Iterable[EmittedPart]) -> None:
+        """Count parts that the paused turn has emitted outside steps, and that this one won't emit again."""
+        tool_parts = (part for part in parts if isinstance(part, ToolCall | ToolResult))
+        self._sent_earlier -= Counter(name for part in tool_parts for name in self._names_of(part))
+
+    def _names_of(self, part: ToolCall | ToolResult) -> tuple[str, str]:
+        """Return a part's name without and with the running step. Releases before 0.8.0 note only the first."""
+        name = f"{type(part).__name__} {part.name} {part.id}"
+        return name, f"{name} in {self._recording.scope().path}"
+
     def _note_tool_part(self, part: ToolCall | ToolResult) -> bool:
         """Record a tool's part, and return whether the paused turn that this one continues has streamed the part."""
-        is_repeat = self.note_sent(f"{type(part).__name__} {part.name} {part.id}")
+        name, placed_name = self._names_of(part)
+        is_repeat, is_repeat_here = self.note_sent(name), self.note_sent(placed_name)
+        # A provider may reuse the id of a call in a finished step, whose parts a replay doesn't emit again.
+        if any(sent.startswith(f"{name} in ") for sent in self._sent_earlier):
+            is_repeat = is_repeat_here
         if isinstance(part, ToolResult) and part.is_error:
             self.tool_errors.add(part.result)
         elif isinstance(part, ToolResult):
