@@ -30,8 +30,6 @@ its ``data``. If a streaming model reports no tokens, the host warns; ``host(...
 - The response's text is recorded even if it is no new message, such as the result of a ``return_direct`` tool, or a
   draft that was just approved.
 - Without ``add_messages``, a message may lack an id. It then counts as the nth with its content.
-- If the provider gives two calls of a tool the same id, with an ``ask`` between their results, the stream and the
-  history can miss the second. The graph's own state has it.
 - Text from a failed attempt under a ``RetryPolicy`` stays in the stream, but never in the history.
 
 **Retries.** A retry restores the recursion count, serializable ``UntrackedValue`` channels and changes to the data in

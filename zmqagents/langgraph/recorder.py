@@ -15,7 +15,7 @@ import concurrent.futures
 import threading
 import traceback
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -344,8 +344,9 @@ class Recorder:
             self._is_log_full = True
             self.report("the nodes after one with large writes", str(error))
 
-    def restore(self, entries: Iterable[Mapping[str, Any]]) -> None:
+    def restore(self, entries: Sequence[Mapping[str, Any]]) -> None:
         """Restore from earlier attempts' entries what unfinished tasks have done, and finished ones have streamed."""
+        self._turn.skip_parts(_paused_parts(entries, self._turn.log_id))
         for entry in entries:
             if "memo" in entry:
                 owner, kind, memo = entry["memo"]
@@ -551,6 +552,14 @@ def _parts_in(entry: Mapping[str, Any]) -> list[EmittedPart]:
     for index, kind, members in entry.get("inserted_parts", ()):
         parts.insert(index, TextEdit(**members) if kind == "TextEdit" else ReasoningDelta(**members))
     return parts
+
+
+def _paused_parts(entries: Iterable[Mapping[str, Any]], turn_id: str) -> Iterator[EmittedPart]:
+    """Yield the parts of the tasks that have finished in earlier turns, which have ended in ``ask``."""
+    finished = {(entry["turn"], entry["task"]): entry for entry in entries if entry.get("turn", turn_id) != turn_id}
+    for (turn, _), entry in finished.items():
+        if (turn, entry["outer"]) not in finished:  # an enclosing task has the same parts
+            yield from _parts_in(entry)
 
 
 def _stored_part(part: TurnPart) -> dict[str, Any]:

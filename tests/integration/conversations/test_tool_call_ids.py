@@ -6,6 +6,7 @@ from importlib import import_module
 import pytest
 
 from tests.integration.conversations import shops
+from tests.integration.conversations.conformance import script
 from tests.integration.conversations.conformance.script import Log, call, plan, refund
 from tests.integration.conversations.histories import chat_with
 from zmqagents import Retry
@@ -257,3 +258,62 @@ async def test_answer_applies_although_the_id_of_the_call_has_changed(there, ids
 
     asked, _ = await approve_second(await chat_with(there, graph_with(act)))
     assert (asked, remaining) == ([ids[0] or None], [])
+
+
+@pytest.fixture
+def one_id(monkeypatch):
+    """Makes the provider give every call the same id. OpenAI's Agents SDK refuses that within a run."""
+    monkeypatch.setattr(script.Call, "id", property(lambda _: "call_0", lambda *_: None), raising=False)
+
+
+def refunds(*orders):
+    return plan("hi", *([call("refund", order=order)] for order in orders))
+
+
+async def assert_approved_refunds_are_in_the_history(chat, text, orders, take=shops.as_job, **given):
+    response = await take(chat, text, **given)
+    while response.requests:
+        response = await take(chat, answers={request.id: True for request in response.requests}, **given)
+    messages = [one for entry in await chat.history() for one in entry.messages if one.name == "refund"]
+    assert [one.result for one in messages if one.has_result] == [f"<refunded {order}>" for order in orders]
+    assert [one.arguments["order"] for one in messages if one.arguments] == orders
+
+
+@pytest.mark.parametrize("take", [shops.as_call, shops.as_job])
+@pytest.mark.parametrize("build", [*shops.FRAMEWORKS, shops.agentchat_team, shops.workflow])
+async def test_each_call_that_asks_has_its_result_although_the_provider_reuses_its_id(there, one_id, build, take):
+    agent = build([asking_tool()])
+    chat = await chat_with(there, (lambda: build([asking_tool()])) if build is shops.workflow else agent)
+    await assert_approved_refunds_are_in_the_history(chat, refunds(1, 2, 3), [1, 2, 3], take)
+
+
+@pytest.mark.parametrize("build", shops.FRAMEWORKS)
+async def test_call_with_a_reused_id_stays_in_the_history_of_a_retried_answer(there, one_id, build, monkeypatch):
+    respond, failed = script.respond, set()
+
+    def fail_once_in_each_round(said, results, **options):
+        if len(results) not in failed:
+            failed.add(len(results))
+            raise ConnectionError
+        return respond(said, results, **options)
+
+    monkeypatch.setattr(script, "respond", fail_once_in_each_round)
+    chat, retry = await chat_with(there, build([asking_tool()])), Retry(attempts=2, backoff_s=0.01)
+    await assert_approved_refunds_are_in_the_history(chat, refunds(1, 2, 3), [1, 2, 3], retry=retry)
+
+
+@pytest.mark.parametrize(
+    ("build", "run"),
+    [
+        (shops.agent_framework, lambda agent, text: agent.run(text)),
+        (shops.langgraph, lambda agent, text: agent.ainvoke({"messages": [text]})),
+    ],
+)
+async def test_each_call_of_subagents_has_its_result_although_the_provider_reuses_its_id(there, one_id, build, run):
+    async def delegate(first: int) -> str:
+        """Runs a subagent."""
+        await run(build([asking_tool()]), refunds(first, first + 1))
+        return "done"
+
+    text = plan("hi", [call("delegate", first=1)], [call("delegate", first=3)])
+    await assert_approved_refunds_are_in_the_history(await chat_with(there, build([delegate])), text, [1, 2, 3, 4])
