@@ -17,6 +17,9 @@ set. For a ``response_format``, ``output_keys`` takes the names of its fields, o
 **Streaming.** A part's ``source`` is its node: ``model``, ``ask_clerk/model`` in a subagent, ``each[1]`` for a second
 ``Send``, or ``model #2`` for a node's second model. The event of ``dispatch_custom_event`` has ``name`` and ``data`` in
 its ``data``. If a streaming model reports no tokens, the host warns; ``host(..., stream=False)`` avoids that.
+If the stream of an invoked model ends inside a tool's arguments, the call is in ``invalid_tool_calls``, as without a
+stream. That also holds with ``streaming=True``, but not in a thread that lacks the node's context variables. A node
+that calls ``stream`` itself gets LangChain's chunks, whose sum completes the arguments.
 
 **History.** A turn's texts are the agent messages that the root graph's ``messages`` has gained, by id.
 

@@ -1,6 +1,7 @@
 """Patches LangGraph to make the rerun of a graph task reliable.
 
-With the patches, a task that runs again gets the answers, subgraph state and tool results of its earlier run.
+With the patches, a task that runs again gets the answers, subgraph state and tool results of its earlier run. One
+more patch, of LangChain, is for ``cut_calls``.
 
 Patches are needed because callbacks can't change what a task gets. The patches are process-wide, because nodes and
 tools may call graphs that can't be found in advance. Outside a hosted turn, each patch just calls the original
@@ -14,13 +15,16 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial, wraps
 from typing import Any
 
 import langgraph.config
+from langchain_core.language_models import chat_models
+from langchain_core.messages import AIMessageChunk
+from langchain_core.outputs.chat_generation import ChatGenerationChunk, merge_chat_generation_chunks
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tools import BaseTool
 from langgraph.prebuilt import ToolNode
@@ -29,6 +33,7 @@ from langgraph.types import Command, interrupt
 from zmqagents._tasks import setting
 from zmqagents.conversations.context import current_call_id
 from zmqagents.langgraph import internals
+from zmqagents.langgraph.cut_calls import invalidate_cut_calls
 from zmqagents.langgraph.questions import Questions
 from zmqagents.langgraph.refusals import Refusals
 from zmqagents.langgraph.saver import Place
@@ -209,6 +214,16 @@ def _execute(proceed: partial[Any], node: ToolNode, /, request: Any, *args: Any,
 @_wrapping(ToolNode, "_execute_tool_async")
 async def _execute_async(proceed: partial[Any], node: ToolNode, /, request: Any, *args: Any, **kwargs: Any) -> Any:
     return _refusal_of(request) or await proceed()
+
+
+@_wrapping(chat_models, "generate_from_stream")
+def _join_stream(proceed: partial[Any], /, stream: Iterable[ChatGenerationChunk]) -> Any:
+    """Return the result of a model that has streamed within ``invoke``. A node's own ``stream`` doesn't come here."""
+    whole = merge_chat_generation_chunks(list(stream))
+    result = proceed.func(iter([whole]))
+    if whole is not None and isinstance(whole.message, AIMessageChunk):
+        invalidate_cut_calls(result.generations[0].message, whole.message)
+    return result
 
 
 def _serde_of(runtime: Any) -> Any:

@@ -6,6 +6,8 @@ running small graphs.
 
 - ``hooks``: ``interrupt`` imports and calls ``get_config`` on every call. Each graph run creates a ``PregelLoop``. Each
   ``@task`` call goes through ``accept_push``. The leading parameters of the patched functions keep their order.
+- ``cut_calls``: a chat model that streams within ``invoke`` joins its chunks with its module's
+  ``generate_from_stream``.
 - ``questions``: ``interrupt`` returns ``scratchpad.resume[scratchpad.interrupt_counter()]`` if that answer exists, and
   otherwise raises an interrupt whose id comes from ``interrupt_id``.
 - ``requests``: ``HumanInTheLoopMiddleware`` puts a call's ``args`` into its batch without copying.
