@@ -31,6 +31,13 @@ class ChangedObjects:
 
     def __init__(self) -> None:
         self._boxes: list[_Box] = []
+        self.failure: Exception | None = None
+        """Why a persisted field lacks a replayed change. The attempt must fail, even if its agent catches that."""
+
+    def raise_failure(self) -> None:
+        """Raise the ``failure``, if there is one."""
+        if self.failure is not None:
+            raise self.failure
 
     def token_of(self, changed: object) -> str:
         """Register a changed object, and return the token to store with its change."""

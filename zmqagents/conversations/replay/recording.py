@@ -20,7 +20,11 @@ from typing import Any, Generic, TypeVar
 
 from zmqagents.conversations.history.message_log import MessageLog
 from zmqagents.conversations.messages import Usage
-from zmqagents.conversations.replay.changed_objects import ChangedObjects, attempt_changed_objects
+from zmqagents.conversations.replay.changed_objects import (
+    ChangedObjects,
+    attempt_changed_objects,
+    current_changed_objects,
+)
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.ledger import Kind, Ledger, Unsettled
 from zmqagents.conversations.replay.notes import TurnNotes
@@ -151,6 +155,7 @@ class Recording:
         try:
             with self._token.sharing(_scope, self._root), self._token.sharing(attempt_changed_objects, changed_objects):
                 result = await work()
+            changed_objects.raise_failure()
         except BaseException as error:
             is_failed_call = isinstance(error, Exception) and self._journal is None and not self._notes.answers
             if is_failed_call:  # nothing replays it
@@ -211,6 +216,7 @@ class Recording:
 
     async def step(self, call: StepArguments[T]) -> tuple[T, StepScope]:
         """Return the call's result, and the scope, which says whether it was recorded."""
+        current_changed_objects().raise_failure()
         outer, outer_names = self.scope(), self._outer_names()
         async with self._names.using(text_of(outer_names), call.name, call.key) as numbered:
             scope = StepScope(outer.attempt, outer, (*outer_names, numbered), call.kind)
