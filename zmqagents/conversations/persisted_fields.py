@@ -3,8 +3,8 @@
 The application names them, because the host can't tell a cart, which must last, from a balance, which must be fresh.
 The adapter's state holds their values, so they are rolled back with a turn.
 
-A value is converted by its field's annotation. Unlike the records of a replay, it names no class, so it survives a
-deploy that renames one or adds a field with a default.
+A value is converted by its field's annotation. It names no class, so it survives a deploy that moves one or adds a
+field with a default. A replay restores the changes of an unfinished turn in the same way: see ``replay.deps``.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class PersistedFields:
             if name not in stored:
                 continue
             try:
-                value = _converter(target.__class__, name).validate_python(copied(stored[name]), by_name=True)
+                value = loaded_field(target, name, stored[name])
             except ValueError as error:
                 raise SerializationError(
                     f"the stored value of the persisted field {name!r} no longer fits its annotation; a new field"
@@ -63,7 +63,7 @@ class PersistedFields:
 
     def saved(self, target: Any) -> dict[str, Any]:
         """Return copies of the fields' values, as data that a state can hold. Raises SerializationError."""
-        return {name: _saved(target, name) for name in self.names}
+        return {name: saved_field(target, name) for name in self.names}
 
     def state_members(self, target: Any, earlier: Mapping[str, Any] | None) -> dict[str, Any]:
         """Return what to add to the next state: the fields of the ``earlier`` state, updated from a target if given."""
@@ -85,12 +85,18 @@ def fields_in(cls: Any) -> Collection[str] | None:
     return getattr(cls, "model_fields", None) or getattr(cls, "__dataclass_fields__", None)
 
 
-def _saved(target: Any, name: str) -> Any:
+def loaded_field(target: Any, name: str, data: Any) -> Any:
+    """Convert data by the annotation of an object's field. Raises ValueError if it doesn't fit."""
+    return _converter(target.__class__, name).validate_python(copied(data), by_name=True)
+
+
+def saved_field(target: Any, name: str) -> Any:
+    """Return a field's value as data from which ``loaded_field`` makes an equal one. Raises SerializationError."""
     value = target[name] if isinstance(target, dict) else getattr(target, name)
     converter = _converter(target.__class__, name)
     with suppress(ValueError, SerializationError):
         data = decode_state(encode_state({name: converter.dump_python(value, round_trip=True, warnings=False)}))[name]
-        if converter.validate_python(copied(data), by_name=True) == value:
+        if loaded_field(target, name, data) == value:
             return data
     raise SerializationError(
         f"the persisted field {name!r} can't be stored and loaded unchanged: put only data into it, and annotate it"

@@ -6,11 +6,15 @@ running the tool again would repeat its effects. The private state of a client o
 
 A change belongs to the first tool that finishes after it. Parallel tools can't be told apart, but a replay ends them in
 their original order, so the changes add up all the same, unless one that was cut off had made its change already.
+
+A change within a persisted field is also recorded as that field is stored, by its annotation, so that it survives the
+same deploys. If it can't be restored, the turn fails: a tool that runs later must not act on the earlier value.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from types import ModuleType
@@ -18,6 +22,7 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
+from zmqagents.conversations.persisted_fields import loaded_field, saved_field
 from zmqagents.conversations.replay.aliases import aliases_in, restore_alias
 from zmqagents.conversations.replay.changed_objects import ChangedObjects, current_changed_objects
 from zmqagents.conversations.replay.values import (
@@ -34,12 +39,15 @@ from zmqagents.conversations.replay.values import (
     unpack_items,
 )
 from zmqagents.conversations.turn import digest_of
+from zmqagents.errors import SerializationError
 from zmqagents.runtime.api.current_job import warn_of_tool_change
+from zmqagents.runtime.api.serialization import decode_state, encode_state
 
 MAX_LEVELS = 4  # of attributes that are compared one by one, so that their opaque siblings don't matter
 MAX_MEMBERS = 1_000  # of a dictionary that is compared item by item
 
 _ABSENT = object()
+_TOO_LARGE = f"it has a cycle or over {MAX_ITEMS:,} items, so changes in it can't be found"
 
 
 @dataclass
@@ -99,13 +107,17 @@ class DepsWatcher:
     """Watches the objects in ``roots``, which have the names under which a tool finds them.
 
     A replay skips a change, with a warning, if it finds another value than the tool did: others may share that object.
-    If the roots belong to this turn, pass ``own_fields``. An assignment to a root's field is then always made again,
-    and so is any change within the listed fields.
+
+    Args:
+        roots: The objects, by name.
+        is_own: Whether they belong to this turn. An assignment to a root's field is then always made again.
+        persisted: The first root's persisted fields. A change within one is made again, or else the attempt fails.
     """
 
-    def __init__(self, roots: dict[str, Any], *, own_fields: Collection[str] | None = None) -> None:
+    def __init__(self, roots: dict[str, Any], *, is_own: bool = False, persisted: Collection[str] = ()) -> None:
         self._roots = roots
-        self._own_fields = own_fields
+        self._is_own = is_own
+        self._persisted = [[next(iter(roots)), name] for name in persisted]
         self._changed_objects = current_changed_objects()
         self._running = 0
         self._last = _Snapshot(None, {}, None)
@@ -118,6 +130,7 @@ class DepsWatcher:
 
     def begin(self) -> None:
         """Start watching a tool. Changes made while no tool ran are ignored, since a replay runs that code again."""
+        self._changed_objects.raise_failure()  # this tool may have waited for the replay beside it
         if self.uncertain:
             paths = ", ".join(self.uncertain)
             warn_of_tool_change(
@@ -146,8 +159,12 @@ class DepsWatcher:
 
     def take_changes(self) -> list[dict[str, Any]]:
         """Return the changes since the last call, as JSON data."""
+        self._changed_objects.raise_failure()  # a tool that has caught it from its delegate must not count as finished
         before, self._last = self._last, _Snapshot.of(self._roots, earlier=self._last)
-        changes = [_record_of(difference, self._changed_objects) for difference in _differences(before, self._last, [])]
+        changes = [
+            _record_of(difference, self._changed_objects, is_persisted=difference.path[:2] in self._persisted)
+            for difference in _differences(before, self._last, [])
+        ]
         self._note(changes)
         if changes and (aliases := aliases_in(self._roots, {tuple(change["path"]) for change in changes})):
             changes[-1]["aliases"] = [list(map(list, places)) for places in aliases]
@@ -155,27 +172,32 @@ class DepsWatcher:
         return earlier + [{**change, "is_uncertain": self._running > 1 and "lost" not in change} for change in changes]
 
     def apply(self, changes: list[dict[str, Any]]) -> None:
-        """Make the changes of a replayed tool."""
+        """Make the changes of a replayed tool. Raises SerializationError if one in a persisted field can't be made."""
         self._note(changes)
         for change in changes:
             if change["is_uncertain"]:
                 self.uncertain.append(".".join(change["path"]))
-            try:
-                _apply(self._roots, change, self._changed_objects, overwrites=self._owns(change))
-            except (LookupError, ValueError) as error:
-                warn_of_tool_change(
-                    f"a replayed tool's change of {'.'.join(change['path'])} is not made again: {error}"
-                )
+            self._apply_or_report(change)
             for place, first in change.get("aliases", ()):
                 restore_alias(self._roots, place, first)
         if changes and self._running:
             self._skip_changes()
 
-    def _owns(self, change: dict[str, Any]) -> bool:
-        within_root = change["path"][1:]
-        if self._own_fields is None or not within_root:
-            return False
-        return within_root[0] in self._own_fields or (len(within_root) == 1 and not change["is_in_place"])
+    def _apply_or_report(self, change: dict[str, Any]) -> None:
+        path = change["path"]
+        # Every tool records a field that is too large to compare, whether or not it has changed it.
+        is_persisted = path[:2] in self._persisted and change.get("lost") != _TOO_LARGE
+        overwrites = is_persisted or (self._is_own and len(path) == 2 and not change["is_in_place"])
+        try:
+            _apply(self._roots, change, self._changed_objects, overwrites=overwrites, is_persisted=is_persisted)
+        except (LookupError, ValueError) as error:
+            if is_persisted:
+                self._changed_objects.failure = SerializationError(
+                    f"a finished tool's change of the persisted field {path[1]!r} can't be restored; a new field within"
+                    f" it needs a default, and its annotation must be exact: {error!s:.300}"
+                )
+                raise self._changed_objects.failure from None
+            warn_of_tool_change(f"a replayed tool's change of {'.'.join(path)} is not made again: {error}")
 
     def _skip_changes(self) -> None:
         self._last = _Snapshot.of(self._roots, earlier=self._last)
@@ -223,25 +245,37 @@ def _differences(before: _Snapshot, after: _Snapshot, path: list[str]) -> Iterat
         yield _Difference([*path, name], after.value, old, new, is_same_object)
 
 
-def _record_of(difference: _Difference, changed_objects: ChangedObjects) -> dict[str, Any]:
+def _record_of(difference: _Difference, changed_objects: ChangedObjects, *, is_persisted: bool) -> dict[str, Any]:
     path, owner, old, new, is_same_object = difference
     change: dict[str, Any] = {"path": path, "before": old and old.digest(), "after": new and new.digest()}
     value = new and new.value
     if new is not None and new.is_too_large:
-        change["lost"] = f"it has a cycle or over {MAX_ITEMS:,} items, so changes in it can't be found"
+        change["lost"] = _TOO_LARGE
     elif new is not None:
         try:
             change["value"] = pack(value)
         except TypeError as error:
             change["lost"] = str(error)
+        if is_persisted:
+            # Within a turn, a value may contradict its annotation. Its validators may then raise anything.
+            with suppress(Exception):
+                change["stored"] = encode_state({"value": saved_field(owner, path[-1])}).decode()
     if "lost" in change:  # release 0.4.0 takes a change without a value for a deletion, if a digest matches
         change["before"] = change["after"] = ""
-    change["is_in_place"] = is_same_object and (isinstance(value, MUTABLE_CONTAINERS) or "lost" in change)
+    is_lost = "lost" in change and "stored" not in change
+    change["is_in_place"] = is_same_object and (isinstance(value, MUTABLE_CONTAINERS) or is_lost)
     change["object"] = changed_objects.token_of(value if change["is_in_place"] else owner)
     return change
 
 
-def _apply(roots: dict[str, Any], change: dict[str, Any], changed_objects: ChangedObjects, *, overwrites: bool) -> None:
+def _apply(
+    roots: dict[str, Any],
+    change: dict[str, Any],
+    changed_objects: ChangedObjects,
+    *,
+    overwrites: bool,
+    is_persisted: bool,
+) -> None:
     """Apply a recorded change to ``roots``. Raises LookupError or ValueError if it can't."""
     *outer, name = change["path"]
     owner: Any = roots
@@ -250,7 +284,7 @@ def _apply(roots: dict[str, Any], change: dict[str, Any], changed_objects: Chang
     current = _member(owner, name)
     if changed_objects.has_survived(change["object"], current if change["is_in_place"] else owner):
         return
-    if "lost" in change:
+    if "lost" in change and not (is_persisted and "stored" in change):
         raise LookupError(f"{change['lost']}; keep data there, or make the attribute private if that doesn't matter")
     digests = _digests_of(current, len(change["path"]))
     if change["after"] in digests:
@@ -258,25 +292,58 @@ def _apply(roots: dict[str, Any], change: dict[str, Any], changed_objects: Chang
     has_place = owner is not None and (isinstance(current, MUTABLE_CONTAINERS) or not change["is_in_place"])
     if owner is _ABSENT or not (change["before"] in digests or (overwrites and has_place)):
         raise LookupError("its value is not the one that the tool had found")
+    value = _persisted_value(change, owner) if is_persisted else _packed_value(change)
     if change["is_in_place"]:
-        refill(current, unpack_items(change["value"]))
+        refill(current, value)
     elif isinstance(owner, BaseModel) and owner.model_extra is not None and name not in type(owner).model_fields:
-        _set_item(owner.model_extra, name, change)
+        _set_item(owner.model_extra, name, value)
     elif isinstance(owner, dict):
-        _set_item(owner, name, change)
-    elif "value" not in change:
+        _set_item(owner, name, value)
+    elif value is _ABSENT:
         object.__delattr__(owner, name)
     else:
-        object.__setattr__(owner, name, unpack(change["value"]))
+        object.__setattr__(owner, name, value)
         if isinstance(owner, BaseModel):  # for exclude_unset
             owner.model_fields_set.add(name)
 
 
-def _set_item(items: dict[str, Any], name: str, change: dict[str, Any]) -> None:
-    if "value" in change:
-        items[name] = unpack(change["value"])
-    else:
+def _packed_value(change: dict[str, Any]) -> Any:
+    if "value" not in change:
+        return _ABSENT
+    return (unpack_items if change["is_in_place"] else unpack)(change["value"])
+
+
+def _persisted_value(change: dict[str, Any], owner: Any) -> Any:
+    """Return a change's value by the annotation that its place has now. Raises LookupError or ValueError."""
+    name = change["path"][-1]
+    try:
+        exact = _packed_value(change)
+    except (LookupError, ValueError):  # a deploy has moved or changed a class
+        exact = _ABSENT
+        if "stored" not in change:
+            return _converted(change["value"], owner, name)
+    if "stored" not in change:
+        return exact
+    value = loaded_field(owner, name, decode_state(change["stored"].encode())["value"])
+    return exact if exact == value else value  # only the former knows which fields of a model were set
+
+
+def _converted(packed: Any, owner: Any, name: str) -> Any:
+    """Convert a value that was only packed, as by release 0.7.0. Raises LookupError or ValueError."""
+    with suppress(TypeError):  # as for an object that is a key
+        plain = unpack(packed, is_plain=True)
+        value = loaded_field(owner, name, plain)
+        # A validator may change a value twice, and without an annotation, an object would stay a dictionary.
+        if plain == unpack(Packed(value, extended=True).data, is_plain=True):
+            return value
+    raise ValueError("its class has changed, and the annotation gives another value")
+
+
+def _set_item(items: dict[str, Any], name: str, value: Any) -> None:
+    if value is _ABSENT:
         del items[name]
+    else:
+        items[name] = value
 
 
 def _digests_of(value: Any, level: int) -> list[str | None]:

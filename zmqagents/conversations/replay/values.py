@@ -17,6 +17,7 @@ import math
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from decimal import Decimal
+from functools import partial
 from types import MemberDescriptorType
 from typing import Any
 from uuid import UUID
@@ -145,23 +146,43 @@ def pack(value: Any) -> Any:
     return packed.data
 
 
-def unpack(data: Any) -> Any:
-    """Rebuild a packed value. Raises LookupError or ValueError if a class is gone, or has changed."""
+def unpack(data: Any, *, is_plain: bool = False) -> Any:
+    """Rebuild a packed value. Raises LookupError or ValueError if a class is gone, or has changed.
+
+    If the result ``is_plain``, it needs no classes: an object becomes its ``Fields``, and an enum's member its value.
+    """
+    inner = partial(unpack, is_plain=is_plain)
     if isinstance(data, list):
-        return list(map(unpack, data))
+        return list(map(inner, data))
     if not isinstance(data, dict):
         return data
     if "scalar" in data:
         return _PARSERS[data["scalar"]](data["text"])
     if "sequence" in data:
-        return _SEQUENCES[data["sequence"]](map(unpack, data["items"]))
+        return _SEQUENCES[data["sequence"]](map(inner, data["items"]))
     if "pairs" in data:
-        return {unpack(key): unpack(value) for key, value in data["pairs"]}
+        return {inner(key): inner(value) for key, value in data["pairs"]}
     if "standard" in data:
         return _unpack_from_state(data)
     if "empty" in data:
-        return refill(_unpack_empty(data), unpack(data["items"]))
-    return _unpack_object(data)
+        return refill(_unpack_empty(data), inner(data["items"]))
+    return _unpack_plain(data) if is_plain else _unpack_object(data)
+
+
+class Fields(dict[str, Any]):  # noqa: PLW1641 - a dictionary has no hash
+    """An object's fields. They equal those of another version of its class, if the common ones do."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Fields) and all(other.get(name, value) == value for name, value in self.items())
+
+
+def _unpack_plain(data: dict[str, Any]) -> Any:
+    if "value" in data:
+        return unpack(data["value"], is_plain=True)
+    state = unpack(data["state"], is_plain=True)
+    fields = {name: value for name, value in state.get("__dict__", state).items() if name in data["fields"]}
+    is_root_model = "__dict__" in state and "__pydantic_extra__" not in state
+    return fields["root"] if is_root_model else Fields(fields | (state.get("__pydantic_extra__") or {}))
 
 
 def _unpack_from_state(data: dict[str, Any]) -> Any:
