@@ -43,6 +43,7 @@ from zmqagents.conversations.messages import (
     to_json,
 )
 from zmqagents.conversations.persisted_fields import PersistedFields
+from zmqagents.conversations.replay.changed_objects import current_changed_objects
 from zmqagents.conversations.replay.journal import FunctionJournal, StoreStep, TurnJournal
 from zmqagents.conversations.replay.ledger import Ledger
 from zmqagents.conversations.replay.notes import TurnNotes
@@ -565,6 +566,8 @@ class TurnContext(metaclass=_HidesHostMembers):
                 self.notes.editable.append(path)
             await self._wait_for_pause(replace(request, id=path))
         if path in self.notes.newest_answers:
+            await self.notes.wait_for_replays()  # the tool must find the changes of those that had finished beside it
+            current_changed_objects().raise_failure()
             self._recording.is_catching_up = False
         if self.notes.answers[path] is False and path not in self.notes.read_refusals:
             self.notes.read_refusals.append(path)

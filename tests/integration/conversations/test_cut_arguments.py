@@ -161,7 +161,7 @@ COMPLETED = ("tool_call", "cut", {"invoice": "B", "amount": 12})
 
 
 @pytest.mark.parametrize("version", [{}, {"output_version": "v1"}], ids=["default", "v1"])
-@pytest.mark.parametrize("is_sync", [False, True])
+@pytest.mark.parametrize("is_sync", [False, pytest.param(True, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("client", CLIENTS)
 async def test_cut_call_is_invalid_as_in_a_graph_that_is_invoked(there, provider, client, is_sync, version, tools):
     model, seen = CLIENTS[client](**provider.address, **version).bind_tools(tools), []

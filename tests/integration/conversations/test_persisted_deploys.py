@@ -33,6 +33,13 @@ def deploy(request, cluster, store, ordered, tmp_path, monkeypatch):
     carts.undeploy()
 
 
+async def test_approved_tool_finds_the_item_of_a_later_call_that_had_finished_beside_it(deploy, ordered):
+    chat, models = await deploy()
+    await as_job(chat, plan("hi", [ORDER, ADD]))
+    await approve(chat)
+    assert ordered == [[models.Item("tea")]]
+
+
 @pytest.mark.parametrize("release", [("cart_models", DEFAULTED), ("cart_items",)], ids=["new field", "moved"])
 async def test_approved_tool_finds_the_stored_items_and_those_of_its_turn(deploy, ordered, release):
     chat, _ = await deploy()
@@ -43,8 +50,8 @@ async def test_approved_tool_finds_the_stored_items_and_those_of_its_turn(deploy
     assert ordered == [[models.Item("tea")] * 3]
 
 
-@pytest.mark.parametrize("take", [as_call, as_job])
-@pytest.mark.parametrize("rounds", [[[ADD], [ORDER]], [[ADD, ORDER]], [[call("delegate")]]], ids=str)
+@pytest.mark.parametrize("take", [pytest.param(as_call, marks=pytest.mark.soak), as_job])
+@pytest.mark.parametrize("rounds", [[[ADD], [ORDER]], [[ADD, ORDER]], [[ORDER, ADD]], [[call("delegate")]]], ids=str)
 async def test_change_that_no_longer_fits_fails_the_answer_until_a_deploy_repairs_that(deploy, ordered, rounds, take):
     chat, _ = await deploy()
     [request] = (await as_job(chat, plan("hi", *rounds))).requests

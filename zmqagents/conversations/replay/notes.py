@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any
@@ -162,6 +163,12 @@ class TurnNotes(RecordedSteps):
         if key in self.failures:
             raise load_failure(self.failures[key])
         return self.steps[key]
+
+    async def wait_for_replays(self) -> None:
+        """Wait until the steps that had ended before the pause are replayed, or seem to be gone."""
+        with suppress(asyncio.TimeoutError):
+            while self._due:
+                await asyncio.wait_for(self._advanced.wait(), ORDER_S)
 
     def _pass(self, key: str) -> None:
         self._due.pop(key, None)
