@@ -12,7 +12,7 @@ import asyncio
 import logging
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -43,6 +43,7 @@ from zmqagents.conversations.messages import (
     to_json,
 )
 from zmqagents.conversations.persisted_fields import PersistedFields
+from zmqagents.conversations.replay.changed_objects import current_changed_objects
 from zmqagents.conversations.replay.journal import FunctionJournal, StoreStep, TurnJournal
 from zmqagents.conversations.replay.ledger import Ledger
 from zmqagents.conversations.replay.notes import TurnNotes
@@ -317,9 +318,23 @@ class TurnContext(metaclass=_HidesHostMembers):
             self.notes.sent.append(name)
         return is_repeat
 
+    def skip_parts(self, parts: Iterable[EmittedPart]) -> None:
+        """Count parts that the paused turn has emitted outside steps, and that this one won't emit again."""
+        tool_parts = (part for part in parts if isinstance(part, ToolCall | ToolResult))
+        self._sent_earlier -= Counter(name for part in tool_parts for name in self._names_of(part))
+
+    def _names_of(self, part: ToolCall | ToolResult) -> tuple[str, str]:
+        """Return a part's name without and with the running step. Releases before 0.8.0 note only the first."""
+        name = f"{type(part).__name__} {part.name} {part.id}"
+        return name, f"{name} in {self._recording.scope().path}"
+
     def _note_tool_part(self, part: ToolCall | ToolResult) -> bool:
         """Record a tool's part, and return whether the paused turn that this one continues has streamed the part."""
-        is_repeat = self.note_sent(f"{type(part).__name__} {part.name} {part.id}")
+        name, placed_name = self._names_of(part)
+        is_repeat, is_repeat_here = self.note_sent(name), self.note_sent(placed_name)
+        # A provider may reuse the id of a call in a finished step, whose parts a replay doesn't emit again.
+        if any(sent.startswith(f"{name} in ") for sent in self._sent_earlier):
+            is_repeat = is_repeat_here
         if isinstance(part, ToolResult) and part.is_error:
             self.tool_errors.add(part.result)
         elif isinstance(part, ToolResult):
@@ -579,6 +594,8 @@ class TurnContext(metaclass=_HidesHostMembers):
                 self.notes.editable.append(path)
             await self._wait_for_pause(replace(request, id=path))
         if path in self.notes.newest_answers:
+            await self.notes.wait_for_replays()  # the tool must find the changes of those that had finished beside it
+            current_changed_objects().raise_failure()
             self._recording.is_catching_up = False
             self._recording.mark(is_replayed=False)
         if self.notes.answers[path] is False and path not in self.notes.read_refusals:

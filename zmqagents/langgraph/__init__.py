@@ -17,6 +17,9 @@ set. For a ``response_format``, ``output_keys`` takes the names of its fields, o
 **Streaming.** A part's ``source`` is its node: ``model``, ``ask_clerk/model`` in a subagent, ``each[1]`` for a second
 ``Send``, or ``model #2`` for a node's second model. The event of ``dispatch_custom_event`` has ``name`` and ``data`` in
 its ``data``. If a streaming model reports no tokens, the host warns; ``host(..., stream=False)`` avoids that.
+If the stream of an invoked model ends inside a tool's arguments, the call is in ``invalid_tool_calls``, as without a
+stream. That also holds with ``streaming=True``, but not in a thread that lacks the node's context variables. A node
+that calls ``stream`` itself gets LangChain's chunks, whose sum completes the arguments.
 
 **History.** A turn's texts are the agent messages that the root graph's ``messages`` has gained, by id.
 
@@ -30,8 +33,6 @@ its ``data``. If a streaming model reports no tokens, the host warns; ``host(...
 - The response's text is recorded even if it is no new message, such as the result of a ``return_direct`` tool, or a
   draft that was just approved.
 - Without ``add_messages``, a message may lack an id. It then counts as the nth with its content.
-- If the provider gives two calls of a tool the same id, with an ``ask`` between their results, the stream and the
-  history can miss the second. The graph's own state has it.
 - Text from a failed attempt under a ``RetryPolicy`` stays in the stream, but never in the history.
 
 **Retries.** A retry restores the recursion count, serializable ``UntrackedValue`` channels and changes to the data in
