@@ -505,12 +505,11 @@ class Liveness:
     async def _update(self, store: GroupCommit, records: list[StoredRecord], expired_ms: int) -> None:
         """Track the non-members whose heartbeats last until ``expired_ms`` or later, and probe their ports."""
         heartbeats = list(_heartbeats_in(records))
+        live = [heartbeat for record, heartbeat in heartbeats if record.due_ms >= expired_ms]
         non_members = {}
         first_probes = []
-        for record, heartbeat in heartbeats:
+        for heartbeat in live:
             node_id = heartbeat.node_id
-            if record.due_ms < expired_ms:
-                continue
             # Until this process has joined, it knows no other process of its cluster as a member.
             is_future_member = heartbeat.cluster == self._cluster and self._node.record.phase is Phase.JOINING
             if self._view.is_member(node_id) or is_future_member:
@@ -519,7 +518,7 @@ class Liveness:
             other.update(heartbeat)
             if other.refused_ms is None and other.probe_at_s <= self._now_s():
                 other.probe_at_s = math.inf  # one probe at a time
-                probe = self._tasks.spawn(self._probe(other, store), self._tasks.context)
+                probe = self._tasks.spawn(self._probe(other, live, store), self._tasks.context)
                 if node_id not in self._non_members:  # later probes must not delay the scan: they may time out
                     first_probes.append(probe)
         if first_probes:
@@ -528,12 +527,14 @@ class Liveness:
         self._stopping = {heartbeat.node_id for _, heartbeat in heartbeats if heartbeat.stopping}
         self._non_members = non_members
 
-    async def _probe(self, other: _NonMember, store: GroupCommit) -> None:
-        """Set ``other.refused_ms`` if its port refuses connections, or a member now uses its address."""
+    async def _probe(self, other: _NonMember, live: list[StoreHeartbeat], store: GroupCommit) -> None:
+        """Set ``other.refused_ms`` if its port refuses connections, or a member has used its address since."""
         is_local = other.heartbeat.machine == self._machine
         # Another machine's loopback address would lead to this machine, and a refusal here would prove nothing.
         endpoint = next((address for address in other.heartbeat.endpoints if is_local or _is_routable(address)), None)
-        is_reused = any(endpoint in record.endpoints for record in self._view.members())  # by its successor
+        # A member at the same address may also be its predecessor, whose end has not been noticed here yet.
+        later = (heartbeat for heartbeat in live if heartbeat.written_ms > other.heartbeat.written_ms)
+        is_reused = any(endpoint in one.endpoints and self._view.is_member(one.node_id) for one in later)
         if endpoint is not None and (is_reused or await self._refuses(endpoint)):
             other.refused_ms = store.now_ms()
         other.probe_at_s = self._now_s() + POLL_S
