@@ -333,7 +333,7 @@ class _Wiring:
         self._served += [
             *scheduler.handlers(),
             *map(self._requiring_own_store, job_server.handlers()),
-            *EventServer(scheduler, self._subscribers).handlers(),
+            *EventServer(scheduler, self._subscribers, self._core.view, self._core.operations).handlers(),
             *self._announcements.handlers(),
         ]
         return RecordWork(scheduler, Sweeper(self._housekeeper, scheduler, self._executor), upkeep, job_server)

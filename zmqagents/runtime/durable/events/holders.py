@@ -46,6 +46,12 @@ HELD_EVENTS = OperationSpec[list[str], dict[str, bool]](
 """The operation that asks which of these store keys a process holds, and whether it has sent each event."""
 
 
+async def is_sent(operations: Operations, event: DurableMessage) -> bool:
+    """Ask an event's holder whether it has sent the event. Return False if it doesn't respond."""
+    held = await operations.try_ask(event.runner, HELD_EVENTS, [event.key], timeout_s=TIMEOUT_S)
+    return not isinstance(held, NoResponse) and held.get(event.key, False)
+
+
 class Holdings:
     """Answers requests about which stored events this process is delivering.
 
@@ -107,9 +113,8 @@ class HolderAudit:
         self._unchecked[holder][event.key] = event.header()
 
     async def is_sent(self, event: DurableMessage) -> bool:
-        """Ask an event's holder whether it has sent the event. Return False if it doesn't respond."""
-        held = await self._operations.try_ask(event.runner, HELD_EVENTS, [event.key], timeout_s=TIMEOUT_S)
-        return not isinstance(held, NoResponse) and held.get(event.key, False)
+        """Ask an event's holder whether it has sent the event."""
+        return await is_sent(self._operations, event)
 
     async def _check_all(self, holder: NodeId) -> None:
         """Ask ``holder`` about its unchecked events, and requeue those that it isn't delivering."""

@@ -21,6 +21,7 @@ from zmqagents.protocol.wire.records import STORES_EVENTS, Phase, Record
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.inbox import is_stored
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, EventHeader, Kind, decode_body, encode
+from zmqagents.runtime.durable.events.holders import is_sent
 from zmqagents.runtime.durable.hosts.absent_types import Subscribers
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.storage import Clock
@@ -121,7 +122,7 @@ class EventRecords:
     async def ask(self, agent: AgentKey, request: EventRequest, at: NodeId | None = None) -> bool:
         """Send a request to ``at``, or to any process with the store. Raises one of ``UNAVAILABLE``.
 
-        Returns False only for ``is_parked``, if the event is not pending or has a holder.
+        Returns False only for ``is_parked``, if the event is not pending, or its holder has sent it or is gone.
         """
         node_id = at or self.any_store(agent)
         limit = limit_bytes(self._max_message_bytes, self._view.member(node_id)) // 2  # it travels in JSON
@@ -172,7 +173,11 @@ class EventRecords:
 class EventServer:
     """Answers requests from ``EventRecords`` clients, using this process's store."""
 
-    def __init__(self, scheduler: Scheduler, subscribers: Subscribers) -> None:
+    def __init__(
+        self, scheduler: Scheduler, subscribers: Subscribers, view: ClusterView, operations: Operations
+    ) -> None:
+        self._view = view
+        self._operations = operations
         self._store = scheduler.storage
         self._scheduler = scheduler
         self._subscribers = subscribers
@@ -191,10 +196,18 @@ class EventServer:
     async def _absent(self, topic_type: str) -> list[str]:
         return self._subscribers.stored_for_peer(topic_type)
 
+    async def _is_parked(self, key: str) -> bool:
+        message = await self._store.get(key)
+        if message is None or not message.is_pending:
+            return False
+        # A scheduler claims an event before its turn to be sent, and a new event must not overtake it meanwhile.
+        if self._view.is_member(message.runner):
+            return not await is_sent(self._operations, message)
+        return not message.runner
+
     async def _perform(self, request: EventRequest) -> bool:
         if request.is_parked is not None:
-            message = await self._store.get(request.is_parked)
-            return message is not None and message.is_pending and not message.runner
+            return await self._is_parked(request.is_parked)
         if request.delete is not None:
             await self._store.delete([request.delete])
         elif request.put is not None and request.put.dead:
