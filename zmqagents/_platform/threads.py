@@ -20,8 +20,11 @@ T = TypeVar("T")
 AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
 
 
-async def in_daemon_thread(call: Callable[[], T], name: str) -> T:
-    """Run ``call`` in a new thread, which doesn't keep the process from exiting."""
+async def in_daemon_thread(call: Callable[[], T], name: str, discard: Callable[[T], object] = lambda _: None) -> T:
+    """Run ``call`` in a new thread, which doesn't keep the process from exiting.
+
+    If the caller is cancelled, ``discard`` gets the result, possibly in that thread.
+    """
     outcome: Future[T] = Future()
     outcome.set_running_or_notify_cancel()
 
@@ -32,7 +35,11 @@ async def in_daemon_thread(call: Callable[[], T], name: str) -> T:
             outcome.set_exception(error)
 
     Thread(target=run, name=name, daemon=True).start()
-    return await asyncio.wrap_future(outcome)
+    try:
+        return await asyncio.wrap_future(outcome)
+    except asyncio.CancelledError:
+        outcome.add_done_callback(lambda done: done.exception() or discard(done.result()))
+        raise
 
 
 async def resolve_tcp(host: str | None, port: int | None, *, flags: int = 0) -> list[AddressInfo]:

@@ -304,6 +304,7 @@ class Services:
             exceptions=registry.exceptions,
             interventions=registry.interventions,
             telemetry=registry.telemetry,
+            counts=registry.counts,
             job_warnings=registry.job_warnings,
             tasks=self.tasks,
             background=self.background,

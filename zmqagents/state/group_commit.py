@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from zmqagents._logging import get_logger
@@ -35,12 +36,12 @@ from zmqagents.state.records import MAX_NUMBER, QueueSize, RecordStore, StoredRe
 from zmqagents.state.recovery import POLL_S
 from zmqagents.state.server import ServerEngine
 from zmqagents.state.store import Change, Row, Store
+from zmqagents.state.timeouts import Countdown
 
 logger = get_logger()
 T = TypeVar("T")
 
 TIMEOUT_S = 10.0  # a call that takes longer is hung, or blocked on a lock
-_TICKS = 20  # the timeout is counted in steps, so that a blocked or frozen event loop uses up only one
 _CLOSE_S = 1.0  # for a store that has failed
 _MAX_LOCKED_PAUSE_S = 0.5  # the longest pause before a locked row is retried
 _PAUSE_PER_LOCKED_ROW_S = 0.01  # added per locked row, so that retries leave time for the other rows
@@ -83,7 +84,7 @@ class GroupCommit(Store, RecordStore):
         """The requests that were queued when the store began to open. If that fails, they all fail at once."""
         self._worker: asyncio.Task[None] | None = None
         self._watcher: asyncio.Task[None] | None = None
-        self._timer: asyncio.TimerHandle
+        self._timer: Countdown
         """The timer of the current call's timeout."""
         self._abandoned: set[asyncio.Task[None]] = set()
 
@@ -91,6 +92,16 @@ class GroupCommit(Store, RecordStore):
     def is_busy(self) -> bool:
         """Whether a call to the store is in progress."""
         return self._worker is not None and not self._worker.done()
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a call is in progress that waits for the store, and not for peers."""
+        return self.is_busy and not self._is_excused()
+
+    @property
+    def signs_of_life(self) -> int:
+        """How often the store has responded, also within calls that have gone on to wait for peers."""
+        return self.responses + (0 if self.recovery is None else self.recovery.responses)
 
     def now_us(self) -> int:
         """Return the store's time, in microseconds since 1970. Needs no request, and so works during an outage.
@@ -358,7 +369,7 @@ class GroupCommit(Store, RecordStore):
         # After a timeout, the hung call may still return or raise. By then its batch has failed, and the timer and the
         # connection belong to the new worker. So each branch checks that this task is still the worker.
         while self._worker is task and (batch := self._batches.take()):
-            self._count_down(batch, _TICKS)
+            self._timer = Countdown(self._timeout_s, partial(self._time_out, batch), self._is_excused)
             self._awaiting_open = [] if self._is_open else list(self._batches)
             try:
                 await self._serve(batch)
@@ -452,14 +463,9 @@ class GroupCommit(Store, RecordStore):
             loop.call_later(min(waited_s, _MAX_LOCKED_PAUSE_S) + _PAUSE_PER_LOCKED_ROW_S * self._batches.parked, resume)
         return waited_s < self._timeout_s
 
-    def _count_down(self, batch: list[StoreRequest], ticks: int) -> None:
-        if self.recovery is not None and self.recovery.is_replaying:
-            ticks = _TICKS
-        if ticks:
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(self._timeout_s / _TICKS, self._count_down, batch, ticks - 1)
-        else:
-            self._time_out(batch)
+    def _is_excused(self) -> bool:
+        """Return whether the current call is late for another reason than the store's silence."""
+        return self.recovery is not None and (self.recovery.is_asking or self.recovery.is_replaying)
 
     def _time_out(self, batch: list[StoreRequest]) -> None:
         """Abandon a hung call without waiting for it: it may ignore cancellation too."""

@@ -1,13 +1,13 @@
 """Connects psycopg on any event loop, and without that loop's default executor.
 
 By itself it resolves host names in that executor, and refuses the default loop of Windows, which can't poll sockets.
+Its ``connect_timeout`` would also expire while a handler blocks the loop. So it connects on a loop of its own.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from asyncio.proactor_events import BaseProactorEventLoop
 from collections.abc import Mapping
 from contextlib import closing
 from typing import Any
@@ -48,14 +48,11 @@ async def connect(conninfo: str, **options: Any) -> AsyncConnection[Any]:
 
 
 async def _connect(conninfo: str, options: dict[str, Any]) -> AsyncConnection[Any]:
-    if not isinstance(asyncio.get_running_loop(), BaseProactorEventLoop):
-        return await AsyncConnection.connect(conninfo, **options)
-
     def on_selector_loop() -> AsyncConnection[Any]:
         with closing(asyncio.SelectorEventLoop()) as loop:
             return loop.run_until_complete(AsyncConnection.connect(conninfo, **options))
 
-    return await in_daemon_thread(on_selector_loop, "zmqagents-postgresql-connect")
+    return await in_daemon_thread(on_selector_loop, "zmqagents-postgresql-connect", lambda late: late.pgconn.finish())
 
 
 async def _with_addresses(conninfo: str) -> str:

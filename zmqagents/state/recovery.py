@@ -106,6 +106,10 @@ class Recovery:
         self._must_ask = False
         self.is_waiting = False
         """Whether this process has checked its session, has posted what it has lost, and waits for the others."""
+        self.is_asking = False
+        """Whether the store has responded, and this process waits for ``ask_peers``."""
+        self.responses = 0
+        """How often the store has listed the posted logs."""
         self._merging = ""
         """The key of the log that this process has posted or adopted, until it is gone."""
         self._complete_s: float | None = None
@@ -133,6 +137,18 @@ class Recovery:
         """Record that a peer has ended. Nobody can repeat its writes, or even tell whether some are lost."""
         self._departures.append((self._clock.now_us(), label))
 
+    async def _posted_logs(self, read: Reader) -> list[StoredRecord]:
+        [logs] = await read([ListRecords(_LOGS, "", ALL)])
+        self.responses += 1
+        return list(logs)
+
+    async def _ask(self) -> bool:
+        self.is_asking = True
+        try:
+            return await self.ask_peers()
+        finally:
+            self.is_asking = False
+
     # -- a process that has lost nothing -----------------------------------------------------------------------
 
     async def await_others(self, read: Reader) -> None:
@@ -144,10 +160,10 @@ class Recovery:
         try:
             while self.is_suspected and not self.is_merging:
                 self.is_suspected = False  # a peer may set it again during the read
-                logs = await _posted_logs(read)
+                logs = await self._posted_logs(read)
                 self.is_waiting = True
                 if self._must_ask:
-                    await self.ask_peers()
+                    await self._ask()
                     self._must_ask = False
                     self.is_suspected = True
                 elif logs and self._age_s(logs) > PATIENCE_S + 2 * ASK_S + _replay_s(logs):  # their posters have died
@@ -192,13 +208,13 @@ class Recovery:
 
     async def _merge(self) -> None:
         started_s = _now_s()
-        while logs := await _posted_logs(self._requests.read):
+        while logs := await self._posted_logs(self._requests.read):
             if self._merging not in (log.key for log in logs):  # it was replayed, and these came later
                 self.is_suspected = True
                 return
             self.is_waiting = True
             if self._complete_s is None:
-                if await self.ask_peers() or self._age_s(logs) > PATIENCE_S:
+                if await self._ask() or self._age_s(logs) > PATIENCE_S:
                     self._complete_s = started_s = _now_s()
                     self._must_ask = False
                     continue  # the peers have added their logs
@@ -282,11 +298,6 @@ async def stored_rows(read: Reader, keys: Sequence[str]) -> list[Row]:
 def examples(keys: Sequence[str]) -> str:
     """Format the first few keys, to follow their count in the log."""
     return f" ({printable(', '.join(keys[:5]))})" if keys else ""
-
-
-async def _posted_logs(read: Reader) -> list[StoredRecord]:
-    [logs] = await read([ListRecords(_LOGS, "", ALL)])
-    return list(logs)
 
 
 def _replay_s(logs: Sequence[StoredRecord]) -> float:

@@ -47,6 +47,7 @@ from zmqagents.state.records import Transaction
 from zmqagents.state.recovery import PREVENTION, LogsAdoptedError, Recovery, Requests, examples, stored_rows
 from zmqagents.state.restores import NOTICE_KEY, RestoreDetector, notice
 from zmqagents.state.store import Change, Row
+from zmqagents.state.timeouts import Countdown
 
 logger = get_logger()
 T = TypeVar("T")
@@ -495,15 +496,22 @@ class ServerEngine(Engine):
 
 
 async def within(timeout_s: float, request: Awaitable[T]) -> T:
-    """Await the request, and raise UnavailableError after ``timeout_s``."""
-    try:
-        if sys.version_info >= (3, 11):  # without the task that wait_for creates
-            async with asyncio.timeout(timeout_s):
-                return await request
-        else:
-            return await asyncio.wait_for(request, timeout_s)
-    except asyncio.TimeoutError:
-        raise UnavailableError(f"no response within {timeout_s:g} s") from None
+    """Await the request, and raise UnavailableError after ``timeout_s`` of silence; see ``timeouts.py``."""
+    if sys.version_info >= (3, 11):  # without a task for each request
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                with Countdown(timeout_s, partial(timeout.reschedule, 0)):
+                    return await request
+    else:
+        task = asyncio.ensure_future(request)
+        with Countdown(timeout_s, task.cancel):
+            try:
+                await asyncio.wait([task])
+            finally:
+                task.cancel()
+        if not task.cancelled():
+            return task.result()
+    raise UnavailableError(f"no response within {timeout_s:g} s")
 
 
 async def resolve_addresses(host: str) -> list[str]:

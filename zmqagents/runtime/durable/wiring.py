@@ -65,6 +65,7 @@ from zmqagents.runtime.operations.requests import Handler, Operations
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import Tasks
+from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.runtime.telemetry.tracing import Telemetry
 from zmqagents.state.group_commit import GroupCommit
 
@@ -94,6 +95,7 @@ class Core(Struct, frozen=True, kw_only=True):
     exceptions: ExceptionRegistry
     interventions: Interventions
     telemetry: Telemetry
+    counts: Counts
     job_warnings: WarningLog
     tasks: Tasks
     background: Tasks
@@ -283,6 +285,7 @@ class _Wiring:
             view=core.view,
             executor=self._executor,
             tasks=core.background,
+            counts=core.counts,
         )
         self._served += withdrawal.handlers()
         return withdrawal

@@ -6,7 +6,7 @@ other homes for the type's agents.
 
 Persisted agents migrate at once. Other agents would lose their in-memory state, so they stay until durable work arrives
 for them. Pinned agents always stay. Withdrawal begins after 5 seconds without the store, and running calls of the
-migrating agents raise StateError.
+migrating agents raise StateError. Time in which this process is blocked, or waits for its peers, doesn't count.
 
 The process takes work again once the store has worked for 5 seconds. That period doubles with each withdrawal, up to
 about 5 minutes.
@@ -35,6 +35,7 @@ from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.attempt.executor import Executor
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
+from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.state.group_commit import GroupCommit
 
 logger = logging.getLogger("zmqagents")
@@ -46,6 +47,7 @@ PROBE_TICKS = 4  # without any request; where there are heartbeats, they come so
 RECOVERY_TICKS, MAX_RECOVERY_TICKS = 5, 320  # in a row without a failure; doubled by each withdrawal
 STABLE_TICKS = 600  # after this many, earlier withdrawals are forgotten
 CHECK_S = 3.0
+LISTEN_ITERATIONS = 20  # of the event loop, before a tick counts as silent; in a starved loop, a tick has only two
 
 CHECK_STORE = OperationSpec[None, None](Operation.CHECK_STORE, NoneType, NoneType, background=True, detached=True)
 
@@ -91,6 +93,7 @@ class Withdrawal:
         view: ClusterView,
         executor: Executor,
         tasks: Tasks,
+        counts: Counts,
     ) -> None:
         self._driver = driver
         self._node = driver.node
@@ -101,8 +104,9 @@ class Withdrawal:
         self._operations = operations
         self._executor = executor
         self._tasks = tasks
+        self._metrics = counts
         self._health = StoreHealth()
-        self._counts = store.responses, store.failures
+        self._counts = store.signs_of_life, store.failures
         self._idle_ticks = 0
         self._is_withdrawn = False
         self._types: set[str] = set()
@@ -122,6 +126,9 @@ class Withdrawal:
         confirmed: set[NodeId] = set()
         while True:
             await asyncio.sleep(TICK_S)
+            for _ in range(LISTEN_ITERATIONS):
+                if self._is_silent:
+                    await asyncio.sleep(0)
             has_failed = self._observe()
             is_cut_off = has_failed and self._health.is_lost and self._view.is_active
             # Withdraw only if the store still fails here after a peer has written to it. Otherwise it may be down for
@@ -135,18 +142,23 @@ class Withdrawal:
             self._announce()
             confirmed = await self._confirm_peers() if is_cut_off else set()
             if confirmed:  # only a failure from now on counts: the store may have just come back for everyone
-                self._counts = self._store.responses, self._store.failures
+                self._counts = self._store.signs_of_life, self._store.failures
             # An idle process sends no requests, so without a probe it would notice neither a loss nor a recovery.
             is_due = has_failed or self._health.is_lost or self._idle_ticks >= PROBE_TICKS
             if is_due and not self._store.is_busy and self._view.size > 1:
                 self._tasks.spawn(self._probe(), self._tasks.context)
 
+    @property
+    def _is_silent(self) -> bool:
+        """Whether a request waits for the store, which has not responded since the last sample."""
+        return self._store.is_awaited and self._store.signs_of_life == self._counts[0]
+
     def _observe(self) -> bool:
         """Sample the store's health, and return whether requests have failed or hung since the last sample."""
         store, (responses, failures) = self._store, self._counts
-        self._counts = store.responses, store.failures
-        has_responded = store.responses > responses
-        failed = store.failures > failures or (store.is_busy and not has_responded)
+        has_responded = store.signs_of_life > responses
+        failed = store.failures > failures or self._is_silent
+        self._counts = store.signs_of_life, store.failures
         if failed or has_responded:
             self._idle_ticks = 0
             self._health.record(
@@ -188,6 +200,7 @@ class Withdrawal:
         if not self._is_withdrawn:
             self._is_withdrawn = True
             self._health.withdrew()
+            self._metrics.withdrawals += 1
             logger.error(
                 "this process has lost the state store, which %s still reaches. Other hosts take over its persisted"
                 " agents and durable work until it reaches the store again",

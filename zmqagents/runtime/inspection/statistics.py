@@ -98,6 +98,7 @@ class StatsCollector:
             dead_letters=dict(counts.dead_letters),
             job_warnings=dict(counts.job_warnings),
             unread_signals=dict(counts.unread_signals),
+            withdrawals=counts.withdrawals,
             input_tokens=dict(counts.input_tokens),
             output_tokens=dict(counts.output_tokens),
             has_agent=asked.agent in self._catalog.instances,

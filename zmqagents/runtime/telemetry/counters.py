@@ -277,6 +277,8 @@ class Counts:
         self.input_tokens: Counter[str] = Counter()
         self.output_tokens: Counter[str] = Counter()
         """The input and output tokens of the model calls of hosted agents, by agent type."""
+        self.withdrawals = 0
+        """How often this process has lost the store and left its work to others."""
 
     def loop_turned(self, late_s: float) -> None:
         """Record a tick of the event loop's periodic timer, and its delay."""

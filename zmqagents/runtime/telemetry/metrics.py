@@ -101,6 +101,13 @@ def metrics_of(stats: Stats) -> list[Metric]:
             "Signals that jobs had not read when they succeeded.",
             _by(AGENT, stats.unread_signals),
         ),
+        Metric(
+            "zmqagents.store.withdrawals",
+            "{withdrawal}",
+            MetricKind.COUNTER,
+            "Times that this process has lost the store and left its work to others.",
+            {(): stats.withdrawals},
+        ),
         _gauge("zmqagents.peers", "{process}", "Other processes.", _peers(stats)),
         Metric(
             "zmqagents.dead_letters",

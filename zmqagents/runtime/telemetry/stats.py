@@ -239,6 +239,8 @@ class Stats(Struct):
     """Another live cluster that hosts the type too, on a store that no cluster has claimed, by agent type."""
     unread_signals: dict[str, int] = field(default_factory=dict)
     """The signals that jobs had not read when they succeeded in this process, by agent type."""
+    withdrawals: int = 0
+    """How often it has lost the store and left its work to other hosts."""
 
 
 Figures = Stats
