@@ -12,6 +12,7 @@ from tests.simulation.cluster.store import SLOWDOWN, Outage, Trouble, text_of
 
 REPAIR_S = 5.0  # for idle processes to notice a failover
 AIM_S = 2.0  # then an aimed fault strikes without its write
+LAG_S = 3.5  # long enough for a reconnection, and too short for a withdrawal
 
 
 class Injector:
@@ -78,6 +79,11 @@ class Injector:
     def block(self, fault, worker):
         self._incidents.add(Harm.BLOCKED, worker.process, fault.for_s)
         worker.process.blocked_until_s = max(worker.process.blocked_until_s, self._kernel.now_s + fault.for_s)
+
+    def starve(self, fault, worker):
+        self._incidents.add(Harm.BLOCKED, worker.process, fault.for_s)
+        worker.process.starved_until_s = self._kernel.now_s + fault.for_s
+        worker.process.starved_iteration_s = _chosen((0.1, 0.7, 2.5), fault)
 
     def clock_step(self, fault, worker):
         worker.machine.skew_s += _chosen((100, -100), fault) * fault.for_s
@@ -172,6 +178,13 @@ class Injector:
 
     def store_hangs(self, fault, worker):
         self._outage(Trouble.HUNG, _chosen((None, worker.machine), fault), fault.for_s)
+
+    def store_lags(self, fault, worker):
+        """A worker's way to the store stalls briefly, while another process that uses the store is blocked."""
+        users = [*self._fleet.workers, *(self._fleet.clients if self._world.plan.settings.client_store else ())]
+        if others := [one for one in users if one is not worker]:
+            self.block(fault, _chosen(others, fault))
+        self._outage(Trouble.HUNG, worker.machine, min(fault.for_s, LAG_S))
 
     def store_slow(self, fault, worker):
         self._outage(Trouble.SLOW, _chosen((None, worker.machine), fault), fault.for_s)

@@ -93,6 +93,12 @@ class Incidents:
                 return Waiver.WITHDRAWN
         return None
 
+    def may_withdraw(self, process):
+        """Whether the process has lately been without the store for long enough to give it up."""
+        now_s = self._kernel.now_s
+        spells = self._spells(Harm.NO_STORE, process, now_s - NOTICE_S, now_s)
+        return any(ended_s - began_s >= WITHDRAWAL_S for began_s, ended_s in spells)
+
     def may_hide_split(self, from_s, until_s):
         """Whether a split had just begun or ended in this interval, or a worker had just started during one."""
         edges_s = []

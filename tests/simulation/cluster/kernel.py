@@ -118,6 +118,9 @@ class Process(asyncio.AbstractEventLoop):
         """As after SIGSTOP: its sockets don't answer heartbeats either."""
         self.blocked_until_s = 0.0
         """As in a blocking call: only the event loop stands still."""
+        self.starved_until_s = 0.0
+        """As with too little CPU time: each iteration of the event loop takes ``starved_iteration_s``."""
+        self.starved_iteration_s = 0.0
         self._environment = ProcessEnvironment(self)
         self._pace = kernel.random(f"pace of {name}")
         self._uptime_s = float(self._pace.randrange(1_000, 100_000))
@@ -193,6 +196,8 @@ class Process(asyncio.AbstractEventLoop):
             ready.append(heappop(timers)[2])
         self._run_ready()
         self._busy_until_s = kernel.now_s + self._pace.expovariate(1 / self.machine.lag_s)
+        if kernel.now_s < self.starved_until_s:
+            self._busy_until_s += self.starved_iteration_s
         while timers and timers[0][2].cancelled():
             heappop(timers)
         if ready or self._input:

@@ -117,6 +117,8 @@ class Oracle(logging.Handler):
         """The ids of the jobs whose handlers have begun a step after an outage."""
         self.has_lost_writes = False
         """Whether a failover couldn't be repaired, for a reason that the manual names."""
+        self.may_withdraw = lambda _process: True
+        """Whether the faults explain that a process gives up the store now."""
         self._claims = Counter()
         """By the recipient and body of a stored event: how often a scheduler has taken it."""
         self._starters = {}
@@ -308,6 +310,9 @@ class Oracle(logging.Handler):
         if self._kernel.trace is not None and "INSECURE" not in record.msg:
             self._kernel.show(f"{record.levelname} {record.getMessage()}")
         self.check("no application yet" not in record.msg, "starting process drops input", record.msg)
+        if "has lost the state store" in record.msg:
+            process = self._kernel.current
+            self.check(self.may_withdraw(process), "healthy worker withdraws", process.name)
         error = record.exc_info[1] if record.exc_info else None
         if type(error) in TURN_REFUSALS:
             self.check(False, "turn lacks what it builds on", repr(error))

@@ -59,10 +59,10 @@ PARTITIONS = ("isolate", "isolate_client", "split", "cut_pair", "cut_one_way")
 FAULTS = (
     *CRASHES,
     *PERMANENT,
-    *("stop", "deploy", "upgrade", "rollback", "scale_up", "block", "clock_step"),
+    *("stop", "deploy", "upgrade", "rollback", "scale_up", "block", "starve", "clock_step"),
     *PARTITIONS,
     "reset",
-    *("store_down", "store_lost", "store_hangs", "store_slow", "store_full", "failover"),
+    *("store_down", "store_lost", "store_hangs", "store_lags", "store_slow", "store_full", "failover"),
 )
 STEP_END = "step end"
 """The aim that strikes between the end of a step's function and the write of its result."""

@@ -62,6 +62,8 @@ class Database:
         self.generation = 0
         """Of the server; a failover breaks the connections to an earlier one."""
         self.replica = None
+        self.reconnected = []
+        """The name of a process for each time that it has replaced its connection."""
         self.unconfirmed = {}
         """By process: the transactions of its latest request, until it has the response."""
         self.clock_error_s = 0.0
@@ -241,6 +243,8 @@ class ServerStore(_Connected, ServerEngine):
         self._generation = None
 
     async def _connect(self):
+        if self._generation is not None:
+            self._database.reconnected.append(self._process.name)
         await self.measure_clock()
         self._generation = self._database.generation
         return IDENTITY

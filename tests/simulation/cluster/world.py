@@ -13,7 +13,7 @@ from tests.simulation.cluster.days import Calendar
 from tests.simulation.cluster.failovers import Failovers
 from tests.simulation.cluster.faults import AIM_S, Injector
 from tests.simulation.cluster.fleet import Fleet
-from tests.simulation.cluster.incidents import Incidents
+from tests.simulation.cluster.incidents import Harm, Incidents
 from tests.simulation.cluster.internals import Kind, limit_scheduler, set_dormancy
 from tests.simulation.cluster.kernel import Kernel
 from tests.simulation.cluster.network import Network
@@ -59,6 +59,7 @@ class World:
         self.database = Database(self.kernel, settings.store_ms / 1_000)
         self.oracle = Oracle(self.kernel)
         self.incidents = Incidents(self.kernel)
+        self.oracle.may_withdraw = self.incidents.may_withdraw
         self.fleet = Fleet(self)
         self.calendar = Calendar(self)
         self.users = []
@@ -115,6 +116,8 @@ class World:
             kernel.at(WARM_S + fault.at_s, injector.arm, fault)
         self._run_until_done_or_stalled()
         oracle.check(kernel.callbacks < MAX_CALLBACKS, "spins", f"{kernel.callbacks} callbacks in {kernel.now_s:.0f} s")
+        if not self.incidents.between(Harm.NO_STORE | Harm.SLOW_STORE, 0):
+            oracle.check(not self.database.reconnected, "healthy store times out", ", ".join(self.database.reconnected))
         for rule, examples in self._open_work().items():
             oracle.check(False, rule, ", ".join(examples))
             if rule in oracle.violations:  # the others usually follow from it
