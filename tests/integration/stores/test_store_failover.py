@@ -87,6 +87,21 @@ async def test_blocked_event_loop_fails_no_write(url, monkeypatch):
             assert await result == [True]
 
 
+@pytest.mark.soak
+async def test_starved_event_loop_can_reconnect(url, monkeypatch):
+    monkeypatch.setattr("zmqagents.state.server.RECONNECT_S", 0.0)
+    monkeypatch.setattr("zmqagents.state.redis._SINGLE_SERVER_CONNECT_S", 2)
+    monkeypatch.setattr("zmqagents.state.postgresql._RECONNECT_TIMEOUT_S", 2)  # libpq's minimum
+    async with opened(url) as store:
+        await store.open()
+        await store.engine.close()
+        result = store.submit([insert("new")])
+        for _ in range(8):
+            time.sleep(1.1)  # noqa: ASYNC251 - as handlers with a synchronous client do
+            await asyncio.sleep(0)
+        assert await result == [True]
+
+
 async def test_idle_agents_rewrite_rows_that_were_rolled_back_or_lost(url, caplog):
     async with hosting(url) as add:
         await add(5)

@@ -21,6 +21,7 @@ from zmqagents.runtime.dispatch import failures, inbox
 from zmqagents.runtime.durable import withdrawal
 from zmqagents.runtime.durable.hosts import heartbeats
 from zmqagents.runtime.durable.withdrawal import FAILED_TICKS, RECOVERY_TICKS, StoreHealth
+from zmqagents.runtime.telemetry.metrics import metrics_of
 
 AGENTS = [AgentId("serial", str(number)) for number in range(24)]
 
@@ -230,6 +231,8 @@ async def test_idle_host_without_store_withdraws_and_returns(start_pair, weight)
     store.fault = None
     await eventually(lambda: not withdrawn(healthy))
     assert {hosted.weight for hosted in healthy.peers()[0].hosted} == {100}
+    metrics = [{one.name: one.values for one in metrics_of(stats_of(host))} for host in (cut_off, healthy)]
+    assert [values["zmqagents.store.withdrawals"] for values in metrics] == [{(): 1}, {(): 0}]
 
 
 @pytest.mark.parametrize("fault", ["refuses", "hangs"])
@@ -295,6 +298,21 @@ async def test_agent_in_memory_stays_on_withdrawn_host_until_it_gets_job(start_p
     await eventually(lambda: node_of(healthy).record.types["counter"].weight)
     assert await healthy.send_message(Work("a"), agent) == 2
     assert await (await healthy.submit(Work("a"), agent)).result() == 1
+
+
+async def test_starved_host_keeps_a_store_that_responds(start_pair, monkeypatch):
+    (starved, healthy), (store, _) = await start_pair(weight=0)
+    claim = store.claim
+
+    async def in_several_round_trips(keys):
+        for _ in range(30):
+            block_loop(withdrawal.TICK_S)
+            await asyncio.sleep(0)
+        return await claim(keys)
+
+    monkeypatch.setattr(store, "claim", in_several_round_trips)
+    await healthy.send_message(Work("a"), AGENTS[0])
+    assert (stats_of(starved).store_reachable, stats_of(starved).agents) == (True, {"serial": 1})
 
 
 async def test_nothing_moves_when_all_hosts_lose_store(start_pair, data, caplog):
