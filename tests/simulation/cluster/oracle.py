@@ -18,7 +18,7 @@ from autogen_core.exceptions import UndeliverableException
 
 from tests.simulation.cluster.internals import MESSAGE, Kind, key_of, message_of
 from zmqagents import DeliveryError
-from zmqagents.errors import InvalidAnswerError, JobError, SerializationError, StoreError
+from zmqagents.errors import InvalidAnswerError, JobError, ReplaceRefusedError, SerializationError, StoreError
 from zmqagents.state.chunks import digests_in
 
 TRANSIENT = (DeliveryError, StoreError, UndeliverableException)
@@ -34,7 +34,7 @@ DESPITE_LOST_WRITES = (
     *("wrong user", "outsider decides", "wait ends early", "state is not migrated"),
 )
 """The starts of the rules that hold even if a failover can't be repaired."""
-TURN_REFUSALS = (InvalidAnswerError, JobError)
+TURN_REFUSALS = (InvalidAnswerError, JobError, ReplaceRefusedError)
 """What a turn raises if its conversation has lost the request, or the turn, that it builds on."""
 
 
