@@ -283,6 +283,23 @@ async def test_cleanup_waits_for_a_repair(start_host, rejected, caplog):
     await eventually(lambda: calls["release"] == 1)
 
 
+async def test_job_whose_consumed_signal_is_lost_is_a_dead_letter(start_host, data):
+    async def order(_):
+        await wait_for_signal("go")
+        await wait_for_signal("ship")
+
+    job = await (await start_host(Actor)).submit(script(order), ACTOR)
+    await job.signal("other")
+    await job.signal("go")
+    key = journal_of(key_of(str(ACTOR), Kind.JOB, job.id))
+    await eventually(lambda: key + "1" in data.table(key))
+    await reach(job, "waiting")
+    data.table(key)[key + "mailbox"] = data.table(key)[key + "mailbox"]._replace(body=b"")
+    await job.signal("ship")
+    with pytest.raises(JobFailedError, match="a signal that it has received is missing"):
+        await job.result()
+
+
 @pytest.mark.parametrize("part", ["header", "body"])
 async def test_job_with_a_damaged_journal_is_a_dead_letter(start_host, data, part):
     async def order(_):

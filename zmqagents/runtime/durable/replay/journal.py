@@ -150,6 +150,9 @@ class Journal:
                 self._bodies[entry.index] = body
         except DecodeError as error:
             raise StoreError(f"its journal is damaged: {error}", is_permanent=True) from error
+        # A failover can lose a signal for good, and keep the entry of the wait that has consumed it.
+        if max(self.entries.consumed, default=-1) >= len(self.mailbox.signals):
+            raise StoreError("its journal is damaged: a signal that it has received is missing", is_permanent=True)
         if self.job.planned_ms:  # ``retry()`` undoes the failures that the rest of the journal doesn't depend on
             self.release(
                 failure for failure in unused_failures(self.entries.within(())) if failure.epoch != self.job.planned_ms
