@@ -18,7 +18,14 @@ from autogen_core.exceptions import UndeliverableException
 
 from tests.simulation.cluster.internals import MESSAGE, Kind, key_of, message_of
 from zmqagents import DeliveryError
-from zmqagents.errors import InvalidAnswerError, JobError, ReplaceRefusedError, SerializationError, StoreError
+from zmqagents.errors import (
+    InvalidAnswerError,
+    JobError,
+    JobNotFoundError,
+    ReplaceRefusedError,
+    SerializationError,
+    StoreError,
+)
 from zmqagents.state.chunks import digests_in
 
 TRANSIENT = (DeliveryError, StoreError, UndeliverableException)
@@ -209,7 +216,10 @@ class Oracle(logging.Handler):
             check()
         for process in self._kernel.processes:
             for error in process.unhandled():
-                self._unexpected(error)
+                if isinstance(error, JobNotFoundError):  # in a story's background task; lost writes can explain it
+                    self.check(False, "job is missing", str(error))
+                else:
+                    self._unexpected(error)
 
     # -- after each transaction --------------------------------------------------------------------------------
 
