@@ -374,7 +374,7 @@ class GroupCommit(Store, RecordStore):
             try:
                 await self._serve(batch)
                 if self._worker is task and self._awaits_sequels(batch):
-                    self._timer.cancel()
+                    self._timer.close()
                     for _ in range(_RESUME_ITERATIONS):
                         await asyncio.sleep(0)
             except asyncio.CancelledError:
@@ -386,11 +386,11 @@ class GroupCommit(Store, RecordStore):
             except BaseException as error:  # noqa: BLE001 - a custom store may raise anything
                 raise_if_interrupted(error)
                 if self._worker is task:
-                    self._timer.cancel()
+                    self._timer.close()
                     await self._recover(batch, error)
             finally:
                 if self._worker is task:
-                    self._timer.cancel()
+                    self._timer.close()
 
     def _awaits_sequels(self, served: list[StoreRequest]) -> bool:
         """Return whether a small batch should wait for the served callers' next writes.

@@ -30,7 +30,7 @@ import math
 import sys
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -500,11 +500,11 @@ async def within(timeout_s: float, request: Awaitable[T]) -> T:
     if sys.version_info >= (3, 11):  # without a task for each request
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as timeout:
-                with Countdown(timeout_s, partial(timeout.reschedule, 0)):
+                with closing(Countdown(timeout_s, partial(timeout.reschedule, 0))):
                     return await request
     else:
         task = asyncio.ensure_future(request)
-        with Countdown(timeout_s, task.cancel):
+        with closing(Countdown(timeout_s, task.cancel)):
             try:
                 await asyncio.wait([task])
             finally:

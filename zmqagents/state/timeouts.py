@@ -28,13 +28,7 @@ class Countdown:
         self._is_excused = is_excused
         self._handle: asyncio.Handle = self._loop.call_later(self._tick_s, self._count, 1)
 
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, *_: object) -> None:
-        self.cancel()
-
-    def cancel(self) -> None:
+    def close(self) -> None:
         """Stop counting."""
         self._handle.cancel()
 
