@@ -18,7 +18,14 @@ from autogen_core.exceptions import UndeliverableException
 
 from tests.simulation.cluster.internals import MESSAGE, Kind, key_of, message_of
 from zmqagents import DeliveryError
-from zmqagents.errors import InvalidAnswerError, JobError, SerializationError, StoreError
+from zmqagents.errors import (
+    InvalidAnswerError,
+    JobError,
+    JobNotFoundError,
+    ReplaceRefusedError,
+    SerializationError,
+    StoreError,
+)
 from zmqagents.state.chunks import digests_in
 
 TRANSIENT = (DeliveryError, StoreError, UndeliverableException)
@@ -34,7 +41,7 @@ DESPITE_LOST_WRITES = (
     *("wrong user", "outsider decides", "wait ends early", "state is not migrated"),
 )
 """The starts of the rules that hold even if a failover can't be repaired."""
-TURN_REFUSALS = (InvalidAnswerError, JobError)
+TURN_REFUSALS = (InvalidAnswerError, JobError, ReplaceRefusedError)
 """What a turn raises if its conversation has lost the request, or the turn, that it builds on."""
 
 
@@ -117,6 +124,8 @@ class Oracle(logging.Handler):
         """The ids of the jobs whose handlers have begun a step after an outage."""
         self.has_lost_writes = False
         """Whether a failover couldn't be repaired, for a reason that the manual names."""
+        self.may_withdraw = lambda _process: True
+        """Whether the faults explain that a process gives up the store now."""
         self._claims = Counter()
         """By the recipient and body of a stored event: how often a scheduler has taken it."""
         self._starters = {}
@@ -207,7 +216,10 @@ class Oracle(logging.Handler):
             check()
         for process in self._kernel.processes:
             for error in process.unhandled():
-                self._unexpected(error)
+                if isinstance(error, JobNotFoundError):  # in a story's background task; lost writes can explain it
+                    self.check(False, "job is missing", str(error))
+                else:
+                    self._unexpected(error)
 
     # -- after each transaction --------------------------------------------------------------------------------
 
@@ -308,6 +320,9 @@ class Oracle(logging.Handler):
         if self._kernel.trace is not None and "INSECURE" not in record.msg:
             self._kernel.show(f"{record.levelname} {record.getMessage()}")
         self.check("no application yet" not in record.msg, "starting process drops input", record.msg)
+        if "has lost the state store" in record.msg:
+            process = self._kernel.current
+            self.check(self.may_withdraw(process), "healthy worker withdraws", process.name)
         error = record.exc_info[1] if record.exc_info else None
         if type(error) in TURN_REFUSALS:
             self.check(False, "turn lacks what it builds on", repr(error))

@@ -65,6 +65,7 @@ from zmqagents.runtime.operations.requests import Handler, Operations
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import Tasks
+from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.runtime.telemetry.tracing import Telemetry
 from zmqagents.state.group_commit import GroupCommit
 
@@ -94,6 +95,7 @@ class Core(Struct, frozen=True, kw_only=True):
     exceptions: ExceptionRegistry
     interventions: Interventions
     telemetry: Telemetry
+    counts: Counts
     job_warnings: WarningLog
     tasks: Tasks
     background: Tasks
@@ -283,6 +285,7 @@ class _Wiring:
             view=core.view,
             executor=self._executor,
             tasks=core.background,
+            counts=core.counts,
         )
         self._served += withdrawal.handlers()
         return withdrawal
@@ -333,7 +336,7 @@ class _Wiring:
         self._served += [
             *scheduler.handlers(),
             *map(self._requiring_own_store, job_server.handlers()),
-            *EventServer(scheduler, self._subscribers).handlers(),
+            *EventServer(scheduler, self._subscribers, self._core.view, self._core.operations).handlers(),
             *self._announcements.handlers(),
         ]
         return RecordWork(scheduler, Sweeper(self._housekeeper, scheduler, self._executor), upkeep, job_server)
