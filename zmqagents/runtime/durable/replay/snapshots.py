@@ -47,8 +47,11 @@ def _copy(value: Any, copies: dict[int, tuple[Any, Any]]) -> Any:
         copies[id(value)] = value, clone
         if isinstance(clone, (dict, list, deque)):
             _replace(clone.items() if isinstance(clone, dict) else enumerate(clone), clone.__setitem__, copies)
-        elif not _replace(_attributes(clone), partial(object.__setattr__, clone), copies) and _is_frozen(value):
-            clone = value
+        else:
+            was_completed = _complete(clone)
+            has_copies = _replace(_attributes(clone), partial(object.__setattr__, clone), copies)
+            if not was_completed and not has_copies and _is_frozen(value):
+                clone = value
     except Exception:  # noqa: BLE001 - the step has had its effect, so an object that refuses a copy must not fail it
         clone = value
     copies[id(value)] = value, clone
@@ -67,6 +70,17 @@ def _replace(
     for place, clone in changes:
         assign(place, clone)
     return bool(changes)
+
+
+def _complete(clone: Any) -> bool:
+    """Set the fields of a dataclass that only its class has, as decoding does. Returns whether there was one."""
+    # msgspec neither sets such a field nor encodes it, so the result would have another digest than in a replay.
+    if not dataclasses.is_dataclass(clone) or not hasattr(clone, "__dict__"):
+        return False
+    defaults = ((field.name, field.default) for field in dataclasses.fields(clone) if field.name not in vars(clone))
+    unset = {name: default for name, default in defaults if getattr(type(clone), name, None) is default}
+    vars(clone).update(unset)
+    return bool(unset)
 
 
 def _attributes(value: Any) -> Iterable[tuple[str, Any]]:

@@ -10,12 +10,14 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, NamedTuple
 
+import msgspec
 import pytest
 from google.protobuf.wrappers_pb2 import StringValue
 from pydantic import BaseModel
 
-from tests.unit.runtime.durable.steps.scripts import after_a_wait
-from zmqagents import step
+from tests.unit.runtime.durable.steps.scripts import after_a_wait, signalled, warnings_of
+from zmqagents import step, wait_for_signal
+from zmqagents.conversations import TurnResponse
 from zmqagents.runtime.api.current_job import adapter_step
 from zmqagents.runtime.durable.replay.snapshots import snapshot
 
@@ -87,3 +89,21 @@ def test_private_references_lead_into_the_copy():
     taken = snapshot(basket)
     assert taken._private[0] is taken
     assert taken._private[1] is taken.items
+
+
+@dataclass(frozen=True)
+class Order:
+    item: str
+    quantity: int = 1
+
+
+@pytest.mark.parametrize(("kind", "given"), [(TurnResponse, {"requests": [{"id": "a"}]}), (Order, {"item": "tea"})])
+async def test_result_whose_defaults_msgspec_has_left_unset_is_the_same_argument_in_a_replay(host, kind, given):
+    original = msgspec.convert(given, kind)
+
+    async def passes_it_on(_agent):
+        await step("file", bool, await step("load", lambda: original))
+        await wait_for_signal("go")
+
+    assert await warnings_of(await signalled(host, passes_it_on)) == ()
+    assert vars(original).keys() == given.keys()
