@@ -90,6 +90,8 @@ class RetryLimits(NamedTuple):
     attempts: int = 1
     backoff_ms: int = 0
     max_backoff_ms: int = 0
+    retry_after_ms: int = 0
+    """The pause that a server has asked for. It may exceed ``max_backoff_ms``."""
 
 
 class History(NamedTuple):
@@ -133,7 +135,8 @@ def _policy(history: History) -> Ruling:
     policy = history.policy
     if history.earlier + 1 >= policy.attempts:
         return Ruling(Action.FAIL)
-    return Ruling(Action.RETRY, _doubled(policy.backoff_ms, history.earlier, policy.max_backoff_ms))
+    backoff_ms = _doubled(policy.backoff_ms, history.earlier, policy.max_backoff_ms)
+    return Ruling(Action.RETRY, max(backoff_ms, policy.retry_after_ms))
 
 
 def _reminder(history: History) -> Ruling:

@@ -41,6 +41,7 @@ from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.hosts.absent_types import outage_in, unavailable_in
 from zmqagents.runtime.durable.parts import lifetime_s
 from zmqagents.runtime.durable.replay.journal import Journal
+from zmqagents.runtime.durable.replay.outcomes import retry_after_ms
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import final_timeouts
 from zmqagents.runtime.durable.store.journal_records import recheck
@@ -405,7 +406,8 @@ class Attempt:
 
     def _own_failure(self, message: DurableMessage, body: Body, cause: Cause, error: BaseException) -> t.Transition:
         failed_body = encode_body(replace(body, exception=self._services.codec.encode_error(error)))
-        failed = t.Failed(cause, self._summary_of(error), ancestry_of(error, message.retry.on), failed_body)
+        classes = ancestry_of(error, message.retry.on)
+        failed = t.Failed(cause, self._summary_of(error), classes, failed_body, retry_after_ms=retry_after_ms(error))
         return self._apply(message, failed, error, jitter=_jitter())
 
     def _outage(self, cause: Cause, error: BaseException, *, has_raised: bool = False) -> t.Transition:

@@ -240,6 +240,8 @@ class Failed(JobEvent, frozen=True):
     """The encoded ``Body`` with the exception. It is stored only for the message's own final failure."""
     has_raised: bool = False
     """Whether an outage's exception came from the handler rather than from the runtime."""
+    retry_after_ms: int = 0
+    """The pause that the exception's ``Retry-After`` header asks for."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         after = self._decided(message, now_ms, jitter)
@@ -270,8 +272,8 @@ class Failed(JobEvent, frozen=True):
         earlier, after = self._counted(message, now_ms)
         after = replace(after, error=abridged(self.summary, MAX_ERROR_CHARS))
         retry = message.retry
-        is_covered = not self.classes.isdisjoint(retry.on)
-        policy = RetryLimits(retry.attempts, retry.backoff_ms, retry.max_backoff_ms) if is_covered else RetryLimits()
+        limits = RetryLimits(retry.attempts, retry.backoff_ms, retry.max_backoff_ms, self.retry_after_ms)
+        policy = RetryLimits() if self.classes.isdisjoint(retry.on) else limits
         decision = decide(message.work, self.cause, History(earlier, losses=after.losses, policy=policy))
         if decision.action in (Action.RETRY, Action.WAIT):
             if decision.pause_ms is None:

@@ -109,7 +109,8 @@ class Retry:
     backoff_s: float = 1.0
     """The delay before the first retry, in seconds.
 
-    The delay doubles with each further retry. Random jitter adds up to 25%.
+    The delay doubles with each further retry. If the exception or its cause has the HTTP header ``Retry-After`` or
+    ``retry-after-ms``, it is at least that long, up to five minutes. Random jitter adds up to 25%.
     """
     max_backoff_s: float = 300.0
     """The delay between retries stops doubling at this number of seconds."""

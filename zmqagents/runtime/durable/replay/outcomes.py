@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from email.utils import mktime_tz, parsedate_tz
 from typing import Any, NamedTuple
 
 from zmqagents._platform import environment
@@ -20,6 +22,8 @@ from zmqagents.runtime.serialization.annotations import reachable
 from zmqagents.runtime.serialization.content_types import JSON
 from zmqagents.runtime.serialization.exceptions import ancestry_of
 from zmqagents.runtime.serialization.failures import dump_failure, load_failure, members_of
+
+MAX_RETRY_AFTER_MS = 300_000  # or one wrong header could put a job off for days
 
 
 class StepPolicy(NamedTuple):
@@ -61,7 +65,7 @@ class StepPolicy(NamedTuple):
         retry = self.retry
         if retry is None or ancestry_of(error, retry.on).isdisjoint(retry.on):
             return None
-        policy = RetryLimits(retry.attempts, retry.backoff_ms, retry.max_backoff_ms)
+        policy = RetryLimits(retry.attempts, retry.backoff_ms, retry.max_backoff_ms, retry_after_ms(error))
         decision = decide(Work.JOB, Cause.RAISED, History(earlier_tries, policy=policy))
         if decision.action is not Action.RETRY:
             return None
@@ -145,6 +149,25 @@ class StoredJournal:
         if error is not None:
             raise error
         return result
+
+
+def retry_after_ms(error: BaseException) -> int:
+    """Return the longest pause that the HTTP headers of an exception or its causes ask for; 0 if there is none."""
+    longest_ms = 0.0
+    for raised in raised_from(error):
+        # An SDK's exception has a response. Those of aiohttp, urllib and Pydantic AI have the headers themselves.
+        with suppress(Exception):  # most have neither, and a header may be malformed
+            headers = getattr(raised, "headers", None) or raised.response.headers  # type: ignore[attr-defined]
+            longest_ms = max(longest_ms, _asked_ms({name.lower(): value for name, value in headers.items()}))
+    return round(min(longest_ms, MAX_RETRY_AFTER_MS))
+
+
+def _asked_ms(headers: dict[str, str]) -> float:
+    with suppress(KeyError, ValueError):
+        return float(headers["retry-after-ms"])  # the clients of OpenAI and Anthropic prefer it too
+    if (date := parsedate_tz(str(headers["retry-after"]))) is not None:
+        return mktime_tz(date) * 1_000 - environment.current.wall_us() / 1_000
+    return float(headers["retry-after"]) * 1_000
 
 
 def raised_from(error: BaseException) -> Iterator[BaseException]:
