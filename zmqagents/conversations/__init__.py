@@ -37,6 +37,7 @@ LangGraph serialize only new and changed messages. However, LangGraph rewrites a
 one, and a custom serializer gets the whole list.
 """
 
+from zmqagents.conversations import hashed_classes  # noqa: F401 - it registers them
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.client.conversation import Conversation, SubmittedTurn
 from zmqagents.conversations.context import OpenStep, TurnContext, ask, current_context

@@ -6,6 +6,7 @@ from zmqagents.runtime.serialization.annotations import is_class, reachable
 from zmqagents.runtime.serialization.content_types import JSON, PROTOBUF, TAGGED_JSON, read_as
 from zmqagents.runtime.serialization.exceptions import RemoteTraceback, match_as, wire_text
 from zmqagents.runtime.serialization.failures import dump_failure, load_failure, members_of
+from zmqagents.runtime.serialization.forms import keep_hashes
 from zmqagents.runtime.serialization.json_codecs import TaggedJsonSerializer
 from zmqagents.runtime.serialization.json_text import LongText
 from zmqagents.runtime.serialization.names import class_key, loaded_by_key, loaded_subclass
@@ -47,6 +48,7 @@ __all__ = [
     "is_json",
     "join_state",
     "json_text",
+    "keep_hashes",
     "load_failure",
     "loaded_by_key",
     "loaded_subclass",

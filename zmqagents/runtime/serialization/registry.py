@@ -28,6 +28,7 @@ from functools import lru_cache
 from types import NoneType
 from typing import Any, NamedTuple, NoReturn, get_origin
 
+import msgspec
 from autogen_core import Agent, MessageSerializer, UnknownPayload
 from google.protobuf.message import Message
 from pydantic import BaseModel
@@ -48,6 +49,7 @@ from zmqagents.runtime.autogen_compat import (
 from zmqagents.runtime.serialization import content_types, json_text
 from zmqagents.runtime.serialization.annotations import is_class
 from zmqagents.runtime.serialization.fast import LARGE, TextReader
+from zmqagents.runtime.serialization.forms import current_form
 from zmqagents.runtime.serialization.json_codecs import JsonSerializer, StructuredSerializer, TaggedJsonSerializer
 from zmqagents.runtime.serialization.json_text import LongText, TextAssembler
 from zmqagents.runtime.serialization.names import (
@@ -284,7 +286,7 @@ class PayloadRegistry:
     def fingerprint(self, message: Any) -> tuple[str, bytes]:
         """Return the type name and bytes that identify a message in stored outcomes, also those of release 0.1.0."""
         name, content_type, payload = self.encode(message, {})
-        return name, simplified(content_type, bytes(payload))[1]
+        return name, current_form(simplified(content_type, bytes(payload))[1], msgspec.json)
 
     def gather(self, frame: Fragmentable, size_bytes: int) -> PayloadBuffer:
         """Return an assembler for a payload that arrives in fragments. ``decode`` accepts its result."""

@@ -6,6 +6,8 @@ hashed, and can only be compared by identity within one attempt.
 A step like ``lambda: charge(order)`` gets its inputs from its closure, so captured variables of the job's own code
 count as arguments. Other captured variables, such as a cache or a log, may differ between attempts. They are used only
 to tell concurrent steps apart.
+
+If the journal's digests, which are ``known``, include one of an earlier release for the same value, that one is used.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import datetime as dt
 import hashlib
 import inspect
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
@@ -35,6 +37,7 @@ from pydantic import BaseModel
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import Payload
 from zmqagents.runtime.durable.introspection import closure_of, job_variables
+from zmqagents.runtime.serialization.forms import current_form, earlier_forms
 
 _NOTHING = b"\0"  # the digest of no arguments; an empty one is unknown
 _PLAIN = frozenset([str, bytes, int, float, bool, NoneType])
@@ -62,9 +65,9 @@ def digest_of_value(value: Any) -> bytes:
     return _Digester(None, covers_closures=False).digest(value)
 
 
-def digest_of_message(message: Any, encode: Callable[[Any], Payload]) -> bytes:
+def digest_of_message(message: Any, encode: Callable[[Any], Payload], known: Container[bytes] = ()) -> bytes:
     """Return a hash by which a replay recognizes a message. ``encode`` is used if it contains opaque objects."""
-    digester = _Digester(None, covers_closures=False)
+    digester = _Digester(None, known, covers_closures=False)
     digest = digester.digest((type(message).__name__, message))
     # ``encode`` is only the fallback, because it writes the members of a set in arbitrary order.
     return digest_of(encode(message)[2]) if digester.opaque else digest
@@ -85,9 +88,10 @@ def is_self_contained(call: Callable[[], Any]) -> bool:
 class Arguments:
     """Hashes one step's arguments. ``owner`` is the task that runs the enclosing step or the handler."""
 
-    __slots__ = ("_owner", "call", "opaque")
+    __slots__ = ("_known", "_owner", "call", "opaque")
 
-    def __init__(self, call: Callable[[], Any], owner: asyncio.Task[Any] | None) -> None:
+    def __init__(self, call: Callable[[], Any], owner: asyncio.Task[Any] | None, known: Container[bytes] = ()) -> None:
+        self._known = known
         self.call = call if isinstance(call, partial) else partial(call)
         self._owner = owner
         self.opaque: list[Any] = []
@@ -98,9 +102,11 @@ class Arguments:
         call = self.call
         has_arguments = bool(call.args or call.keywords)
         if not entry.arguments:  # else the step has begun, and may have changed them
-            entry.arguments = _plain_digest(call) or self._digest(_Digester(self._owner, covers_closures=False))
+            entry.arguments = _plain_digest(call) or self._digest(
+                _Digester(self._owner, self._known, covers_closures=False)
+            )
         if is_concurrent:
-            digester = _Digester(self._owner, covers_closures=True)
+            digester = _Digester(self._owner, self._known, covers_closures=True)
             whole = _plain_digest(call) or self._digest(digester)
             entry.closure = whole if digester.has_foreign_closure else b""
             entry.digest = digest_of_0_4_0(call)
@@ -162,19 +168,26 @@ class _Digester:
     ``covers_closures`` includes the closures of functions defined outside the job, and the ``self`` of bound methods.
     """
 
-    def __init__(self, owner: asyncio.Task[Any] | None, *, covers_closures: bool) -> None:
+    def __init__(self, owner: asyncio.Task[Any] | None, known: Container[bytes] = (), *, covers_closures: bool) -> None:
+        self._known = known
         self._owner = owner
         self._covers_closures = covers_closures
         self.has_foreign_closure = False
         self.opaque: list[Any] = []
 
     def digest(self, value: Any) -> bytes:
-        known = len(self.opaque)
+        count = len(self.opaque)
         try:
-            return _digest_of_encoded(_encode(value, enc_hook=self.members_of, order="deterministic"))
+            data = _encode(value, enc_hook=self.members_of, order="deterministic")
+            digest = _digest_of_encoded(current_form(data, msgspec.msgpack))
         except Exception:  # noqa: BLE001 - keys that can't be sorted, a huge integer, a cycle, a property that raises
-            del self.opaque[known:]
+            del self.opaque[count:]
             return self._walk(value, set())
+        if not self._known or digest in self._known:
+            return digest
+        return next(
+            (earlier for earlier in map(_digest_of_encoded, earlier_forms(data)) if earlier in self._known), digest
+        )
 
     def unless_context(self, value: Any) -> Any:
         """Return ``value``, or None for a framework's context object, which is added to ``opaque``."""

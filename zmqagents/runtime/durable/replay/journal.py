@@ -106,6 +106,8 @@ class Journal:
         """The job's replay warnings, including any that are not written yet."""
         self.loaded_count = job.entries
         """The length of the journal when this attempt began."""
+        self.loaded_digests: set[bytes] = set()
+        """The hashes of arguments and closures that earlier attempts have stored."""
         self.is_lost = False
         """Whether a journal write has failed permanently. If so, the attempt must end."""
         self.rejection: StoreError | None = None
@@ -147,6 +149,7 @@ class Journal:
                 if entry.has_output:
                     decode_output(body)
                 self.entries.add(entry, len(body))
+                self.loaded_digests.update((entry.arguments, entry.closure))
                 self._bodies[entry.index] = body
         except DecodeError as error:
             raise StoreError(f"its journal is damaged: {error}", is_permanent=True) from error

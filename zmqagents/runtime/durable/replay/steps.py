@@ -457,7 +457,7 @@ class StepRunner:
         order.enter()
         now_ms = self._now_ms()
         entry = Entry(kind, (), now_ms, seen=(*scope.seen, order.seen), elapsed_ms=now_ms - self.journal.job.started_ms)
-        arguments = None if function is None else Arguments(function, scope.owner)
+        arguments = None if function is None else Arguments(function, scope.owner, self.journal.loaded_digests)
         stored = await identities.claim(entry, name, arguments, is_sequential=order.is_sequential)
         if kind == "step":
             scope.note_beginning(entry, entry.seen[-1])
