@@ -5,8 +5,8 @@ value is therefore hashed in the *form* of release 0.7.0: without the later fiel
 A journal may also hold earlier forms, which a replay accepts:
 
 - That of 0.6.0, which lacks the fields of 0.7.0 too.
-- The sparse form of either release. Up to 0.7.0, a step's result lacked the defaults that msgspec had filled in, until it
-  was replayed.
+- The sparse form of either release. Up to 0.7.0, a step's result lacked the defaults that msgspec had filled in,
+  until it was replayed.
 
 msgspec has no hook for dataclasses, and walking all arguments in Python would be slow. So this works on the encoded
 data, in which an instance is a map with the names of its fields.
