@@ -8,7 +8,7 @@ from tests.integration.http.ai_sdk_clients import chat_request, outline
 from zmqagents import User
 from zmqagents.http import create_app
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.soak]
 
 
 async def test_new_server_shows_an_old_workers_request_and_its_outcome(cluster, launch, package_of, tmp_path):

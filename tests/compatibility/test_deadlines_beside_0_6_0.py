@@ -12,7 +12,7 @@ from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.runtime import internals_of
 from zmqagents.runtime.schema import key_of
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.soak]
 
 
 async def test_old_process_reads_such_a_request_and_its_deadline_outlasts_a_rollback(

@@ -56,12 +56,21 @@ SINCE_0_6_0 = {
     "zmqagents.conversations.host takes shared_state=",
     "zmqagents jobs check --export",
 }
+SINCE_0_7_0 = {
+    "zmqagents.Job.retry takes from_step=",
+    "zmqagents.conversations.TurnResponse.refusal",
+    "zmqagents.conversations.host takes answer_timeout_s=",
+    "zmqagents.conversations.host takes persisted_fields=",
+    "zmqagents jobs retry --from-step",
+    "http route POST /conversations/{}/{}/turns/{}/retry",
+}
 FIRST_RELEASED = {
     "0.1.0": ONE_OF_EACH_KIND,
     "0.3.0": SINCE_0_3_0,
     "0.4.0": SINCE_0_4_0,
     "0.5.0": SINCE_0_5_0,
     "0.6.0": SINCE_0_6_0,
+    "0.7.0": SINCE_0_7_0,
 }
 
 

@@ -8,7 +8,7 @@ from tests.unit.cli.test_job_journals import run
 from tests.unit.runtime.durable.steps.scripts import reach
 from zmqagents import StateError
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.soak]
 
 
 async def test_old_host_refuses_a_redo_but_runs_one_from_the_command_line(cluster, launch, package_of, tmp_path):

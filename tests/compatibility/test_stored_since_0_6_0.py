@@ -29,17 +29,19 @@ def test_work_continues_after_an_upgrade(python, engine_url):
     assert_finishes(python, __version__, engine_url, begin(python, "0.6.0", engine_url))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("engine_url", ENGINES, indirect=True)
 def test_work_continues_after_a_rollback(python, engine_url):
     assert_finishes(python, "0.6.0", engine_url, begin(python, __version__, engine_url))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("exporter", "importer", "reported_user"),
     [
         ("0.6.0", __version__, None),  # its export lacks the user of a pending report
-        pytest.param(__version__, __version__, ANN, marks=pytest.mark.soak),
-        pytest.param(__version__, "0.6.0", ANN, marks=pytest.mark.soak),
+        (__version__, __version__, ANN),
+        (__version__, "0.6.0", ANN),
     ],
 )
 def test_work_continues_from_an_export(python, tmp_path, exporter, importer, reported_user):
