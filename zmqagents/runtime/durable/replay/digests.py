@@ -18,7 +18,7 @@ import datetime as dt
 import hashlib
 import inspect
 from collections import deque
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
@@ -65,7 +65,7 @@ def digest_of_value(value: Any) -> bytes:
     return _Digester(None, covers_closures=False).digest(value)
 
 
-def digest_of_message(message: Any, encode: Callable[[Any], Payload], known: Container[bytes] = ()) -> bytes:
+def digest_of_message(message: Any, encode: Callable[[Any], Payload], known: Collection[bytes] = ()) -> bytes:
     """Return a hash by which a replay recognizes a message. ``encode`` is used if it contains opaque objects."""
     digester = _Digester(None, known, covers_closures=False)
     digest = digester.digest((type(message).__name__, message))
@@ -90,7 +90,7 @@ class Arguments:
 
     __slots__ = ("_known", "_owner", "call", "opaque")
 
-    def __init__(self, call: Callable[[], Any], owner: asyncio.Task[Any] | None, known: Container[bytes] = ()) -> None:
+    def __init__(self, call: Callable[[], Any], owner: asyncio.Task[Any] | None, known: Collection[bytes] = ()) -> None:
         self._known = known
         self.call = call if isinstance(call, partial) else partial(call)
         self._owner = owner
@@ -168,7 +168,9 @@ class _Digester:
     ``covers_closures`` includes the closures of functions defined outside the job, and the ``self`` of bound methods.
     """
 
-    def __init__(self, owner: asyncio.Task[Any] | None, known: Container[bytes] = (), *, covers_closures: bool) -> None:
+    def __init__(
+        self, owner: asyncio.Task[Any] | None, known: Collection[bytes] = (), *, covers_closures: bool
+    ) -> None:
         self._known = known
         self._owner = owner
         self._covers_closures = covers_closures
