@@ -109,7 +109,8 @@ class Retry:
     backoff_s: float = 1.0
     """The delay before the first retry, in seconds.
 
-    The delay doubles with each further retry. Random jitter adds up to 25%.
+    The delay doubles with each further retry. If the exception or its cause has the HTTP header ``Retry-After`` or
+    ``retry-after-ms``, it is at least that long, up to five minutes. Random jitter adds up to 25%.
     """
     max_backoff_s: float = 300.0
     """The delay between retries stops doubling at this number of seconds."""
@@ -315,8 +316,9 @@ class JobClient:
 
     def digest_of(self, message: Any) -> bytes:
         """Return a hash of the message's content, which is the same in every process."""
+        steps = current_steps()
         try:
-            return digest_of_message(message, self.codec.encode)
+            return digest_of_message(message, self.codec.encode, () if steps is None else steps.journal.loaded_digests)
         except (SerializationError, MessageTooLargeError):  # the request reports it, unless an intervention replaces it
             return digest_of_value(message)
 
