@@ -178,8 +178,11 @@ def _with_all_fields(value: Any) -> Any:
         return list(map(_with_all_fields, value))
     if dataclasses.is_dataclass(value):
         members = {field.name: _with_all_fields(getattr(value, field.name)) for field in dataclasses.fields(value)}
+        # A client that was written for an earlier release may reject unknown members.
         if isinstance(value, (TurnResponse, HistoryEntry)) and value.refusal is None:
-            del members["refusal"]  # a client that was written for release 0.6.0 may reject unknown members
+            del members["refusal"]
+        if isinstance(value, HistoryEntry) and not value.failed:
+            del members["failed"]
         return members
     return value
 

@@ -44,7 +44,7 @@ async def test_next_message_repeats_no_effect_and_all_agree_on_what_happened(
     async with door_of(protocol, client) as door:
         await check_story(story, door, log)
         history = (await door.document())["history"]
-    kept = [(entry["stopped"], entry["failed"]) for entry in history[1::2] if entry["stopped"]]
+    kept = [(entry["stopped"], entry.get("failed", False)) for entry in history[1::2] if entry["stopped"]]
     has_failed = story in ("failure", "failed_approval", "overflow")
     assert kept == ([] if story in ("declined", "expired") else [(True, has_failed)])
 
