@@ -11,6 +11,8 @@ from tests.integration.http.stories import facts_in
 from tests.timeouts import NEVER_S
 from zmqagents import ConfigError, JobCancelledError, ReplaceRefusedError, Retry, is_replaying
 from zmqagents.conversations import Conversation, host
+from zmqagents.errors import UnsupportedError
+from zmqagents.pydantic_ai import PydanticAIAdapter
 
 pytestmark = pytest.mark.integration
 
@@ -175,6 +177,29 @@ async def test_keeping_calls_options_as_a_replay_and_runs_no_tool(open_chat, log
     await say(chat, "<m2>", turn_id="m2")
     assert calls == [("m1", False), ("m1", True), ("m2", False)]
     assert log.lines().count("did mail") == 1
+
+
+class RefusingAdapter(PydanticAIAdapter):
+    """As the adapter of Agent Framework does if ``options`` make the provider store the history."""
+
+    async def stopped(self, turn):
+        raise UnsupportedError("this conversation's agent can't keep a turn")
+
+
+async def test_failed_answer_can_be_dismissed_although_its_adapter_refuses_to_keep_it(open_chat, caplog):
+    chat = await open_chat(adapter=RefusingAdapter)
+    [request] = (await within(chat.send("<m1 refund fail>"))).requests
+    with pytest.raises(ConnectionError):
+        await within((await chat.answer({request.id: True})).result())
+    assert await chat.dismiss()
+    assert (await say(chat, "<m2>"), "forgets the tools" in caplog.text) == ("Answer-m2", True)
+
+
+async def test_log_says_that_an_adapter_which_cannot_keep_has_dropped_a_turn(open_chat, caplog):
+    chat = await open_chat(adapter=type("Atomic", (PydanticAIAdapter,), {"can_keep": False}), keep_failed=None)
+    await fail(chat)
+    await say(chat, "<m2>")
+    assert "Its adapter can't keep a turn" in caplog.text
 
 
 async def test_option_must_be_a_bool(open_chat):

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 async def failure(shop):
-    assert await (await shop.fail(["pay"])).cancel(keep=True)
+    await shop.fail(["pay"])  # the next message keeps it
 
 
 async def stop_at_once(shop):
@@ -104,7 +104,7 @@ async def provider():
 @pytest.mark.parametrize(("framework", "api", "story", "stream"), list(cells()))
 async def test_next_prompt_is_valid_and_has_each_result(provider, there, framework, api, story, stream):
     shop = Shop(Conversation(there, "shop", "ann"), provider)
-    await host(there, framework(api, provider.url, *shop.tools()), name="shop", stream=stream)
+    await host(there, framework(api, provider.url, *shop.tools()), name="shop", stream=stream, keep_failed=True)
     await within(story(shop))
     (reply,) = await within(asyncio.gather(shop.chat.send("And now?"), return_exceptions=True))
     assert provider.refusals == []
@@ -114,6 +114,25 @@ async def test_next_prompt_is_valid_and_has_each_result(provider, there, framewo
     assert prompt.count("[This turn ") == (story is not declined)
     assert "[This turn " not in history
     assert all(result[:100] in history for result in shop.results)
+
+
+@pytest.mark.parametrize(
+    ("framework", "api"),
+    [
+        pytest.param(framework, api, marks=[] if api == "completions" else pytest.mark.soak)
+        for framework, apis in real_clients.APIS.items()
+        for api in apis
+    ],
+)
+async def test_short_form_is_valid_and_lets_the_next_message_pass_an_overflow(provider, there, framework, api):
+    shop = Shop(Conversation(there, "shop", "ann"), provider)
+    await host(there, framework(api, provider.url, *shop.tools()), name="shop", keep_failed=True)
+    provider.max_chars = len(REPORT)
+    with pytest.raises(Exception, match="too long"):
+        await within((await shop.submit(["report"])).result())
+    assert (await within((await shop.chat.submit("And now?")).result())).text == ANSWER
+    assert (provider.refusals, shop.results) == (["the prompt is too long"] * 2, [REPORT])
+    assert [provider.prompts[-1].count(text) for text in ("Please.", "report (1 call)")] == [1, 1]
 
 
 @pytest.mark.parametrize("stream", [True, False])

@@ -149,7 +149,7 @@ class ConversationAgent(TurnKeeper):
                 await self._cluster.job(self.id, message.turn_id).cancel()
             await self._order.wait_as_job(self._cluster, self.id, ctx.message_id)
         if self._waits_after(message.turn_id):
-            await (self._dismiss(ctx, keeps_tools=True) if message.needs_tools else self._keep_waiting_turn(ctx))
+            await (self._give_up_requests(ctx) if message.needs_tools else self._keep_waiting_turn(ctx))
             return True
         known = self._transcript.find(message.turn_id, self._pack(self._state))
         if known is not None or not message.turn_id:
@@ -169,10 +169,8 @@ class ConversationAgent(TurnKeeper):
         failed, has_lost_steps = await self._tools_under_answers(answering.FAILED)
         if may_decline(self._transcript, self._source.first) and not (failed or has_lost_steps):
             self._transcript = self._deadlines.decline(self._transcript)
-        elif self._source.first.can_keep and not failed:
-            await self._keep_waiting_turn(ctx)
         else:  # this keeps a failed answer as a turn of its own, which shows who has decided
-            await self._dismiss(ctx)
+            await self._dismiss(ctx, keep=True)
 
     def _waits_after(self, turn_id: str) -> bool:
         """Return whether requests are open, and this turn has made them. The empty id stands for any turn."""

@@ -53,6 +53,7 @@ from zmqagents.errors import (
     ReplaceRefusedError,
     StateError,
     StoreError,
+    UnsupportedError,
 )
 from zmqagents.runtime.api.client import internals_of
 from zmqagents.runtime.api.current_job import has_stored_steps, notes
@@ -69,9 +70,10 @@ SHORT_CLOSING = (
 _FORGETS_TOOLS = "%s forgets the tools that a failed answer to turn %r has finished, and its model may repeat them: %s"
 _LOST_STEPS = "that answer's steps are no longer stored"
 _DROPS_FAILED = (
-    "a new message has dropped the failed turn %r of %s, so the model may repeat that turn's finished tools. To keep"
-    " such turns, submit them, and pass keep_failed=True to host(); keep_failed=False turns this warning off"
+    "a new message has dropped the failed turn %r of %s, so the model may repeat that turn's finished tools. %s;"
+    " keep_failed=False turns this warning off"
 )
+_HOW_TO_KEEP = "To keep such turns, submit them, and pass keep_failed=True to host()"
 _KEEPS_UNASKED = (
     "%s keeps turn %r, so that its model remembers the finished tools. To roll back what chat clients leave unfinished,"
     " pass keep_failed=False to host(); keep_failed=True turns this warning off"
@@ -148,8 +150,9 @@ class TurnKeeper(TurnTaker):
             await self._keep_failed_message(failure, request, ctx)
         elif not failure.get("tools") and self._transcript.is_suspect:
             await self._shorten_suspect(request)
-        elif failure.get("tools") and self._source.first.can_keep and not is_a_choice:
-            self._warn_once(_DROPS_FAILED, failure["id"], self.id)
+        elif failure.get("tools") and not is_a_choice:
+            remedy = _HOW_TO_KEEP if self._source.first.can_keep else "Its adapter can't keep a turn, so retry instead"
+            self._warn_once(_DROPS_FAILED, failure["id"], self.id, remedy)
 
     def _own_lost_failure(self, own_id: str, ctx: MessageContext) -> StoredTurn | None:
         """Return the noted failure if the running job is no retry of it, but was submitted again after it expired."""
@@ -242,22 +245,27 @@ class TurnKeeper(TurnTaker):
 
     # -- open requests -------------------------------------------------------------------------------------------------
 
-    async def _dismiss(self, ctx: MessageContext, *, keeps_tools: bool = False) -> None:
-        """Close the open requests. Their exchange is rolled back, unless a failed answer has finished tools."""
+    async def _dismiss(self, ctx: MessageContext, *, keep: bool = False) -> None:
+        """Close the open requests, and keep their exchange if so asked or if a failed answer has finished tools."""
         # The answer may be waiting for a retry.
         failed, has_lost_steps = await self._tools_under_answers((*answering.FAILED, *UNFINISHED))
-        can_keep, last_id = self._source.first.can_keep, self._transcript.turns[-1]["id"]
-        if keeps_tools and not failed and self._has_tools_to_keep(self._transcript.exchange):
-            self._warn_of_default(last_id)
-            await self._keep_waiting_turn(ctx)
-            return
-        if has_lost_steps or (failed and not can_keep):
+        last_id = self._transcript.turns[-1]["id"]
+        if self._source.first.can_keep and (failed or keep):
+            with suppress(UnsupportedError):  # a factory or `options` has given this conversation an agent that can't
+                await (self._keep_failed_answer(failed, ctx) if failed else self._keep_waiting_turn(ctx))
+                if failed and has_lost_steps:
+                    logger.warning(_FORGETS_TOOLS, self.id, last_id, _LOST_STEPS)
+                return
+        if has_lost_steps or failed:
             reason = _LOST_STEPS if has_lost_steps else "its adapter can't keep a turn"
             logger.warning(_FORGETS_TOOLS, self.id, last_id, reason)
-        if failed and can_keep:
-            await self._keep_failed_answer(failed, ctx)
-        else:
-            self._replace_snapshot(self._state_before(), self._transcript.rolled_back())
+        self._replace_snapshot(self._state_before(), self._transcript.rolled_back())
+
+    async def _give_up_requests(self, ctx: MessageContext) -> None:
+        """Dismiss the open requests for a client that can't choose whether their exchange is kept."""
+        if keep := self._has_tools_to_keep(self._transcript.exchange):
+            self._warn_of_default(self._transcript.turns[-1]["id"])
+        await self._dismiss(ctx, keep=keep)
 
     def _has_tools_to_keep(self, turns: Sequence[StoredTurn], *, has_more: bool = False) -> bool:
         """Return whether to keep what a client has cancelled, if that client can't choose."""
