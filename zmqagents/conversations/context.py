@@ -94,6 +94,7 @@ HOST_MEMBERS = (
     "catching_up",
     "has_ended",
     "has_finished_tools",
+    "has_model_answer",
     "mark_start",
     "messages",
     "notes",
@@ -245,6 +246,11 @@ class TurnContext(metaclass=_HidesHostMembers):
     def has_finished_tools(self) -> bool:
         """Whether a tool has finished in this turn, or in a paused one that it continues."""
         return self.notes.has_tools
+
+    @property
+    def has_model_answer(self) -> bool:
+        """Whether a model call has finished in this turn. For a graph, only its usage shows that."""
+        return self.usage != Usage() or "model" in self._recording.scope().contains
 
     @property
     def log_id(self) -> str:

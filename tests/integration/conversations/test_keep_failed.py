@@ -117,6 +117,14 @@ async def test_message_that_was_queued_behind_the_failure_keeps_it(open_chat, lo
     assert ((await first.status()).attempts, last_prompt(log)) == (2, WHOLE)
 
 
+async def test_message_that_is_stopped_in_the_queue_keeps_the_failed_one_too(open_chat, log):
+    chat = await open_chat()
+    first = await within(awaiting_retry(chat, "<m1 mail fail>", backoff_s=1))
+    await (await chat.submit("<m3>")).cancel(keep=True)
+    await say(chat, "<m2 mail>")
+    assert ((await first.status()).state, last_prompt(log)) == ("failed", [*SHORT[:-1], "<m3", "<m2"])
+
+
 async def test_retry_continues_the_turn_instead_of_keeping_it(open_chat, log):
     chat = await open_chat()
     turn = await fail(chat)
@@ -134,8 +142,8 @@ async def test_attempt_that_times_out_is_kept(open_chat, log):
     assert log.lines().count("did mail") == 1
 
 
-async def awaiting_retry(chat, text):
-    turn = await chat.submit(text, retry=Retry(attempts=2, backoff_s=NEVER_S, max_backoff_s=NEVER_S))
+async def awaiting_retry(chat, text, backoff_s=NEVER_S):
+    turn = await chat.submit(text, retry=Retry(attempts=2, backoff_s=backoff_s, max_backoff_s=NEVER_S))
     await anext(item async for item in turn.parts(with_status=True) if getattr(item, "last_error", None))
     return turn
 
@@ -307,6 +315,39 @@ async def test_message_that_fails_after_a_step_runs_once_and_the_following_gets_
     await fail(chat, "<m2>", "m2", retry=Retry(attempts=2, backoff_s=0.01))
     assert await say(chat, "<m3 export>") == "Answer-m3"
     assert (log.lines().count("audited"), log.lines().count("did export")) == (3, 1)
+
+
+@pytest.mark.slow
+async def test_graph_that_calls_a_tool_before_its_model_loses_only_one_message(open_chat, log):
+    from langchain_core.tools import tool
+    from langgraph.graph import START, MessagesState, StateGraph
+
+    async def look_up(_):
+        await tool(clerks.mail).ainvoke({})
+
+    graph = StateGraph(MessagesState).add_node(look_up).add_node("clerk", clerks.langgraph())
+    chat = await open_chat(graph.add_edge(START, "look_up").add_edge("look_up", "clerk").compile())
+    await fail(chat, "<m1 export>")
+    await fail(chat, "<m2>", "m2")
+    assert await say(chat, "<m3 export>") == "Answer-m3"
+    assert (log.lines().count("did export"), await flags(chat)) == (1, [(True, True), (True, True), (False, False)])
+
+
+@pytest.mark.parametrize("framework", ["pydantic_ai", pytest.param("langgraph", marks=pytest.mark.slow)])
+async def test_two_failures_in_a_row_are_kept_whole(open_chat, log, monkeypatch, framework):
+    monkeypatch.setattr(clerks, "WINDOW_CHARS", 10_000_000)
+    chat = await open_chat(CLERKS[framework]())
+    await fail(chat)
+    await fail(chat, "<m3 export fail>", "m3")
+    await say(chat, "<m2>")
+    assert last_prompt(log) == [*WHOLE[:-1], "<m3", "Receipt-export", "<m2"]
+
+
+async def test_message_that_is_stopped_at_once_does_not_bury_an_oversized_result(open_chat):
+    chat = await open_chat()
+    await within(awaiting_retry(chat, "<m1 export>", backoff_s=1))
+    await (await chat.submit("<m2>")).cancel(keep=True)
+    assert await say(chat, "<m3>") == "Answer-m3"
 
 
 @pytest.mark.slow

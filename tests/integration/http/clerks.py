@@ -82,7 +82,9 @@ def langgraph():
         async def _agenerate(self, messages, *args, **options):
             said = await respond(messages)
             calls = [] if isinstance(said, str) else [{"id": said.id, "name": said.name, "args": {}}]
-            return ChatResult(generations=[ChatGeneration(message=AIMessage("" if calls else said, tool_calls=calls))])
+            usage = {"input_tokens": 1, "output_tokens": 1, "total_tokens": 2}
+            message = AIMessage("" if calls else said, tool_calls=calls, usage_metadata=usage)
+            return ChatResult(generations=[ChatGeneration(message=message)])
 
     return create_agent(Model(), [mail, export, refund], middleware=[HumanInTheLoopMiddleware({"refund": True})])
 

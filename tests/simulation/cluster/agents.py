@@ -28,7 +28,7 @@ from zmqagents import (
     wait_for_job,
     wait_for_signal,
 )
-from zmqagents.conversations import Adapter, TurnResponse, TurnResult, ask, host
+from zmqagents.conversations import Adapter, ToolResult, TurnResponse, TurnResult, ask, host
 
 TYPES = ("ledger", "tally", "billing", "archive", "shop")
 FOREVER_S = 1e6
@@ -448,6 +448,10 @@ class NewShop(Shop):
 # -- a hosted agent ------------------------------------------------------------------------------------------------
 
 
+OVERSIZED = "oversized"
+"""A result with which the parrot's model refuses every prompt."""
+
+
 @dataclass
 class Parrot:
     """Responds with all that it remembers. A turn's data says which tools it calls."""
@@ -476,7 +480,20 @@ class ParrotAdapter(Adapter):
             approvers = "managers" if move == "approve" else None
             return await ask("Refund?", kind="approval", approvers=approvers) and await replay.work("refund")
 
-        await turn.step("model", partial(replay.work, "model", failures=int(data["flaky"])))
+        async def ask_model():
+            if OVERSIZED in (turn.state or ()):
+                raise BrokenError
+            return await replay.work("model", failures=int(data["flaky"]))
+
+        async def refuse():
+            raise BrokenError
+
+        await turn.step("model", ask_model)
+        if move in ("fail", "overflow"):
+            await replay.value("pay", turn.step("pay", partial(replay.work, "pay")))
+            await turn.emit(ToolResult("call", "pay", "paid"))
+            self._finished_tools += ["paid", *[OVERSIZED] * (move == "overflow")]
+            await turn.step("think", refuse)
         if move in ("ask", "approve"):
             await replay.value("refund", turn.step("refund", refund))
         if move in ("stop", "cancel"):
@@ -488,7 +505,8 @@ class ParrotAdapter(Adapter):
         return TurnResult(words, TurnResponse(" ".join(words)))
 
     async def stopped(self, turn):
-        return [*(turn.state or []), turn.input.text, *(self._finished_tools if turn is self._turn else ())]
+        in_short_form = ["paid"] * ("pay (1 call)" in turn.closing)
+        return [*(turn.state or []), turn.input.text, *(self._finished_tools if turn is self._turn else in_short_form)]
 
 
 async def register(runtime, world, release):
@@ -497,4 +515,4 @@ async def register(runtime, world, release):
         await cls.register(runtime, name, partial(cls, world))
     for topic, name in (("orders", "billing"), ("bills", "archive")):
         await runtime.add_subscription(TypeSubscription(topic, name))
-    await host(runtime, Parrot(world), name="parrot", adapter=ParrotAdapter)
+    await host(runtime, Parrot(world), name="parrot", adapter=ParrotAdapter, keep_failed=True)

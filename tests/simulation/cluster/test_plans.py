@@ -1,8 +1,10 @@
 """Seeds and saved plans break no rule, and the simulation deserves that trust."""
 
 import os
+import random
 
 import pytest
+from msgspec.structs import replace
 
 from tests.effort import soak
 from tests.simulation.cluster.mutants import MUTANTS
@@ -26,6 +28,22 @@ def test_fresh_seeds(simulator, _batch):
     first = int.from_bytes(os.urandom(4), "big")
     reports = {seed: simulator.run(plan_of(seed)) for seed in range(first, first + FRESH_SEEDS)}
     assert {seed: report.violations for seed, report in reports.items() if report.violations} == {}
+
+
+def with_failed_turns(seed):
+    """Returns a seed's conversations and faults, with a failed turn before each of their moves."""
+    plan, draw = plan_of(seed, stories=("turns",)), random.Random(seed)
+
+    def with_failures(story):
+        return tuple(one for move in story.moves for one in (draw.choice(["fail", "overflow"]), move))
+
+    return replace(plan, stories=tuple(replace(story, moves=with_failures(story)) for story in plan.stories))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 200))])
+def test_failed_turns_are_kept_through_faults(simulator, seed):
+    assert simulator.run(with_failed_turns(seed)).violations == {}
 
 
 @pytest.mark.parametrize("path", sorted(SAVED.glob("*.json")), ids=lambda path: path.stem)

@@ -13,6 +13,7 @@ before it, its text, and a closing message that names its finished tools.
 3. If the next message fails before it has done anything, it runs once more on the short form. If that fails at once
    too, the kept turn was not the cause, and its whole form returns.
 4. If the next message fails later, a second run might repeat something. The following message gets the short form.
+   So it does if the next one is stopped before it has said anything.
 
 *Rejected:* cutting long results, which helps against neither a full context window nor a content filter.
 """
@@ -42,7 +43,6 @@ from zmqagents.conversations.hosting.stopping import StoppedReplay, StoppedTurn
 from zmqagents.conversations.hosting.taker import TurnTaker, stored_turn
 from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, TurnInput, TurnPart, TurnResponse, dump
 from zmqagents.conversations.order import UNFINISHED
-from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn
 from zmqagents.errors import (
@@ -56,7 +56,7 @@ from zmqagents.errors import (
     UnsupportedError,
 )
 from zmqagents.runtime.api.client import internals_of
-from zmqagents.runtime.api.current_job import has_stored_steps, notes
+from zmqagents.runtime.api.current_job import has_finished_steps, has_stored_steps, notes
 from zmqagents.runtime.api.jobs import Job, JobState
 
 logger = logging.getLogger("zmqagents")
@@ -121,7 +121,9 @@ class TurnKeeper(TurnTaker):
         progress.note_failure(turn)
         has_tools = answering.has_finished_tools(turn)
         is_wanted = request.keep_failed if self._options.keep_failed is None else self._options.keep_failed
-        adds_suspicion = start.transcript.is_suspect and is_wanted and not progress.has_failed_at_once
+        # A graph may call a tool before its model. Otherwise a finished tool shows that the provider takes the prompt.
+        was_accepted = has_tools and turn.has_model_answer
+        adds_suspicion = start.transcript.is_suspect and is_wanted and not (progress.has_failed_at_once or was_accepted)
         if request.native is not None or not (has_tools or adds_suspicion):
             return
         response = turn.messages.added_to({})
@@ -132,7 +134,7 @@ class TurnKeeper(TurnTaker):
         is_kept = is_wanted and is_job(ctx) and self._source.first.can_keep and isinstance(transcript.phase, Idle)
         given = dump(TurnInput(start.given.text, answers=start.given.answers))
         flags = {"failed": True, "stopped": is_kept, "tools": has_tools, "is_job": is_job(ctx)}
-        failure = stored_turn(request, turn_id, given, response, flags)
+        failure = stored_turn(request, turn_id, given, response, {**flags, "adds_suspicion": bool(adds_suspicion)})
         await self._commit_snapshot(self._state, replace(transcript, failure=failure))
 
     async def _settle_failure(self, request: TurnRequest, ctx: MessageContext) -> None:
@@ -146,10 +148,10 @@ class TurnKeeper(TurnTaker):
                 await self._commit_snapshot(self._state, replace(self._transcript, failure=None))
             return
         is_a_choice = self._options.keep_failed is False or failure["id"] == own_id
+        if failure.get("adds_suspicion") and self._transcript.is_suspect:
+            await self._shorten_suspect(request, failure if is_to_be_kept(failure) else None)
         if is_to_be_kept(failure):
             await self._keep_failed_message(failure, request, ctx)
-        elif not failure.get("tools") and self._transcript.is_suspect:
-            await self._shorten_suspect(request)
         elif failure.get("tools") and not is_a_choice:
             remedy = _HOW_TO_KEEP if self._source.first.can_keep else "Its adapter can't keep a turn, so retry instead"
             self._warn_once(_DROPS_FAILED, failure["id"], self.id, remedy)
@@ -166,8 +168,9 @@ class TurnKeeper(TurnTaker):
         self._warn_of_default(failure["id"])
         state, transcript = self._state, self._transcript
         try:
-            is_resubmitted = failure["id"] == ctx.message_id
-            if not is_resubmitted and await self._keep_ended_turn(failure["id"], ctx, needs_all_steps=True):
+            # Its steps may have expired, or may belong to a state that has been shortened since.
+            has_steps = failure["id"] != ctx.message_id and not failure.get("adds_suspicion")
+            if has_steps and await self._keep_ended_turn(failure["id"], ctx, needs_all_steps=True):
                 await self._commit_changes_since(state, transcript)
                 return
         except Exception as error:
@@ -175,15 +178,15 @@ class TurnKeeper(TurnTaker):
                 raise
             # `options` or the adapter may have raised anything, or the results may not fit into the state.
             logger.warning("%s keeps only the names of the tools of turn %r: %r", self.id, failure["id"], error)
-        turn = {name: value for name, value in failure.items() if name != "is_job"}
+        turn = {name: value for name, value in failure.items() if name not in ("is_job", "adds_suspicion")}
         await self._shorten(transcript.appended(turn, self._max_history, may_share=False), [turn], state, request)
 
     async def _run_after_kept_turn(self, run: Run, request: TurnRequest, start: TurnStart) -> TurnOutcome:
         """Run a turn. If it fails at once after a suspect exchange, run it once more on that one's short form."""
         if not start.transcript.is_suspect:
             return await run(request, start, Progress())
-        has_earlier_steps = TurnJournal(start.transcript.revision).has_begun(())  # which a graph's retry skips
-        first, second = Progress(has_earlier_steps=has_earlier_steps), Progress()
+        # A graph's retry doesn't pass the nodes that an earlier attempt has finished.
+        first, second = Progress(has_earlier_steps=has_finished_steps()), Progress()
         try:
             return await run(first.watching(request), start, first)
         except Exception:
@@ -202,13 +205,21 @@ class TurnKeeper(TurnTaker):
                     await self._commit_snapshot(state, replace(whole, revision=self._transcript.revision + 1))
             raise
 
-    async def _shorten_suspect(self, request: TurnRequest) -> None:
-        await self._shorten(self._transcript, self._transcript.exchange, self._state_before(), request)
+    async def _shorten_suspect(self, request: TurnRequest, failure: StoredTurn | None = None) -> None:
+        await self._shorten(self._transcript, self._transcript.exchange, self._state_before(), request, failure)
 
     async def _shorten(
-        self, transcript: Transcript, exchange: Sequence[StoredTurn], state: Any, request: TurnRequest
+        self,
+        transcript: Transcript,
+        exchange: Sequence[StoredTurn],
+        state: Any,
+        request: TurnRequest,
+        failure: StoredTurn | None = None,
     ) -> None:
-        """Commit the short form of the transcript's last exchange, which began in this state. ``request`` is next."""
+        """Commit the short form of the transcript's last exchange, which began in this state.
+
+        ``request`` is the next message, and ``failure`` a later turn that has yet to be kept.
+        """
         committed = self._state, self._transcript
         given = TurnInput(abridged(exchange[0]["input"].get("text", ""), MAX_SHORT_TEXT_CHARS) or "…")
         # `options` may need a context, and only that of the next message is at hand.
@@ -225,7 +236,8 @@ class TurnKeeper(TurnTaker):
             except Exception as error:  # noqa: BLE001 - a graph may take no text
                 logger.warning("%s forgets the tools of turn %r: %r", self.id, exchange[0]["id"], error)
             await self._after_abort(adapter, turn.token)
-        self._replace_snapshot(state, transcript.moved(Move.KEEP, undo=self._undo(start, state, len(exchange))))
+        shortened = transcript.moved(Move.KEEP, undo=self._undo(start, state, len(exchange)))
+        self._replace_snapshot(state, replace(shortened, failure=failure))
         await self._commit_changes_since(*committed)
 
     async def _commit_changes_since(self, state: object, transcript: Transcript) -> None:
@@ -328,6 +340,8 @@ class TurnKeeper(TurnTaker):
                 return False
             # The replay works for the turn's user, whoever has stopped the turn.
             request = replace(TurnRequest.of(message), user=await internals_of(self._cluster).user_of(job))
+            if self._transcript.failure is not None and self._transcript.failure["id"] != turn_id:
+                await self._settle_failure(request, ctx)  # this turn was stopped while it was queued behind that one
             verdict = await self._admit(request, turn_id, is_stopped=True)
         except (JobNotFoundError, InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
             return False  # that turn could not have run
@@ -343,6 +357,11 @@ class TurnKeeper(TurnTaker):
             if not self._has_tools_to_keep(earlier, has_more=stopped.has_finished_tools):
                 return False
             self._warn_of_default(turn_id)
+        if start.transcript.is_suspect and not (stopped.has_finished_tools or stopped.messages.within()):
+            # Nothing shows that the provider takes the earlier turn, and this is the last chance to shorten it.
+            await self._shorten_suspect(request)
+            start = replace(start, state=self._state, transcript=self._transcript)
+            stopped = await self._replay(request, turn_id, start, StoppedReplay(None), ctx, closing)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
         self._finish(
             request, start, turn_id, result, Move.KEEP, has_tools=stopped.has_finished_tools, messages=stopped.messages

@@ -176,6 +176,12 @@ def stored_names() -> list[str]:
     return [] if steps is None else [name for _, name in steps.journal.entries.names_in(steps.current_scope().path)]
 
 
+def has_finished_steps() -> bool:
+    """Return whether the calling job has stored a step that has returned."""
+    steps = current_steps()
+    return steps is not None and any(entry.outcome == "done" for entry in steps.journal.entries.within(()))
+
+
 def has_stored_steps() -> bool:
     """Return whether an earlier attempt of the calling job has stored a step."""
     steps = current_steps()

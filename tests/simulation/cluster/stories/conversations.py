@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from tests.simulation.cluster.agents import ANN
+from tests.simulation.cluster.agents import ANN, BrokenError
 from tests.simulation.cluster.oracle import Waiver
 from tests.simulation.cluster.stories.user import MANAGER, OUTSIDERS, PAUSE_S, RETRY
-from zmqagents import AlreadyDecidedError, NotApproverError
+from zmqagents import AlreadyDecidedError, NotApproverError, RemoteCallError
 from zmqagents.conversations import Conversation
 
 
@@ -38,6 +38,7 @@ class Chat:
         """What the agent must remember."""
         self._unchecked = []
         """Turns, each with the words of its response."""
+        self._failing = []
         self._last_exchange = None
         """The id of its last turn, and the words before it."""
 
@@ -80,6 +81,9 @@ class Chat:
 
     async def send(self, text):
         await self.check_responses()  # a call may overtake queued jobs
+        while self._failing:
+            with suppress(BrokenError, RemoteCallError):
+                await self._user.persevere(self._failing.pop().result)
         self._remember(text, text)
         send = self.conversation.send
         self._check(await self._user.persevere(send, text, data=self._data("send"), turn_id=text), self._words)
@@ -142,6 +146,15 @@ class Chat:
             self._remember(text, text, "paid")
         else:
             await self._see_what_was_kept(text)
+
+    async def fail(self, text, move="fail"):
+        """The turn pays, and then fails for good. The next message is queued behind it."""
+        self._failing.append(await self._submit(text, move))
+        self._remember(text, text, "paid")
+        self._last_exchange = None
+
+    async def overflow(self, text):
+        await self.fail(text, "overflow")
 
     async def cancel(self, text):
         await self.stop(text, keep=False)
