@@ -1,6 +1,7 @@
 """What the next message does to a turn that has finished a tool and then failed."""
 
 import pytest
+from pydantic_ai.exceptions import ModelHTTPError
 
 from tests.integration.clusters import within
 from tests.integration.conversations.conformance.script import Log
@@ -37,13 +38,13 @@ def open_chat(there):
 
 @pytest.fixture
 def outage(monkeypatch):
-    """While the list has an item, the provider refuses every request."""
+    """While the list has an exception, the provider raises that for every request."""
     is_down, respond = [], clerks.respond
 
     async def respond_unless_down(messages):
         if is_down:
             Log().add("refused")
-            raise ConnectionError("the provider is down")
+            raise is_down[0]
         return await respond(messages)
 
     monkeypatch.setattr(clerks, "respond", respond_unless_down)
@@ -266,7 +267,7 @@ async def test_short_form_is_kept_if_the_results_do_not_fit_into_the_state(clust
 async def test_whole_form_returns_if_the_short_one_fails_too(open_chat, log, outage, framework):
     chat = await open_chat(CLERKS[framework]())
     await fail(chat)
-    outage.append(True)
+    outage.append(RuntimeError("the provider is down"))
     turn = await fail(chat, "<m2 mail>", "m2")
     assert log.lines().count("refused") == 2
     outage.clear()
@@ -275,14 +276,54 @@ async def test_whole_form_returns_if_the_short_one_fails_too(open_chat, log, out
     assert (last_prompt(log), (await turn.status()).warnings) == (WHOLE, ())
 
 
-async def test_outage_that_outlasts_all_attempts_loses_no_result(open_chat, log, outage):
+@pytest.mark.parametrize("error", [RuntimeError("the provider is down"), ModelHTTPError(429, "the provider's model")])
+async def test_outage_that_outlasts_all_attempts_and_two_messages_loses_no_result(open_chat, log, outage, error):
     chat = await open_chat()
     await fail(chat)
-    outage.append(True)
-    await fail(chat, "<m3>", "m3", retry=Retry(attempts=3, backoff_s=0.01))
+    outage.append(error)
+    for turn_id in ("m3", "m4"):
+        await fail(chat, "<m3>", turn_id, retry=Retry(attempts=3, backoff_s=0.01))
     outage.clear()
     await say(chat, "<m2 mail>")
     assert last_prompt(log) == WHOLE
+
+
+@pytest.mark.parametrize(
+    "error", [ConnectionError("the provider is down"), ModelHTTPError(503, "the provider's model")]
+)
+async def test_first_message_that_meets_an_outage_does_not_try_the_short_form(open_chat, log, outage, error):
+    chat = await open_chat()
+    await fail(chat)
+    outage.append(error)
+    await fail(chat, "<m2>", "m2")
+    assert log.lines().count("refused") == 1
+
+
+@pytest.mark.slow
+async def test_outage_behind_a_graphs_earlier_node_loses_no_result(open_chat, log, outage):
+    chat = await open_chat(graph_with_a_node_before_its_model())
+    await fail(chat)
+    outage.append(ConnectionError("the provider is down"))
+    for turn_id in ("m3", "m4"):
+        await fail(chat, "<m3>", turn_id)
+    outage.clear()
+    await say(chat, "<m2 mail>")
+    assert last_prompt(log) == WHOLE
+
+
+@pytest.mark.parametrize(("is_graph", "failures"), [(False, 1), pytest.param(True, 3, marks=pytest.mark.slow)])
+async def test_long_prompt_that_is_refused_with_a_429_does_not_end_the_chat(open_chat, monkeypatch, is_graph, failures):
+    async def refuse_as_too_many_tokens(messages, respond=clerks.respond):
+        if len(repr(messages)) > clerks.WINDOW_CHARS:
+            raise ModelHTTPError(429, "the provider's model")
+        return await respond(messages)
+
+    monkeypatch.setattr(clerks, "respond", refuse_as_too_many_tokens)
+    chat = await open_chat(graph_with_a_node_before_its_model() if is_graph else None)
+    await fail(chat, "<m1 export>")
+    for number in range(failures):
+        await fail(chat, "<m2>", f"again-{number}")
+    assert await say(chat, "<m3>") == "Answer-m3"
 
 
 async def test_retry_of_a_second_run_continues_on_the_short_form(open_chat, log):

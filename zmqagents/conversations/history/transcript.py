@@ -51,8 +51,8 @@ class Transcript:
     """The latest turn that has failed since the last move, if the next message depends on that.
 
     It has only its text and its finished tool calls. ``stopped`` says that the next message keeps it, and ``is_job``
-    that it was submitted. ``adds_suspicion`` says that the exchange before it may have made it fail. See
-    ``hosting/keeper.py``."""
+    that it was submitted. ``adds_suspicion`` says that the exchange before it may have made it fail, and ``outages``
+    counts the messages that have met an outage since that exchange. See ``hosting/keeper.py``."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Transcript:

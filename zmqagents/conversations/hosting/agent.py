@@ -280,12 +280,12 @@ class ConversationAgent(TurnKeeper):
             if revocations and not start.has_earlier_steps and turn.notes_after_failure() is None:
                 await self._approvers.unmark_decisions(revocations)
             await self._store_failed_answer(start, turn, job)
+            cause = turn.token.cause_of(error) if isinstance(error, Exception) else error
             if isinstance(error, Exception) or has_timed_out():
                 with suppress(StateError):  # it must not replace the error; the next message then drops this turn
-                    await self._note_failure(request, start, turn, progress, ctx)
+                    await self._note_failure(request, start, turn, progress, cause, ctx)
             await self._after_abort(adapter, turn.token)
-            cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
-            if cause is error:
+            if cause is error or not is_job(ctx):
                 raise
             raise cause from None  # so that Retry(on=...) matches
         finally:

@@ -15,6 +15,9 @@ before it, its text, and a closing message that names its finished tools.
 4. If the next message fails later, a second run might repeat something. The following message gets the short form.
    So it does if the next one is stopped before it has said anything.
 
+A rate limit or an outage must not cost the results. But some providers refuse a long prompt with a 429 or a 500, so
+such an error only defers these two steps: the first by one message, and the second, which can't be undone, by two.
+
 *Rejected:* cutting long results, which helps against neither a full context window nor a content filter.
 """
 
@@ -43,6 +46,7 @@ from zmqagents.conversations.hosting.stopping import StoppedReplay, StoppedTurn
 from zmqagents.conversations.hosting.taker import TurnTaker, stored_turn
 from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, TurnInput, TurnPart, TurnResponse, dump
 from zmqagents.conversations.order import UNFINISHED
+from zmqagents.conversations.replay.ledger import is_outage
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn
 from zmqagents.errors import (
@@ -62,6 +66,7 @@ from zmqagents.runtime.api.jobs import Job, JobState
 logger = logging.getLogger("zmqagents")
 
 MAX_SHORT_TEXT_CHARS = 4_000  # of a message in the short form, which must leave room for the next one
+MAX_OUTAGES = 3  # messages that may fail later in their run, by an outage, before the short form is used
 FAILED_CLOSING = "[This turn has failed.]"
 SHORT_CLOSING = (
     "[This turn has failed after these tools had finished: {}. Their results, and their changes to this conversation's"
@@ -86,6 +91,8 @@ class Progress:
     def __init__(self, *, has_earlier_steps: bool = False) -> None:
         self._has_acted = has_earlier_steps
         self.has_failed_at_once = False
+        self.is_excused = False
+        """Whether its error is not yet held against the suspect exchange."""
 
     def watching(self, request: TurnRequest) -> TurnRequest:
         """Return the request with a sender that notes whether anything but the shared state has streamed."""
@@ -99,8 +106,9 @@ class Progress:
 
         return replace(request, send=note_and_send)
 
-    def note_failure(self, turn: TurnContext) -> None:
+    def note_failure(self, turn: TurnContext, *, is_excused: bool) -> None:
         """Note that the run has raised."""
+        self.is_excused = is_excused
         has_steps = bool(turn.notes.steps) or answering.has_finished_tools(turn)
         self.has_failed_at_once = not (self._has_acted or has_steps)
 
@@ -114,27 +122,37 @@ class TurnKeeper(TurnTaker):
     # -- failed messages -----------------------------------------------------------------------------------------------
 
     async def _note_failure(
-        self, request: TurnRequest, start: TurnStart, turn: TurnContext, progress: Progress, ctx: MessageContext
+        self,
+        request: TurnRequest,
+        start: TurnStart,
+        turn: TurnContext,
+        progress: Progress,
+        error: BaseException,
+        ctx: MessageContext,
     ) -> None:
         """Commit what the next message must know of a turn that has just failed. Raises StateError."""
         transcript, turn_id = self._transcript, turn.identity.id
-        progress.note_failure(turn)
+        noted, outages = transcript.failure or {}, 0
+        if start.transcript.is_suspect and is_outage(error):
+            outages = max(noted.get("outages", 0) + (noted.get("id") != turn_id), 1)
+        progress.note_failure(turn, is_excused=outages == 1)
         has_tools = answering.has_finished_tools(turn)
         is_wanted = request.keep_failed if self._options.keep_failed is None else self._options.keep_failed
         # A graph may call a tool before its model. Otherwise a finished tool shows that the provider takes the prompt.
         was_accepted = has_tools and turn.has_model_answer
-        adds_suspicion = start.transcript.is_suspect and is_wanted and not (progress.has_failed_at_once or was_accepted)
-        if request.native is not None or not (has_tools or adds_suspicion):
+        is_explained = progress.has_failed_at_once or was_accepted or 0 < outages < MAX_OUTAGES
+        adds_suspicion = start.transcript.is_suspect and is_wanted and not is_explained
+        if request.native is not None or not (has_tools or adds_suspicion or outages):
             return
         response = turn.messages.added_to({})
         response["messages"] = [message for message in messages_of(response) if message.get("has_result")]
-        noted = transcript.failure or {}
         if not response["messages"] and noted.get("id") == turn_id and noted.get("tools"):
             return  # an earlier attempt has got further
         is_kept = is_wanted and is_job(ctx) and self._source.first.can_keep and isinstance(transcript.phase, Idle)
         given = dump(TurnInput(start.given.text, answers=start.given.answers))
         flags = {"failed": True, "stopped": is_kept, "tools": has_tools, "is_job": is_job(ctx)}
         failure = stored_turn(request, turn_id, given, response, {**flags, "adds_suspicion": bool(adds_suspicion)})
+        failure["outages"] = outages
         await self._commit_snapshot(self._state, replace(transcript, failure=failure))
 
     async def _settle_failure(self, request: TurnRequest, ctx: MessageContext) -> None:
@@ -178,7 +196,7 @@ class TurnKeeper(TurnTaker):
                 raise
             # `options` or the adapter may have raised anything, or the results may not fit into the state.
             logger.warning("%s keeps only the names of the tools of turn %r: %r", self.id, failure["id"], error)
-        turn = {name: value for name, value in failure.items() if name not in ("is_job", "adds_suspicion")}
+        turn = {name: value for name, value in failure.items() if name not in ("is_job", "adds_suspicion", "outages")}
         await self._shorten(transcript.appended(turn, self._max_history, may_share=False), [turn], state, request)
 
     async def _run_after_kept_turn(self, run: Run, request: TurnRequest, start: TurnStart) -> TurnOutcome:
@@ -190,7 +208,7 @@ class TurnKeeper(TurnTaker):
         try:
             return await run(first.watching(request), start, first)
         except Exception:
-            if not first.has_failed_at_once:
+            if first.is_excused or not first.has_failed_at_once:
                 raise
         state, whole = self._state, self._transcript
         await self._shorten_suspect(request)
@@ -206,7 +224,11 @@ class TurnKeeper(TurnTaker):
             raise
 
     async def _shorten_suspect(self, request: TurnRequest, failure: StoredTurn | None = None) -> None:
-        await self._shorten(self._transcript, self._transcript.exchange, self._state_before(), request, failure)
+        exchange = self._transcript.exchange
+        logger.warning(
+            "%s drops the results of turn %r, which its provider may be refusing", self.id, exchange[0]["id"]
+        )
+        await self._shorten(self._transcript, exchange, self._state_before(), request, failure)
 
     async def _shorten(
         self,

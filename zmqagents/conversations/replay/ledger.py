@@ -214,6 +214,14 @@ class Ledger:
         return _chain_of(error, cause_of)
 
 
+def is_outage(error: BaseException) -> bool:
+    """Return whether an error or its cause is a timeout, a lost connection, or an HTTP status of 429 or above 499."""
+    chain = list(_chain_of(error, lambda raised: raised.__cause__ or raised.__context__))
+    statuses = (getattr(raised, name, None) for raised in chain for name in ("status_code", "status", "code"))
+    is_busy = any(isinstance(status, int) and (status == 429 or 500 <= status < 600) for status in statuses)
+    return is_busy or any(isinstance(raised, (*_OUTAGES, asyncio.CancelledError)) for raised in chain)
+
+
 def _chain_of(
     error: BaseException, cause_of: Callable[[BaseException], BaseException | None]
 ) -> Iterator[BaseException]:
