@@ -3,7 +3,7 @@
 import pytest
 from pydantic_ai.exceptions import ModelHTTPError
 
-from tests.integration.clusters import within
+from tests.integration.clusters import eventually, within
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.conversations.test_late_answers import expire
 from tests.integration.http import clerks
@@ -109,6 +109,35 @@ async def test_another_host_keeps_the_turn_and_a_resend_is_refused(cluster, ther
     assert (await flags(chat))[0] == (True, True)
     with pytest.raises(JobCancelledError, match="has failed, and was kept"):
         await within(chat.send("<m1 mail fail>", turn_id="m1"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "framework", [pytest.param(name, marks=() if name == "agentchat" else pytest.mark.soak) for name in CLERKS]
+)
+async def test_kills_before_and_after_the_keeping_repeat_no_tool(cluster, launch, store, log, tmp_path, framework):
+    caller = await cluster.host()
+    place = {"cluster": cluster.name, "discovery": "none", "listen": "loopback", "seeds": cluster.endpoints()}
+    settings = {"framework": framework, "logs": str(tmp_path), "options": {"keep_failed": True}}
+
+    async def replace_worker(killed=None):
+        if killed is not None:
+            await killed.end()  # by SIGKILL
+        worker = await launch("clerk_host", runtime={**place, "state": store}, **settings)
+        await worker.ask("host")
+        await within(caller.wait_for_agents("clerk"))
+        return worker
+
+    worker = await replace_worker()
+    chat = Conversation(caller, "clerk", "ann")
+    await fail(chat)
+    worker = await replace_worker(worker)
+    turn = await chat.submit("<m2 mail hold>")
+    await eventually(lambda: "holding" in log.lines())
+    log.add("repaired")
+    await replace_worker(worker)
+    assert (await within(turn.result())).text == "Answer-m2"
+    assert (log.lines().count("did mail"), last_prompt(log)) == (1, WHOLE)
 
 
 async def test_message_that_was_queued_behind_the_failure_keeps_it(open_chat, log):

@@ -48,7 +48,7 @@ async def respond(messages):
             return Call(f"call-{tool}-{name}-{uuid.uuid4().hex[:8]}", tool, {})
     if "fail" in wishes and "repaired" not in Log().lines():
         raise ConnectionError("the provider is overloaded")
-    if "hold" in wishes:
+    if "hold" in wishes and "repaired" not in Log().lines():
         Log().add("holding")
         await asyncio.Event().wait()
     return f"Answer-{name}"

@@ -15,7 +15,7 @@ async def main():
     Log.folder = Path(SETTINGS["logs"])
     async with ZmqAgentRuntime(**SETTINGS["runtime"]) as runtime:
         await commands.next()
-        await host(runtime, CLERKS[SETTINGS["framework"]](), name="clerk")
+        await host(runtime, CLERKS[SETTINGS["framework"]](), name="clerk", **SETTINGS.get("options", {}))
         report("host", value=None)
         await commands.next()
 
