@@ -152,7 +152,7 @@ async def test_message_that_is_stopped_in_the_queue_keeps_the_failed_one_too(ope
     first = await within(awaiting_retry(chat, "<m1 mail fail>", backoff_s=1))
     await (await chat.submit("<m3>")).cancel(keep=True)
     await say(chat, "<m2 mail>")
-    assert ((await first.status()).state, last_prompt(log)) == ("failed", [*SHORT[:-1], "<m3", "<m2"])
+    assert ((await first.status()).state, last_prompt(log)) == ("failed", [*WHOLE[:-1], "<m3", "<m2"])
 
 
 async def test_retry_continues_the_turn_instead_of_keeping_it(open_chat, log):
@@ -413,11 +413,12 @@ async def test_two_failures_in_a_row_are_kept_whole(open_chat, log, monkeypatch,
     assert last_prompt(log) == [*WHOLE[:-1], "<m3", "Receipt-export", "<m2"]
 
 
-async def test_message_that_is_stopped_at_once_does_not_bury_an_oversized_result(open_chat):
+async def test_message_that_is_stopped_at_once_does_not_bury_an_oversized_result(open_chat, log):
     chat = await open_chat()
     await within(awaiting_retry(chat, "<m1 export>", backoff_s=1))
     await (await chat.submit("<m2>")).cancel(keep=True)
     assert await say(chat, "<m3>") == "Answer-m3"
+    assert last_prompt(log) == ["<m1", "<m2", "export (1 call)", "<m3"]
 
 
 @pytest.mark.slow

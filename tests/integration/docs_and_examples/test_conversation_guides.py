@@ -109,7 +109,7 @@ async def test_imported_chat_survives_a_restart_and_reaches_the_model_but_not_th
     prompts = []
     agent, old = await OLD_CHATS[framework](prompts)
     names = await run_block("conversations.md", "import_chat", **old)
-    [cell] = re.findall(rf"\| {framework} \| `(.*)` \|", (DOCS / "conversations.md").read_text())
+    [cell] = re.findall(rf"\| {framework} \| `(\{{.*)` \|", (DOCS / "conversations.md").read_text())
     state = await evaluate(cell, "eval", names)
     client, worker = await started(agent_cluster), await started(agent_cluster, agent)
     await names["import_chat"](client, "ann", state)

@@ -46,7 +46,8 @@ class Transcript:
     """What rolls back an ended exchange: the number of its ``turns``, and the state ``before`` them as a difference.
 
     ``state`` has the shared state that came with its message, if any. ``is_suspect`` says that the exchange was kept
-    whole after a failure, and so may hold what the provider refuses."""
+    whole after a failure, and so may hold what the provider refuses. If that is so of an earlier one, ``suspect_part``
+    rolls back both."""
     failure: StoredTurn | None = None
     """The latest turn that has failed since the last move, if the next message depends on that.
 
@@ -113,6 +114,14 @@ class Transcript:
     def is_suspect(self) -> bool:
         """Whether ``exchange`` may hold what the provider refuses."""
         return self.undo is not None and self.undo.get("is_suspect", False)
+
+    def suspect_part(self) -> Transcript:
+        """Return the transcript whose ``exchange`` has all the suspect turns."""
+        return replace(self, undo=self.undo and self.undo.get("suspect_part", self.undo))
+
+    def with_suspect_part(self, undo: dict[str, Any]) -> Transcript:
+        """Return the transcript whose suspect turns are those that this ``undo`` rolls back."""
+        return replace(self, undo=self.undo and {**self.undo, "is_suspect": True, "suspect_part": undo})
 
     @property
     def dismissed_turns(self) -> list[StoredTurn]:

@@ -13,7 +13,7 @@ before it, its text, and a closing message that names its finished tools.
 3. If the next message fails before it has done anything, it runs once more on the short form. If that fails at once
    too, the kept turn was not the cause, and its whole form returns.
 4. If the next message fails later, a second run might repeat something. The following message gets the short form.
-   So it does if the next one is stopped before it has said anything.
+5. If the next message is stopped before any answer, and kept, the two turns are suspect together.
 
 A rate limit or an outage must not cost the results. But some providers refuse a long prompt with a 429 or a 500, so
 such an error only defers these two steps: the first by one message, and the second, which can't be undone, by two.
@@ -224,11 +224,12 @@ class TurnKeeper(TurnTaker):
             raise
 
     async def _shorten_suspect(self, request: TurnRequest, failure: StoredTurn | None = None) -> None:
-        exchange = self._transcript.exchange
+        suspect = self._transcript.suspect_part()
+        exchange = suspect.exchange
         logger.warning(
             "%s drops the results of turn %r, which its provider may be refusing", self.id, exchange[0]["id"]
         )
-        await self._shorten(self._transcript, exchange, self._state_before(), request, failure)
+        await self._shorten(self._transcript, exchange, self._state_before(suspect), request, failure)
 
     async def _shorten(
         self,
@@ -243,7 +244,8 @@ class TurnKeeper(TurnTaker):
         ``request`` is the next message, and ``failure`` a later turn that has yet to be kept.
         """
         committed = self._state, self._transcript
-        given = TurnInput(abridged(exchange[0]["input"].get("text", ""), MAX_SHORT_TEXT_CHARS) or "…")
+        text = "\n\n".join(filter(None, (turn["input"].get("text") for turn in exchange)))
+        given = TurnInput(abridged(text, MAX_SHORT_TEXT_CHARS) or "…")
         # `options` may need a context, and only that of the next message is at hand.
         start = TurnStart(given, transcript, state, {**request.context, "state": None}, request.user)
         if any(turn.get("tools") for turn in exchange):  # else its own text may be what the provider refuses
@@ -379,15 +381,17 @@ class TurnKeeper(TurnTaker):
             if not self._has_tools_to_keep(earlier, has_more=stopped.has_finished_tools):
                 return False
             self._warn_of_default(turn_id)
-        if start.transcript.is_suspect and not (stopped.has_finished_tools or stopped.messages.within()):
-            # Nothing shows that the provider takes the earlier turn, and this is the last chance to shorten it.
-            await self._shorten_suspect(request)
-            start = replace(start, state=self._state, transcript=self._transcript)
-            stopped = await self._replay(request, turn_id, start, StoppedReplay(None), ctx, closing)
+        # Nothing shows yet that the provider takes the suspect turn, so that must stay within reach of the short form.
+        has_no_answer = not (stopped.has_finished_tools or stopped.messages.within())
+        suspect = start.transcript.suspect_part() if start.transcript.is_suspect and has_no_answer else None
+        earlier_start = None if suspect is None else replace(start, state=self._state_before(suspect))
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
         self._finish(
             request, start, turn_id, result, Move.KEEP, has_tools=stopped.has_finished_tools, messages=stopped.messages
         )
+        if suspect is not None and earlier_start is not None:
+            undo = self._undo(earlier_start, stopped.state, len(suspect.exchange) + 1)
+            self._transcript = self._transcript.with_suspect_part(undo)
         was_awaiting_retry = failure is not None and failure["id"] == turn_id
         if has_failed or was_awaiting_retry:
             self._transcript = self._transcript.after_kept_failure(is_final=has_failed)

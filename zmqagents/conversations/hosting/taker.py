@@ -154,10 +154,10 @@ class TurnTaker(LoadedConversation):
         expired = await answering.expired_job(self.runtime, self.id, phase)
         return EarlierWork(tally=tally, failed=failed, expired=expired)
 
-    def _state_before(self) -> Any:
-        """Return the adapter's state before the last exchange."""
+    def _state_before(self, transcript: Transcript | None = None) -> Any:
+        """Return the adapter's state before the last exchange, by default that of the present transcript."""
         state = self._pack(self._state)
-        before = self._transcript.state_before(state)
+        before = (transcript or self._transcript).state_before(state)
         if before is state:  # the exchange is paused, and has changed nothing yet
             return self._state
         self._was_aborted = True  # an adapter in memory is at another point
