@@ -506,7 +506,9 @@ class ParrotAdapter(Adapter):
 
     async def stopped(self, turn):
         in_short_form = ["paid"] * ("pay (1 call)" in turn.closing)
-        return [*(turn.state or []), turn.input.text, *(self._finished_tools if turn is self._turn else in_short_form)]
+        text, *stopped_later = turn.input.text.split("\n\n")  # a short form may cover several turns
+        tools = self._finished_tools if turn is self._turn else in_short_form
+        return [*(turn.state or []), text, *tools, *stopped_later]
 
 
 async def register(runtime, world, release):
