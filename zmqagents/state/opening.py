@@ -6,7 +6,6 @@ import inspect
 from pathlib import Path
 from urllib.parse import parse_qsl
 
-from zmqagents._extras import install_hint
 from zmqagents._logging import get_logger
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state import urls
@@ -92,6 +91,8 @@ def _client(engine: str, url: str, name: str) -> Store:
 
         return PostgresqlStore(url, name)
     except ImportError as error:
+        from zmqagents._extras import install_hint  # noqa: PLC0415 - only this error needs it
+
         raise StoreError(f"{name}: {error}; {install_hint(engine)}") from error
 
 

@@ -25,8 +25,7 @@ from zmqagents.runtime.durable.core.transitions import CancelRequested, Interrup
 from zmqagents.runtime.durable.events.holders import HolderAudit
 from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
-from zmqagents.runtime.durable.jobs import steps
-from zmqagents.runtime.durable.replay import operations, order
+from zmqagents.runtime.durable.replay import operations, order, patches
 from zmqagents.runtime.durable.replay.agent_state import AgentState
 from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.scopes import Scope
@@ -222,7 +221,7 @@ MUTANTS = {
     "replay_in_order_of_start": Mutant(order.Order, "__init__", sort_by_start, saga("ranking")),
     "user_is_lost_in_replay": Mutant(attempt.Attempt, "_delivery_of", forget_user, saga("sleep")),
     "interrupted_job_loses_place": Mutant(Interrupted, "happen", requeue_at_the_end, saved("interrupted_job")),
-    "replaced_step_runs": Mutant(steps, "decide_patch", replace_nothing, seeds("revisions", "rollback", 2)),
+    "replaced_step_runs": Mutant(patches, "decide_patch", replace_nothing, seeds("revisions", "rollback", 2)),
     "redo_keeps_later_steps": Mutant(redo, "seen_by", returning(-1), seeds("revisions", "kill")),
 }
 

@@ -33,7 +33,7 @@ from zmqagents.conversations.history.phases import AnsweringJob, Idle, Move
 from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.base import TurnOutcome, is_job
 from zmqagents.conversations.hosting.deadlines import is_reminder, may_decline, stored_retry
-from zmqagents.conversations.hosting.keeper import Progress, TurnKeeper
+from zmqagents.conversations.hosting.keeper import RunProgress, TurnKeeper
 from zmqagents.conversations.hosting.options import DEFAULT_MAX_HISTORY
 from zmqagents.conversations.hosting.parts import send_text, send_turn_part
 from zmqagents.conversations.hosting.source import AgentSource
@@ -247,7 +247,7 @@ class ConversationAgent(TurnKeeper):
     # -- running -------------------------------------------------------------------------------------------------------
 
     async def _run_turn(
-        self, request: TurnRequest, start: TurnStart, progress: Progress, ctx: MessageContext
+        self, request: TurnRequest, start: TurnStart, progress: RunProgress, ctx: MessageContext
     ) -> TurnOutcome:
         """Run the adapter, and replace the snapshot if it succeeds or asks."""
         revision = self._transcript.revision

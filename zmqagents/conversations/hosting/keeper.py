@@ -85,7 +85,7 @@ _KEEPS_UNASKED = (
 )
 
 
-class Progress:
+class RunProgress:
     """Tells whether a run has failed before it has done anything that a second run would repeat."""
 
     def __init__(self, *, has_earlier_steps: bool = False) -> None:
@@ -113,7 +113,7 @@ class Progress:
         self.has_failed_at_once = not (self._has_acted or has_steps)
 
 
-Run: TypeAlias = Callable[[TurnRequest, TurnStart, Progress], Awaitable[TurnOutcome]]
+Run: TypeAlias = Callable[[TurnRequest, TurnStart, RunProgress], Awaitable[TurnOutcome]]
 
 
 class TurnKeeper(TurnTaker):
@@ -126,7 +126,7 @@ class TurnKeeper(TurnTaker):
         request: TurnRequest,
         start: TurnStart,
         turn: TurnContext,
-        progress: Progress,
+        progress: RunProgress,
         error: BaseException,
         ctx: MessageContext,
     ) -> None:
@@ -202,9 +202,9 @@ class TurnKeeper(TurnTaker):
     async def _run_after_kept_turn(self, run: Run, request: TurnRequest, start: TurnStart) -> TurnOutcome:
         """Run a turn. If it fails at once after a suspect exchange, run it once more on that one's short form."""
         if not start.transcript.is_suspect:
-            return await run(request, start, Progress())
+            return await run(request, start, RunProgress())
         # A graph's retry doesn't pass the nodes that an earlier attempt has finished.
-        first, second = Progress(has_earlier_steps=has_finished_steps()), Progress()
+        first, second = RunProgress(has_earlier_steps=has_finished_steps()), RunProgress()
         try:
             return await run(first.watching(request), start, first)
         except Exception:

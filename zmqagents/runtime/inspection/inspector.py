@@ -30,7 +30,6 @@ from zmqagents.runtime.inspection.reports import (
     RunningStep,
     StackFrame,
 )
-from zmqagents.runtime.inspection.timeline import iso_time
 from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.operations.requests import OperationSpec
 from zmqagents.runtime.telemetry.counters import RunRecorder
@@ -180,6 +179,8 @@ class Inspector:
 
 
 def _running_steps(steps: StepRunner) -> list[RunningStep]:
+    from zmqagents.runtime.inspection.timeline import iso_time  # noqa: PLC0415 - most processes are never inspected
+
     now_ms = steps.journal.now_ms()
     return [
         RunningStep(

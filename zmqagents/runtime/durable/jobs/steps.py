@@ -28,7 +28,6 @@ from zmqagents.runtime.durable.core.message import NEVER_MS
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
 from zmqagents.runtime.durable.replay.catch_up import is_turn_replaying
 from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, StepPolicy
-from zmqagents.runtime.durable.replay.patches import decide_patch
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store.approvals import ApprovalAsked, Content, check_group, to_json
@@ -299,6 +298,8 @@ async def patched(name: str, *, replaces: Collection[str] = ()) -> bool:
     given = cast("object", replaces)
     if isinstance(given, str) or not isinstance(given, Collection) or not all(isinstance(item, str) for item in given):
         raise validation.wrong("replaces", replaces, "a list of step names, such as ['charge']")
+    from zmqagents.runtime.durable.replay.patches import decide_patch  # noqa: PLC0415 - most programs have no patch
+
     steps = current_steps()
     return steps is None or decide_patch(steps, name, replaces)
 
