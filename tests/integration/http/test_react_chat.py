@@ -30,6 +30,15 @@ OVERRIDES = {"ai-7": {}, "ai-6": {"@ai-sdk/react": "3.0.252", "ai": "6.0.250"}}
 SETTINGS = 'export const api = window.testApi, getToken = async () => sessionStorage.token ?? "ann";'
 BEGINNING = "Hello! I am a scripted model, and I write slowly."
 TIMEOUT_MS = DEADLINE_S * 1000
+WATCH_RESUMES = """
+    const send = fetch;
+    window.resumes = [];
+    window.fetch = (url, options) => {
+      const sent = send(url, options);
+      if (url.endsWith("/stream")) resumes.push(sent.then(response => response.clone().text()).catch(() => {}));
+      return sent;
+    };
+"""
 
 
 @pytest.fixture(scope="module", params=OVERRIDES)
@@ -91,7 +100,14 @@ class Tab:
 
     async def open(self, name):
         await self.page.add_init_script(f"window.testApi = '{self.server}/ai-sdk/{name}'")
-        await self.page.goto(f"{self.origin}/?chat=c", wait_until="networkidle")
+        await self.page.add_init_script(WATCH_RESUMES)
+        await self.visit(f"{self.origin}/?chat=c")
+
+    async def visit(self, url):
+        """Loads the page, and waits until it has resumed: that replay would discard an answer that is not sent yet."""
+        await self.page.goto(url)
+        await self.page.wait_for_function("resumes.length && Promise.all(resumes)")
+        await self.page.locator("[aria-busy=false]").wait_for(state="attached")
 
     async def click(self, name):
         await self.page.get_by_text(name, exact=True).click()
@@ -151,10 +167,10 @@ async def test_example_outlasts_reloads_and_failures_and_pays_once(start_worker,
     await tab.shows(*earlier, "Refund order 1200", refunded(1200))
     assert await tab.page.locator(".card").count() == 1
 
-    await tab.page.goto(tab.origin, wait_until="networkidle")  # a new chat
+    await tab.visit(tab.origin)  # a new chat
     await tab.click("Refund order 13")
     await tab.notes("Waiting for you")
-    await tab.page.reload(wait_until="networkidle")  # a replay discards an answer that is not sent yet
+    await tab.visit(tab.page.url)
     await tab.click("Approve")
     await tab.shows("Refund order 13", error="it failed")
     await tab.click("Retry")
