@@ -190,7 +190,7 @@ def assert_same(pattern, expected, run, log=None):
 
 async def _run_here(runtime, pattern, method, lose_after=None):
     probe, name = Probe(lose_after), f"{pattern}_{method}_{lose_after}"
-    await host_pattern(runtime, pattern, probe, name, _abandonment, is_shared=method == "send" and pattern.is_shareable)
+    await host_pattern(runtime, pattern, probe, name, abandonment, is_shared=method == "send" and pattern.is_shareable)
     label = method if lose_after is None else f"lost after call {lose_after}"
     run = await converse(Conversation(runtime, name, uuid.uuid4().hex), pattern, method, label)
     assert probe.was_lost == (lose_after is not None), f"{label}: the failure was not injected; {run.outcomes}"
@@ -198,7 +198,7 @@ async def _run_here(runtime, pattern, method, lose_after=None):
     return run
 
 
-def _abandonment():
+def abandonment():
     """As when another host has taken the job over: nothing more of this attempt is stored."""
     attempt = current_attempt.get()
     return attempt and attempt.abandon

@@ -57,6 +57,11 @@ def install_patches() -> None:
     stopping.install_patches()
 
 
+def record_function(_turn: TurnContext) -> None:
+    """Record the agents and workflows that a function runs."""
+    install_patches()
+
+
 # -- model calls -------------------------------------------------------------------------------------------------------
 
 
@@ -82,6 +87,7 @@ class _ModelCall:
         load = partial(_load_response, options.get("response_format"))
         self._how: dict[str, Any] = {"dump": to_dict, "load": load, "usage": _usage_of}
         self._how["key"] = _key_of(options.get("instructions"), arguments["messages"])
+        self._how["prompt_size"] = len(arguments["messages"])
         self._response: ChatResponse[Any] | None = None
 
     async def run(self) -> ChatResponse[Any]:
@@ -191,7 +197,7 @@ async def _announce_calls(turn: TurnContext, process: partial[Any]) -> Any:
         elif not (is_in_dialogue or text.is_guarded):
             await text.record(response.messages, executors.source.get())
     for call in (content for message in response.messages for content in message.contents):
-        if call.type == "function_call":
+        if call.type == "function_call" and not turn.runs_function:
             await turn.emit(ToolCall(call.call_id or "", call.name or "", arguments_of(call), executors.source.get()))
     with stopping.noting_response(turn, response, named_arguments(process).get("invocation_session")):
         return await process()
@@ -214,7 +220,7 @@ async def _record_tool_call(turn: TurnContext, invoke: partial[Any]) -> Any:
     if call.type != "function_call":
         return await invoke()
     result, is_last = await _ToolCall(turn, call, invoke, options).take_step()
-    if result.type == "function_result":
+    if result.type == "function_result" and not turn.runs_function:
         is_error = result.exception is not None  # it is the text of the exception, which may be empty
         source = executors.source.get()
         await turn.emit(ToolResult(call.call_id or "", call.name or "", result.result, is_error, source))

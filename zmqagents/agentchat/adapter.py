@@ -25,7 +25,7 @@ from autogen_core.models import LLMMessage
 
 from zmqagents._tasks import setting
 from zmqagents.agentchat import gaps, steps, stopping
-from zmqagents.agentchat.compat import Participant, is_shipped, resources_of, speaker
+from zmqagents.agentchat.compat import Participant, resources_of
 from zmqagents.agentchat.images import file_of, image_of
 from zmqagents.agentchat.parts import TurnParts, output_of, text_of
 from zmqagents.agentchat.remote import RemoteAgent
@@ -35,6 +35,8 @@ from zmqagents.conversations.admission import cannot_keep
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.finished_calls import collect_calls
 from zmqagents.conversations.messages import File, TurnInput, TurnResponse
+from zmqagents.conversations.model_clients import speaker
+from zmqagents.conversations.objects import is_shipped
 
 T = TypeVar("T")
 

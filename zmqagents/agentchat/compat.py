@@ -10,11 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import copy
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import aclosing, nullcontext
-from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, TypeAlias
 from weakref import WeakSet
@@ -36,17 +34,14 @@ from zmqagents.agentchat.internals import (
 )
 from zmqagents.conversations.adapter import Resource
 from zmqagents.conversations.context import current_context
-from zmqagents.conversations.objects import is_in_factory, referenced_by
+from zmqagents.conversations.model_clients import lease, speaker
+from zmqagents.conversations.objects import is_in_factory, is_shipped, referenced_by
+from zmqagents.conversations.threads import with_context
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.runtime.api.agents import argument_of, patch
 from zmqagents.runtime.api.replay import current_step
 
 Participant: TypeAlias = ChatAgent | Team
-
-lease: ContextVar[Any] = ContextVar("zmqagents_lease", default=None)
-"""The running turn's view of the agents inside tools; see ``seat.py``."""
-speaker: ContextVar[Any] = ContextVar("zmqagents_speaker", default=None)
-"""The innermost agent that is responding, or the manager of a team."""
 
 _ITERATIONS_PER_TEAM = 32  # several times what a team needs to relay one event
 _IS_OWN = "_zmqagents_made_by_factory"
@@ -94,11 +89,6 @@ async def control(agent: Participant, action: str, token: CancellationToken) -> 
         await {"reset": agent.reset, "pause": agent.pause, "resume": agent.resume}[action]()
     else:
         await {"reset": agent.on_reset, "pause": agent.on_pause, "resume": agent.on_resume}[action](token)
-
-
-def is_shipped(value: object, *names: str) -> bool:
-    """Return whether the value is an instance of a class of autogen-ext with one of these names."""
-    return any(cls.__name__ in names and cls.__module__.startswith("autogen_ext.") for cls in type(value).__mro__)
 
 
 def _is_a(value: object, *bases: type[Any]) -> bool:
@@ -224,13 +214,10 @@ def _abortable_tool(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _within_turn(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Make a function tool run within its turn, and borrow the agents that it names.
-
-    AutoGen would run a synchronous function without context variables.
-    """
+    """Make a function tool run within its turn, and borrow the agents that it names."""
 
     async def run(self: FunctionTool, *arguments: Any, **options: Any) -> Any:
-        turn, tool = current_context(), self
+        turn = current_context()
         if turn is None:
             return await original(self, *arguments, **options)
         if turn.is_durable and not current_step.get():
@@ -238,10 +225,7 @@ def _within_turn(original: Callable[..., Any]) -> Callable[..., Any]:
         named, inner = _named_by(self), lease.get()
         with turn.token.including_this_task():
             async with inner.borrowing(named) if named and inner is not None else nullcontext():
-                if not inspect.iscoroutinefunction(self._func):
-                    tool = copy.copy(self)
-                    tool._func = partial(copy_context().run, self._func)
-                return await original(tool, *arguments, **options)
+                return await original(with_context(self), *arguments, **options)
 
     return run
 

@@ -24,10 +24,10 @@ from autogen_core import AgentId
 from autogen_core.model_context import ChatCompletionContext, ChatCompletionContextState
 
 from zmqagents._tasks import setting
-from zmqagents.agentchat.compat import Participant, is_shipped
+from zmqagents.agentchat.compat import Participant
 from zmqagents.agentchat.images import undecoded
 from zmqagents.agentchat.internals import GraphFlowManager, SelectorGroupChatManager
-from zmqagents.conversations.objects import copied
+from zmqagents.conversations.objects import copied, is_shipped
 from zmqagents.runtime.api.agents import patch
 
 OCCUPANCY = "_zmqagents_occupancy"

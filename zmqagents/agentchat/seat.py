@@ -13,11 +13,13 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar
 from typing import Any
 
+from autogen_agentchat.agents import AssistantAgent
 from autogen_core import CancellationToken
 
 from zmqagents.agentchat import compat, gaps, models, steps
-from zmqagents.agentchat.compat import ChatToken, Participant, control
+from zmqagents.agentchat.compat import ChatToken, Participant, control, team_of
 from zmqagents.agentchat.members import Member, Members, PartMember, VolatileState
+from zmqagents.conversations import model_clients
 from zmqagents.conversations.objects import call_factory
 from zmqagents.runtime.api.agents import UNKNOWN, RunningHandler, running_handler
 
@@ -53,7 +55,7 @@ class Seat:
         for inner in self.members.agents.values():
             gaps.unshare_termination(inner)
             for client in models.clients_of(inner):
-                models.record_calls_of(client)
+                model_clients.record_calls_of(client)
 
     def has(self, chat: ChatSnapshot) -> bool:
         """Return whether the agent has the history of that conversation."""
@@ -84,7 +86,7 @@ class Seat:
             await self._prepare()
             lease = _Lease(self.members, chat)
             try:
-                with token.sharing(compat.lease, lease):
+                with token.sharing(model_clients.lease, lease):
                     yield self.agent
                 states = lease.borrowed | await _states_of(held)
             except BaseException:
@@ -144,6 +146,16 @@ class _Lease:
         paths = {member.path for member in members.all if member not in self._held}
         self.borrowed = {path: state for path, state in chat.inner.items() if path in paths}
         """The conversation's states of borrowed members."""
+
+    @property
+    def relays_chunks(self) -> bool:
+        """Whether the speaker passes the chunks of its model's stream on to the turn."""
+        return isinstance(model_clients.speaker.get(), AssistantAgent)
+
+    def holder_of(self, client: object) -> str | None:
+        """Return the name of the agent or team that holds a model client. If several do, it is the one that speaks."""
+        candidates = (team_of(model_clients.speaker.get(), self.agents), *self.agents)
+        return next((one.name for one in candidates if any(held is client for held in models.clients_of(one))), None)
 
     @asynccontextmanager
     async def borrowing(self, agents: Iterable[Participant]) -> AsyncIterator[None]:

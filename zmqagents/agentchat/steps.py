@@ -23,20 +23,22 @@ from autogen_core.tools import FunctionTool, StaticWorkbench
 
 from zmqagents._tasks import setting
 from zmqagents.agentchat import gaps, models
-from zmqagents.agentchat.compat import Participant, inner_agents, is_shipped, lease
+from zmqagents.agentchat.compat import ChatToken, Participant, inner_agents
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.tool_events import dump_events, load_events
 from zmqagents.conversations.context import TurnContext, current_call_id, current_context
 from zmqagents.conversations.finished_calls import StartedCall
-from zmqagents.conversations.objects import copied, referenced_by
-from zmqagents.runtime.api.agents import patch
+from zmqagents.conversations.functions.core_tools import is_in_tool_step
+from zmqagents.conversations.model_clients import lease, record_calls_of
+from zmqagents.conversations.objects import copied, is_shipped, referenced_by
+from zmqagents.runtime.api.agents import argument_of, patch
 
 
 def unrecorded(agent: Participant) -> Iterator[str]:
     """Yield the calls of this agent that don't become steps."""
     if is_shipped(agent, "OpenAIAgent", "OpenAIAssistantAgent", "AzureAIAgent"):
         yield f"the calls of {agent.name!r}, which has no model client"
-    if not all(map(models.record_calls_of, models.clients_of(agent))):
+    if not all(map(record_calls_of, models.clients_of(agent))):
         yield f"the model calls of {agent.name!r}, whose client's create or create_stream is not a method of its class"
     if isinstance(agent, BaseGroupChat) and not agent._embedded_runtime:
         yield f"the calls within the team {agent.name!r}, which was given a runtime"
@@ -83,9 +85,15 @@ def _recorded_tool_call(original: Callable[..., Any]) -> Callable[..., Any]:
             options = inspect.signature(original).bind(*arguments, **options).arguments
         call = options["tool_call"]
         started = StartedCall(turn, (call.id, call.name, call.arguments))
+        of_run = argument_of(ChatToken, (), options) or turn.token  # in a recorded function, each run has its own
         try:
             # AgentChat starts this task, and never cancels it.
-            with turn.token.including_this_task(), setting(current_call_id, call.id):
+            with (
+                turn.token.including_this_task(),
+                of_run.including_this_task(),
+                setting(current_call_id, call.id),
+                setting(is_in_tool_step, turn.runs_function),
+            ):
                 return call, await _tool_step(turn, original, options, started)
         except BaseException:
             options["stream"].put_nowait(None)  # or the agent would wait for more events forever

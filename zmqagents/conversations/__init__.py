@@ -41,6 +41,8 @@ from zmqagents.conversations import hashed_classes  # noqa: F401 - it registers 
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.client.conversation import Conversation, SubmittedTurn
 from zmqagents.conversations.context import OpenStep, TurnContext, ask, current_context
+from zmqagents.conversations.functions.adapter import FunctionAdapter
+from zmqagents.conversations.functions.calls import recorded
 from zmqagents.conversations.hosting.registration import host
 from zmqagents.conversations.messages import (
     CustomEvent,
@@ -73,6 +75,7 @@ __all__ = [
     "CustomEvent",
     "Decision",
     "File",
+    "FunctionAdapter",
     "HistoryEntry",
     "InputRequest",
     "InputRequiredError",
@@ -99,4 +102,5 @@ __all__ = [
     "current_context",
     "current_turn",
     "host",
+    "recorded",
 ]

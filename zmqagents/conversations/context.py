@@ -91,6 +91,7 @@ class PausedError(Exception):
 
 HOST_MEMBERS = (
     "__init__",
+    "can_ask",
     "catching_up",
     "has_ended",
     "has_finished_tools",
@@ -100,8 +101,10 @@ HOST_MEMBERS = (
     "notes",
     "notes_after_failure",
     "paused_messages",
+    "recording",
     "requests",
     "run",
+    "runs_function",
     "tool_errors",
 )
 """The members of ``TurnContext`` that are for the host and the built-in adapters, and that its documentation omits."""
@@ -121,6 +124,9 @@ class TurnContext(metaclass=_HidesHostMembers):
     """For ``Adapter.stopped``: the text of the assistant message that ends a kept turn."""
     paused_messages: Sequence[Mapping[str, Any]] = ()
     """The history's messages of the paused turns that this one continues, which ``messages`` doesn't repeat."""
+    can_ask = True
+    """Whether a conversation can bring the answer to ``ask``."""
+    _WHY_UNMATCHED = "its concurrent calls had other inputs in the earlier attempt"
     _quiet_iterations = 0
     """The iterations of the event loop for which a pause has been due, and no part has come."""
 
@@ -204,7 +210,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         self._journal = journal if store_step is None else FunctionJournal(store_step)
         self._reported = set() if reported is None else reported
         self._ledger = Ledger(self._journal, on_usage)
-        self._recording = Recording(self._journal, self.notes, self._ledger, token, self.messages)
+        self.recording = Recording(self._journal, self.notes, self._ledger, token, self.messages)
         self._loop = asyncio.get_running_loop()
         self._sent_earlier = Counter(self.notes.sent)
         self._pausing: asyncio.Handle | None = None
@@ -221,21 +227,26 @@ class TurnContext(metaclass=_HidesHostMembers):
         return self.is_durable or bool(self.identity.origin)
 
     @property
+    def runs_function(self) -> bool:
+        """Whether the caller is in a function that ``recorded`` or ``FunctionAdapter`` runs, or in one of its steps."""
+        return self.recording.function() is not None
+
+    @property
     def is_catching_up(self) -> bool:
         """Whether it still replays a turn that has called ``ask``, and has streamed its text already."""
-        return self._recording.is_catching_up
+        return self.recording.is_catching_up
 
     def end_catching_up(self) -> None:
         """Treat all further parts as new, as when an earlier attempt had got beyond the ``ask``."""
-        self._recording.is_catching_up = False
+        self.recording.is_catching_up = False
 
     def catching_up(self) -> AbstractContextManager[None]:
         """Make ``is_replaying()`` follow this turn in a block outside ``run``."""
-        return self._recording.catching_up()
+        return self.recording.catching_up()
 
     def mark_start(self, prefix: str) -> None:
         """Tell ``is_replaying()`` that the caller begins the work of a step which another task holds open."""
-        self._recording.mark(is_replayed=any(path.startswith(prefix) for path in self.notes.answers))
+        self.recording.mark(is_replayed=any(path.startswith(prefix) for path in self.notes.answers))
 
     @property
     def usage(self) -> Usage:
@@ -250,7 +261,7 @@ class TurnContext(metaclass=_HidesHostMembers):
     @property
     def has_model_answer(self) -> bool:
         """Whether a model call has finished in this turn. For a graph, only its usage shows that."""
-        return self.usage != Usage() or "model" in self._recording.scope().contains
+        return self.usage != Usage() or "model" in self.recording.scope().contains
 
     @property
     def log_id(self) -> str:
@@ -263,13 +274,13 @@ class TurnContext(metaclass=_HidesHostMembers):
 
     def note_effect(self) -> None:
         """Count what has finished as a tool: if this turn fails, the same answers continue it, and no others."""
-        self._recording.add_tool(is_repeat=False)
+        self.recording.add_tool(is_repeat=False)
 
     def notes_after_failure(self) -> dict[str, Any] | None:
         """Return the notes that another turn needs to continue this one; None if this one has finished no tool."""
         if not self._ledger.has_tools:
             return None
-        self._recording.release_notes()
+        self.recording.release_notes()
         messages = self.messages.within()
         while messages and messages[-1]["kind"] != "tool":  # no tool has acted on it, so the model is asked again
             messages.pop()
@@ -290,7 +301,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         if isinstance(part, (TextDelta, ReasoningDelta)):
             if isinstance(part, ReasoningDelta) and not (self.shows_reasoning and part.text):
                 return None
-            if (source := self._recording.own_source(part.source)) != part.source:
+            if (source := self.recording.own_source(part.source)) != part.source:
                 part = replace(part, source=source)
         elif isinstance(part, ToolCall | ToolResult):
             is_repeat = self._note_tool_part(part)
@@ -303,10 +314,10 @@ class TurnContext(metaclass=_HidesHostMembers):
                 await self._send(part)
             except asyncio.CancelledError:
                 if isinstance(part, ToolResult):  # Stop has come just after the tool's end, and must keep its result
-                    self.messages.add(part, self._recording.scope().names)
+                    self.messages.add(part, self.recording.scope().names)
                 raise
         # Only now: if a part is too large to send, the adapter emits another in its place.
-        return self.messages.add(part, self._recording.scope().names)
+        return self.messages.add(part, self.recording.scope().names)
 
     async def share(self, values: Mapping[str, Any]) -> None:
         """Stream the current values of ``shared_keys``, if they have changed. Other keys are ignored."""
@@ -332,7 +343,7 @@ class TurnContext(metaclass=_HidesHostMembers):
     def _names_of(self, part: ToolCall | ToolResult) -> tuple[str, str]:
         """Return a part's name without and with the running step. Releases before 0.8.0 note only the first."""
         name = f"{type(part).__name__} {part.name} {part.id}"
-        return name, f"{name} in {self._recording.scope().path}"
+        return name, f"{name} in {self.recording.scope().path}"
 
     def _note_tool_part(self, part: ToolCall | ToolResult) -> bool:
         """Record a tool's part, and return whether the paused turn that this one continues has streamed the part."""
@@ -344,7 +355,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         if isinstance(part, ToolResult) and part.is_error:
             self.tool_errors.add(part.result)
         elif isinstance(part, ToolResult):
-            self._recording.add_tool(is_repeat=is_repeat)
+            self.recording.add_tool(is_repeat=is_repeat)
         return is_repeat
 
     # -- steps -------------------------------------------------------------------------------------------------
@@ -362,6 +373,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         is_failure: Callable[[T], bool] | None = None,
         is_ordered: bool = True,
         placeholder: Callable[[str], T] | None = None,
+        prompt_size: int | None = None,
     ) -> T:
         """Run a model call or a tool call, unless an earlier attempt at this turn has finished it.
 
@@ -383,6 +395,8 @@ class TurnContext(metaclass=_HidesHostMembers):
             is_ordered: False for a step that a replay may skip, so that no other waits for it.
             placeholder: Makes a tool's result from a text for the model. If the real one can't be stored, a replay
                 gets this one and a warning, instead of running the tool again.
+            prompt_size: The number of messages in a model call. In a recorded function, another one in a replay gives a
+                warning.
 
         Returns:
             The function's result, or the recorded one.
@@ -390,12 +404,13 @@ class TurnContext(metaclass=_HidesHostMembers):
         if self._is_outlived():
             return await function()
         call = StepArguments(name, function, dump, load, usage, key, is_tool, is_failure, is_ordered, placeholder)
+        call.prompt_size = prompt_size
         if self._is_on_loop():
-            result, scope = await self._recording.step(call)
+            result, scope = await self.recording.step(call)
         else:
             caller = asyncio.get_running_loop()
             call.function = lambda: _run_on(caller, function)
-            result, scope = await _run_on(self._loop, lambda: self._recording.step(call))
+            result, scope = await _run_on(self._loop, lambda: self.recording.step(call))
         if scope.has_placeholder:  # this also stores the note that it has finished
             event = f"not recorded: {_subject_of(name)}"
             await _run_on(self._loop, lambda: self.add_to_timeline(event, scope.why_declined))
@@ -412,6 +427,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         load: Callable[[Any], Any] = lambda record: record,
         usage: Callable[[Any], Usage] | None = None,
         key: object = None,
+        prompt_size: int | None = None,
     ) -> AsyncIterator[OpenStep]:
         """Run a block as a step, for a generator that streams a model's response.
 
@@ -435,10 +451,14 @@ class TurnContext(metaclass=_HidesHostMembers):
         def end(_: object) -> None:
             try_set_result(is_replayed, True)
 
-        task = create_task(self.step(name, wait_for_block, dump=dump, load=load, usage=usage, key=key, is_tool=False))
+        task = create_task(
+            self.step(
+                name, wait_for_block, dump=dump, load=load, usage=usage, key=key, is_tool=False, prompt_size=prompt_size
+            )
+        )
         task.add_done_callback(end)
         try:
-            self._recording.mark(is_replayed=await is_replayed)  # the step's task has its own context
+            self.recording.mark(is_replayed=await is_replayed)  # the step's task has its own context
             if is_replayed.result():
                 yield OpenStep(True, task.result())
                 return
@@ -464,12 +484,12 @@ class TurnContext(metaclass=_HidesHostMembers):
             why: The reason, for ``unrecorded``. Leave it out if the step has not finished, as when it interrupts.
             is_repeatable: Whether its effects belong into steps of its own. If not, repeating a tool gives a warning.
         """
-        self._recording.scope().decline(why, is_repeatable=is_repeatable)
+        self.recording.scope().decline(why, is_repeatable=is_repeatable)
 
     def allow_waits(self) -> None:
         """Let the application's code in the running step wait for a signal. If it does, the step is not recorded."""
         why = "it waits durably, which a step can't do"
-        allow_waits(partial(self._recording.scope().decline, why, is_repeatable=True))
+        allow_waits(partial(self.recording.scope().decline, why, is_repeatable=True))
 
     async def unrecorded(self, what: str, why: str) -> None:
         """Report a call that can't be replayed faithfully, and so runs again in a retry.
@@ -487,7 +507,7 @@ class TurnContext(metaclass=_HidesHostMembers):
 
         Leave out the calls inside tools, which a replay doesn't reach.
         """
-        if count > (recorded := self._recording.model_calls):
+        if count > (recorded := self.recording.model_calls):
             warn_of_tool_change(
                 f"the result of {self.identity.agent!r} counts {count} model calls, but {recorded} were recorded, so a"
                 " retry or an answer may repeat finished tools, and the usage is too low: look for instrumentation or a"
@@ -508,14 +528,14 @@ class TurnContext(metaclass=_HidesHostMembers):
     async def add_to_timeline(self, event: str, detail: Any) -> None:
         """Show an event among the steps of the turn's job. Call it in the turn's event loop."""
         if self._journal is not None and not self.has_ended:
-            path = self._recording.number(event)
+            path = self.recording.number(event)
             self._ledger.begin()
             await self._journal.step(path, lambda: asyncio.sleep(0, detail), is_tool=False, is_ordered=False)
 
     def add_usage(self, usage: Usage) -> None:
         """Count a paid model call that is not a step of its own, or whose step has failed."""
         if self._is_on_loop():
-            self._recording.scope().add_content("model")
+            self.recording.scope().add_content("model")
             self._ledger.add_usage(usage)
         else:
             self._loop.call_soon_threadsafe(self.add_usage, usage)
@@ -550,25 +570,26 @@ class TurnContext(metaclass=_HidesHostMembers):
 
     # -- running and pausing -----------------------------------------------------------------------------------
 
-    async def run(self, work: Callable[[], Awaitable[T]], caller: CancellationToken) -> T:
-        """Run the turn until it ends. Raises PausedError if it asks instead."""
+    async def _run_recorded(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run the work in the caller's task, with this as its ``current_context()``."""
 
         async def run_and_report() -> T:
             # The notes of a call that has continued a failed job have that job's entries already.
             self.notes.log += [entry for entry in self._ledger.entries if entry not in self.notes.log]
             self.notes.is_legacy |= self._ledger.is_legacy
             result = await work()
-            for name in self._recording.repeated():
-                await self.unrecorded(name, "its concurrent calls had other inputs in the earlier attempt")
+            for name in self.recording.repeated():
+                await self.unrecorded(name, self._WHY_UNMATCHED)
             return result
 
-        async def run_in_scope() -> T:
-            # The turn may have inherited the context of another turn's tool.
-            with self.token.sharing(_context, self), self.token.sharing(current_call_id, None):
-                return await self._recording.run(run_and_report)
+        # The turn may have inherited the context of another turn's tool.
+        with self.token.sharing(_context, self), self.token.sharing(current_call_id, None):
+            return await self.recording.run(run_and_report)
 
+    async def run(self, work: Callable[[], Awaitable[T]], caller: CancellationToken) -> T:
+        """Run the turn until it ends. Raises PausedError if it asks instead."""
         try:
-            return await self.token.run(self.identity, run_in_scope, caller)
+            return await self.token.run(self.identity, lambda: self._run_recorded(work), caller)
         except (Exception, asyncio.CancelledError) as error:
             if self._is_paused and not caller.is_cancelled():
                 raise PausedError from None
@@ -589,7 +610,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         """
         if not self._is_on_loop():
             return await _run_on(self._loop, lambda: self.ask(request, is_editable=is_editable))
-        numbered = self._recording.number("ask")
+        numbered = self.recording.number("ask")
         # The tool runs again, and must not get this approval for a request that has changed meanwhile.
         members = {key: value for key, value in vars(request).items() if key in _ALWAYS_DIGESTED or value is not None}
         members.pop("tool_call_id", None)  # a repeated model call gives another, and release 0.6.0 has stored none
@@ -602,8 +623,8 @@ class TurnContext(metaclass=_HidesHostMembers):
         if path in self.notes.newest_answers:
             await self.notes.wait_for_replays()  # the tool must find the changes of those that had finished beside it
             current_changed_objects().raise_failure()
-            self._recording.is_catching_up = False
-            self._recording.mark(is_replayed=False)
+            self.recording.is_catching_up = False
+            self.recording.mark(is_replayed=False)
         if self.notes.answers[path] is False and path not in self.notes.read_refusals:
             self.notes.read_refusals.append(path)
             self._ledger.add_read_refusal(path)
@@ -624,7 +645,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         self._pausing = None
         if not self.requests:
             return
-        running = [scope.path for scope in self._recording.running]
+        running = [scope.path for scope in self.recording.running]
         is_settled = all(any(asking.startswith(path) for asking in self.requests) for path in running)
         self._quiet_iterations = self._quiet_iterations + 1 if is_settled else 0
         if self._quiet_iterations > self.token.relay_iterations or self._loop.time() >= deadline_s:

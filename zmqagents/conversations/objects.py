@@ -59,3 +59,8 @@ def referenced_by(function: Any) -> Iterator[Any]:
             with suppress(ValueError):  # not assigned yet
                 yield cell.cell_contents
         yield from (names[name] for name in code.co_names if name in names)
+
+
+def is_shipped(value: object, *names: str) -> bool:
+    """Return whether the value is an instance of a class of autogen-ext with one of these names."""
+    return any(cls.__name__ in names and cls.__module__.startswith("autogen_ext.") for cls in type(value).__mro__)

@@ -1,19 +1,34 @@
-"""Holds back a tool's failure until the synchronous tools beside it have ended, also those of delegates.
+"""Looks after synchronous tools, which run in threads.
 
-The failure cancels the other calls of its run. One in a thread would finish unrecorded, and run again in a retry.
+``ThreadedCalls`` holds back a tool's failure until the synchronous tools beside it have ended, also those of
+delegates. The failure cancels the other calls of its run. One in a thread would finish unrecorded, and run again in a
+retry.
 """
 
 from __future__ import annotations
 
 import asyncio
+import copy
+import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
+from functools import partial
+from typing import Any
 
 from zmqagents.conversations.context import MAX_SETTLE_S
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 
 _enclosing: ContextVar[tuple[ThreadedCalls, ...]] = ContextVar("zmqagents_enclosing_runs", default=())
+
+
+def with_context(tool: Any) -> Any:
+    """Return a substitute for AutoGen's ``FunctionTool`` whose function has the caller's context, also in a thread."""
+    if inspect.iscoroutinefunction(tool._func):  # noqa: SLF001
+        return tool
+    tool = copy.copy(tool)
+    tool._func = partial(copy_context().run, tool._func)  # noqa: SLF001
+    return tool
 
 
 class ThreadedCalls:

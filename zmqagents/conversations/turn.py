@@ -8,14 +8,14 @@ import json
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from autogen_core import CancellationToken
 
-from zmqagents._tasks import Exit, catch_exit, create_task, result_or_exit
+from zmqagents._tasks import Exit, catch_exit, create_task, result_or_exit, setting
 from zmqagents._text import check_text
 from zmqagents.runtime.api.users import User, current_actor, current_user
 
@@ -63,8 +63,15 @@ def current_turn() -> Turn:
     """
     turn = _turn.get()
     if turn is None:
-        raise RuntimeError("current_turn() works only during a turn of an agent that was passed to host()")
+        raise RuntimeError(
+            "current_turn() works only during a turn of an agent that was passed to host(), or in a job's recorded()"
+        )
     return turn
+
+
+def as_current_turn(turn: Turn) -> AbstractContextManager[None]:
+    """Make ``current_turn()`` return this turn during the block."""
+    return setting(_turn, turn)
 
 
 def agent_type(name: str) -> str:

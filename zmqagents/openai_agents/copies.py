@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import copy
 import weakref
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,7 @@ from agents import Agent, Handoff, RunConfig, RunState, Tool, handoff
 from agents.sandbox import SandboxAgent
 
 from zmqagents._tasks import setting
-from zmqagents.conversations import current_context
+from zmqagents.conversations import TurnContext, current_context
 from zmqagents.openai_agents import compat
 from zmqagents.openai_agents.models import recorded_model
 from zmqagents.openai_agents.parts import RootRun
@@ -126,6 +126,19 @@ def record_nested_runs() -> None:
     if not is_proxy(runner):
         methods = {name: partial(_start, runner, name) for name in ("run_streamed", "run_sync")}
         compat.set_default_agent_runner(overriding(runner, run=partial(_run, runner), **methods))
+
+
+@asynccontextmanager
+async def record_function(turn: TurnContext) -> AsyncIterator[None]:
+    """Record each run that begins in the block, as one that a hosted agent's tool begins."""
+    record_nested_runs()
+    if (outer := current_run.get(None)) is not None and outer.turn is turn:
+        yield
+        return
+    attempt = TurnAttempt(turn, logs_calls=False)
+    async with attempt.cleanup:
+        with setting(current_run, SdkRun(attempt)):
+            yield
 
 
 async def _run(runner: Any, starting_agent: Agent[Any], input: Any, **options: Any) -> Any:  # noqa: A002

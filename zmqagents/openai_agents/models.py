@@ -54,7 +54,8 @@ async def _get_response(model: agents.Model, *positional: Any, **named: Any) -> 
     root = run if isinstance(run, RootRun) and run.awaits_model else None
     # The outermost run's calls are only numbered. If a replay starts at another agent, it must not plan anew.
     name, key = ("model", None) if root else (f"model {run.speaker}", _prompt_in(positional, named))
-    async with run.turn.open_step(name, dump=_dump, load=_load, usage=_usage_of, key=key) as step:
+    size = _size_of(positional, named)
+    async with run.turn.open_step(name, dump=_dump, load=_load, usage=_usage_of, key=key, prompt_size=size) as step:
         if not step.is_replayed and root and run.turn.is_streaming:
             step.result = await _read_stream(model, root, named)
         elif not step.is_replayed:
@@ -87,6 +88,7 @@ async def _stream_response(model: Any, *positional: Any, **named: Any) -> AsyncI
         load=lambda events: _Stream.construct(events=events).events,
         usage=lambda events: _usage_of(_response_in(events)),
         key=_prompt_in(positional, named),
+        prompt_size=_size_of(positional, named),
     ) as step:
         if not step.is_replayed:
             step.result = []
@@ -102,6 +104,11 @@ async def _stream_response(model: Any, *positional: Any, **named: Any) -> AsyncI
 def _prompt_in(positional: tuple[Any, ...], named: dict[str, Any]) -> list[Any]:
     """Return a call's instructions and input, which tell the concurrent runs of one agent apart."""
     return [*positional[:2], *map(named.get, _POSITIONAL[:2])]
+
+
+def _size_of(positional: tuple[Any, ...], named: dict[str, Any]) -> int:
+    given = positional[1] if len(positional) > 1 else named.get("input", "")
+    return 1 if isinstance(given, str) else len(given)
 
 
 def _response_in(events: list[Any], *, has_raw_usage: bool = False) -> Any:

@@ -69,6 +69,8 @@ class TurnAttempt:
     """The data that all runs of one attempt at a turn share."""
 
     turn: TurnContext
+    logs_calls: bool = True
+    """Whether the turn's log is this adapter's, which needs the finished calls to keep a stopped turn."""
     copies: dict[int, tuple[Agent[Any], Agent[Any]]] = field(default_factory=dict)
     """Each agent and its copy, by the ``id`` of either."""
     cleared_calls: set[tuple[str | None, str | None]] = field(default_factory=set)

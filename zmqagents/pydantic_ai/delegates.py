@@ -30,6 +30,8 @@ def within(call: ToolCallPart) -> AbstractContextManager[None]:
 
 async def log_call(turn: TurnContext, call: ToolCallPart, result: ToolResult) -> None:
     """Log a delegate's finished tool call. Call this within the tool's step, whose end persists the entry."""
+    if turn.runs_function and not _enclosing_id.get():  # no hosted agent of Pydantic AI would read it
+        return
     try:
         text = ToolReturnPart(call.tool_name, result.result).model_response_str()
     except (TypeError, ValueError):  # it is no JSON data

@@ -53,7 +53,8 @@ class RecordedModel(WrapperModel):
         self._calls = calls
 
     def _options(self, request: tuple[Any, ...]) -> dict[str, Any]:
-        return {"dump": dump_message, "load": _load, "usage": _usage_of, "key": self._calls.key_of(*request)}
+        key = self._calls.key_of(*request)
+        return {"dump": dump_message, "load": _load, "usage": _usage_of, "key": key, "prompt_size": len(request[0])}
 
     async def request(self, messages: Any, model_settings: Any, model_request_parameters: Any) -> ModelResponse:
         """Send the request, unless it is recorded."""

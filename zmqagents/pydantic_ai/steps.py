@@ -10,8 +10,8 @@ its hooks, which may turn an exception into a result, unless the turn replays th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import cache, partial, wraps
@@ -98,6 +98,11 @@ class StepRecorder(AbstractCapability[Any]):
     """Whether each tool step that has ended has failed, by its name."""
     _threads: ThreadedCalls = field(default_factory=ThreadedCalls, init=False)
 
+    @property
+    def _suffix(self) -> str:
+        """The end of the name of a delegate's step. A recorded function's agents are nobody's delegates."""
+        return "" if self.turn.runs_function else " of a delegate"
+
     def capabilities(self) -> list[AbstractCapability[Any]]:
         """Return the capabilities to add to the run."""
         added: list[AbstractCapability[Any]] = [self, _ModelRecorder(self)] if _HAS_WRAPPER_HOOK else [self]
@@ -162,9 +167,8 @@ class StepRecorder(AbstractCapability[Any]):
             raise RuntimeError("Pydantic AI has requested a model before it has run a node")
         self._has_requested = True
         if self.is_delegate:
-            calls = ModelCalls(
-                self.turn, ctx, "delegate's model", lambda *request: _key_of(ctx, *request), shows_text=False
-            )
+            name = "model" if self.turn.runs_function else "delegate's model"
+            calls = ModelCalls(self.turn, ctx, name, lambda *request: _key_of(ctx, *request), shows_text=False)
         else:
             self.holds_text = self.holds_text or may_reject_text(ctx, self.output_type)
             calls = ModelCalls(self.turn, ctx, "model", lambda *_: None, shows_text=not self.holds_text)
@@ -182,7 +186,7 @@ class StepRecorder(AbstractCapability[Any]):
         handler: Callable[[dict[str, Any]], Awaitable[Any]],
     ) -> Any:
         """Record the tool call. ``handler`` runs the tool within its other hooks."""
-        name = f"tool {call.tool_name} {call.tool_call_id}{' of a delegate' if self.is_delegate else ''}"
+        name = f"tool {call.tool_name} {call.tool_call_id}{self._suffix if self.is_delegate else ''}"
         skipped = self.hooks.warnings(ctx, "before_tool_execute", "after_tool_execute")
         note_loss(ctx, *skipped)  # if another tool makes this call, a replay of that one skips them in any case
         decided: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -342,7 +346,7 @@ class StepRecorder(AbstractCapability[Any]):
             return conclude(await watched())
 
         if self.is_delegate or effects.is_in_call():  # within a tool's step, where nothing can wait anyway
-            result = await self.turn.step(f"{name} of a delegate", run, **options)
+            result = await self.turn.step(name + self._suffix, run, **options)
         else:
             result = await WaitableCall(self.turn, name, self.may_run).result(watched, conclude, **options)
         losses.warn_if_replayed()
@@ -402,7 +406,7 @@ class StepRecorder(AbstractCapability[Any]):
             results = await self._step_that_may_wait(ctx, name, handle, lambda results: results, dump=pack, load=unpack)
         else:
             results = await handle()
-        if can_defer(self.output_type):
+        if can_defer(self.output_type) or not self.turn.can_ask:
             return results
         return await ask_for(self.turn, requests, results, is_delegate=self.is_delegate)
 
@@ -472,6 +476,14 @@ def recording_delegates(hooks: ToolHooks) -> AbstractContextManager[None]:
     """Record every run that begins in the block."""
     _wrap_classes()
     return setting(_hosted, hooks)
+
+
+@asynccontextmanager
+async def record_function(turn: TurnContext) -> AsyncIterator[None]:
+    """Record each run that begins in the block, as a delegate's."""
+    hooks = _hosted.get()
+    with recording_delegates(hooks if hooks is not None and hooks.turn is turn else ToolHooks(turn, option=None)):
+        yield
 
 
 @cache

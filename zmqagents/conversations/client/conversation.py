@@ -47,6 +47,7 @@ from zmqagents.errors import (
 )
 from zmqagents.runtime.api.approvals import Guard
 from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of, validation
+from zmqagents.runtime.api.current_job import only_reading, warn_if_repeated
 from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus, SubmitOptions, takes_submit_options
 from zmqagents.runtime.api.users import User, as_user
 
@@ -229,11 +230,13 @@ class Conversation:
             UnsupportedError: The agent's worker is too old for ``context`` or ``replaces``.
             StateError: The agent's hosts have no store, or the store failed.
         """
-        turn_id = environment.current.token_hex(16) if turn_id is None else turn_id
+        if turn_id is None:
+            warn_if_repeated(f"a turn of {self.name!r} without a turn_id")
+            turn_id = environment.current.token_hex(16)
         message = self._message(_input(text, files, data, answers), turn_id, context, replaces, force=force)
         agent = await self.agent_id()
         if await is_hosted(self._runtime, agent.type):
-            with suppress(StateError, *UNREACHABLE):  # the turn checks again when it runs
+            with only_reading(), suppress(StateError, *UNREACHABLE):  # the turn checks again when it runs
                 await self._check(TurnRequest.of(message), as_user(user))
         with self._explaining_refusal(message):
             job = await self._runtime.submit(message, agent, job_id=turn_id, user=user, **options)

@@ -133,7 +133,7 @@ class TurnKeeper(TurnTaker):
         """Commit what the next message must know of a turn that has just failed. Raises StateError."""
         transcript, turn_id = self._transcript, turn.identity.id
         noted, outages = transcript.failure or {}, 0
-        if start.transcript.is_suspect and is_outage(error):
+        if _may_be_refused(start) and is_outage(error):
             outages = max(noted.get("outages", 0) + (noted.get("id") != turn_id), 1)
         progress.note_failure(turn, is_excused=outages == 1)
         has_tools = answering.has_finished_tools(turn)
@@ -141,7 +141,7 @@ class TurnKeeper(TurnTaker):
         # A graph may call a tool before its model. Otherwise a finished tool shows that the provider takes the prompt.
         was_accepted = has_tools and turn.has_model_answer
         is_explained = progress.has_failed_at_once or was_accepted or 0 < outages < MAX_OUTAGES
-        adds_suspicion = start.transcript.is_suspect and is_wanted and not is_explained
+        adds_suspicion = _may_be_refused(start) and is_wanted and not is_explained
         if request.native is not None or not (has_tools or adds_suspicion or outages):
             return
         response = turn.messages.added_to({})
@@ -201,7 +201,7 @@ class TurnKeeper(TurnTaker):
 
     async def _run_after_kept_turn(self, run: Run, request: TurnRequest, start: TurnStart) -> TurnOutcome:
         """Run a turn. If it fails at once after a suspect exchange, run it once more on that one's short form."""
-        if not start.transcript.is_suspect:
+        if not _may_be_refused(start):
             return await run(request, start, RunProgress())
         # A graph's retry doesn't pass the nodes that an earlier attempt has finished.
         first, second = RunProgress(has_earlier_steps=has_finished_steps()), RunProgress()
@@ -435,6 +435,11 @@ class TurnKeeper(TurnTaker):
                 return await steps.run(adapter, turn, ctx.cancellation_token)
             finally:
                 await self._after_abort(adapter, turn.token)
+
+
+def _may_be_refused(start: TurnStart) -> bool:
+    """Return whether a turn begins after a suspect exchange that its agent remembers. A function has no state."""
+    return start.transcript.is_suspect and start.state is not None
 
 
 def _finished_tools(exchange: Sequence[StoredTurn]) -> Iterator[str]:

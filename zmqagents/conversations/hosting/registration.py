@@ -288,7 +288,8 @@ def _check_takes_no_arguments(factory: Callable[..., object]) -> None:
     except TypeError as error:
         raise TypeError(
             f"host() calls its factory once for a conversation, without arguments, but {factory!r:.80} is {error}:"
-            " write `lambda: make_agent({})`, and pass what varies between turns with options="
+            " write `lambda: make_agent({})`, and pass what varies between turns with options=. To host a function that"
+            " takes the user's text, pass adapter=FunctionAdapter"
         ) from None
 
 

@@ -22,6 +22,11 @@ def is_overtaken(revision: int) -> bool:
     )
 
 
+def fitted(name: str, max_chars: int = MAX_NAME_CHARS // 2) -> str:
+    """Return the name, or else a short and printable one that stands for it."""
+    return name if len(name) <= max_chars and name.isprintable() else f"{name[:32]!a:.80} {digest_of(name)}"
+
+
 class TurnJournal:
     """The journal of the running job.
 
@@ -40,9 +45,7 @@ class TurnJournal:
 
     def stored_name(self, name: str) -> str:
         """Return the name of a turn's step in the journal."""
-        if len(name) > MAX_NAME_CHARS // 2 or not name.isprintable():
-            name = f"{name[:32]!a:.80} {digest_of(name)}"
-        return f"{name} @{self.revision}"
+        return f"{fitted(name)} @{self.revision}"
 
     def stored_path(self, path: Path) -> tuple[str, ...]:
         """Return the journal's names for a step and the enclosing ones. The prefix is part of the first name."""
@@ -78,6 +81,39 @@ class TurnJournal:
         return not current_job.all_hosts_read_notes() or (current_job.has_stored_steps() and not current_job.notes())
 
 
+class CallJournal(TurnJournal):
+    """The part of the running job's journal that belongs to one ``recorded`` call, whose ``path`` is unique in it."""
+
+    # ruff: noqa: ARG002, D102
+
+    def __init__(self, path: str) -> None:
+        super().__init__(-1)  # no conversation has that revision, so a turn would skip these notes
+        self._path = path
+        self._notes = current_job.notes_of(path)
+        self.suspects: list[tuple[str, ...]] = []
+        """The steps that must run again if the call's exception ends the attempt."""
+
+    def stored_name(self, name: str) -> str:
+        return fitted(name, MAX_NAME_CHARS)
+
+    def has_begun(self, path: Path) -> bool:
+        return bool(current_job.stored_names() if path else self._notes)
+
+    async def release(self, paths: Iterable[Path]) -> None:
+        """Only note the steps. A handler that catches the exception acts on their outcomes."""
+        self.suspects += map(self.stored_path, paths)
+
+    def add_note(self, note: Any) -> None:
+        super().add_note(own := {**note, "call": self._path})
+        self._notes.append(own)  # a step around the call may have another try in this attempt
+
+    async def notes(self) -> list[Any]:
+        return self._notes
+
+    async def may_be_legacy(self) -> bool:
+        return False
+
+
 _discards: ContextVar[list[bool]] = ContextVar("zmqagents_discards")
 
 
@@ -87,8 +123,6 @@ class _DiscardedError(Exception):
 
 class FunctionJournal(TurnJournal):
     """Stores steps through a function: the argument ``store_step`` that ``TurnContext`` had in release 0.3.0."""
-
-    # ruff: noqa: ARG002, D102
 
     def __init__(self, store_step: StoreStep) -> None:
         super().__init__(0)

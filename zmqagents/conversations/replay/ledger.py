@@ -45,6 +45,8 @@ class Ledger:
         """The tools that have finished without a record, as in ``TurnNotes``."""
         self.read_refusals: list[str] = []
         """The questions whose answer False has been returned to the code that asked."""
+        self.prompt_sizes: dict[str, int] = {}
+        """The number of messages that each model call has had, as in ``TurnNotes``."""
         self.is_legacy = False
         """Whether release 0.3.0, which has no notes, has begun the turn or may continue it."""
         self.fatal: set[Path] = set()
@@ -91,6 +93,8 @@ class Ledger:
             self.read_refusals.append(note["read_refusal"])
         elif "messages" in note:
             self.messages[tuple(note["step"])] = note["messages"]
+        elif "prompt_sizes" in note:
+            self.prompt_sizes |= note["prompt_sizes"]
         elif "fatal" in note:
             self.fatal.add(tuple(note["fatal"]))
 
@@ -128,6 +132,10 @@ class Ledger:
     def add_read_refusal(self, path: str) -> None:
         """Store an entry for ``read_refusals``. A retry doesn't ask within a finished step."""
         self._note(read_refusal=path)
+
+    def add_prompt_size(self, path: str, size: int) -> None:
+        """Store an entry for ``prompt_sizes``."""
+        self._note(prompt_sizes={path: size})
 
     def set_messages(self, path: Path, messages: list[dict[str, Any]]) -> None:
         """Store what a step has emitted, before its outcome. A step that has run again replaces its earlier note."""

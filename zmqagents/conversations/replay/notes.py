@@ -54,6 +54,8 @@ class TurnNotes(RecordedSteps):
     """The tools that have finished without a record: ``why``, and whether the result ``is_lost``."""
     read_refusals: list[str] = field(default_factory=list)
     """The questions whose answer False has been returned to the code that asked."""
+    prompt_sizes: dict[str, int] = field(default_factory=dict)
+    """The number of messages in each model call of a recorded function."""
 
     def __post_init__(self) -> None:
         self.due = dict.fromkeys(self.order)
@@ -80,6 +82,7 @@ class TurnNotes(RecordedSteps):
             stored.get("is_legacy", True),
             unrecorded=dict(stored.get("unrecorded", {})),
             read_refusals=list(stored.get("read_refusals", stored["answers"])),  # earlier releases don't say
+            prompt_sizes=dict(stored.get("prompt_sizes", {})),
         )
         notes.newest_answers = frozenset(answers)
         notes.messages = stored.get("messages", [])
@@ -88,6 +91,8 @@ class TurnNotes(RecordedSteps):
     def stored(self) -> dict[str, Any]:
         """Return what to persist of a paused turn."""
         stored = {name: getattr(self, name) for name in self.__dataclass_fields__}
+        if not self.prompt_sizes:
+            del stored["prompt_sizes"]
         ended = (*self.failures, *self.cancelled)  # a replay never asks for the steps inside these
         stored["order"] = [
             key

@@ -11,14 +11,15 @@ give a warning.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from typing import Any, Generic, TypeVar
 
+from zmqagents._tasks import setting
 from zmqagents.conversations.history.message_log import MessageLog
 from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.replay.changed_objects import (
@@ -26,7 +27,7 @@ from zmqagents.conversations.replay.changed_objects import (
     attempt_changed_objects,
     current_changed_objects,
 )
-from zmqagents.conversations.replay.journal import TurnJournal
+from zmqagents.conversations.replay.journal import TurnJournal, fitted
 from zmqagents.conversations.replay.ledger import Kind, Ledger, Unsettled
 from zmqagents.conversations.replay.notes import TurnNotes
 from zmqagents.conversations.replay.recorded import Path, text_of
@@ -94,7 +95,19 @@ class StepScope:
         return "model" if "model" in self.contains else "other"
 
 
+@dataclass(eq=False)
+class FunctionScope:
+    """A function of the application whose agents are recorded. It is no step, since every replay runs it."""
+
+    scope: StepScope
+    """The step or turn that it runs in."""
+    label: str
+    """The beginning of the names of its steps."""
+    has_steps: bool = False
+
+
 _scope: ContextVar[StepScope | None] = ContextVar("zmqagents_turn_scope", default=None)
+_function: ContextVar[FunctionScope | None] = ContextVar("zmqagents_function_scope", default=None)
 
 
 @dataclass
@@ -111,6 +124,7 @@ class StepArguments(Generic[T]):
     is_failure: Callable[[T], bool] | None
     is_ordered: bool
     placeholder: Callable[[str], T] | None = None
+    prompt_size: int | None = None
     results: list[T] = field(default_factory=list)
     """The function's result, if it has run and returned; otherwise empty."""
 
@@ -143,6 +157,9 @@ class Recording:
         self.model_calls = 0
         """How many model steps this attempt has begun to run or replay."""
         self.running: set[StepScope] = set()
+        self._has_run_step = False
+        self.is_replayed_after_success = False
+        """Whether the work is only a part of its job."""
         self.is_catching_up = bool(notes.steps)
         self._catch_up = CatchUp(notes.due)
 
@@ -152,6 +169,7 @@ class Recording:
         self._notes.keys += self._ledger.keys
         self._notes.unrecorded |= self._ledger.unrecorded
         self._notes.read_refusals += self._ledger.read_refusals
+        self._notes.prompt_sizes |= self._ledger.prompt_sizes
         self._names.restore(self._notes.keys)
         for names in self._ledger.fatal:
             self._notes.forget_failure(names)
@@ -171,7 +189,10 @@ class Recording:
             else:
                 changed_objects.hold_for_replay()
             raise
-        changed_objects.release()
+        if self.is_replayed_after_success:
+            changed_objects.hold_for_replay()
+        else:
+            changed_objects.release()
         return result
 
     # -- is_replaying() ------------------------------------------------------------------------------------------
@@ -210,7 +231,7 @@ class Recording:
     def number(self, name: str) -> Path:
         """Return the path, within the caller's step, of something that has no key."""
         outer = self._outer_names()
-        return (*outer, self._names.next(text_of(outer), name))
+        return (*outer, self._names.next(text_of(outer), self.labelled(name)))
 
     def own_source(self, source: str) -> str:
         """Return a source that no concurrent step streams under, so that a client can tell their texts apart."""
@@ -243,6 +264,46 @@ class Recording:
         """Return the names under which a step ran while an earlier record stayed unused."""
         return self._names.repeated()
 
+    # -- recorded functions --------------------------------------------------------------------------------------
+
+    def function(self) -> FunctionScope | None:
+        """Return the innermost recorded function around the caller, who may be in one of its steps."""
+        function = _function.get()
+        return function if function is not None and function.scope.attempt is self._root.attempt else None
+
+    def labelled(self, name: str) -> str:
+        """Return the name of a step that the caller begins, and count that step as its function's."""
+        function = self.function()
+        if function is None or function.scope is not self.scope():
+            return name
+        function.has_steps = True
+        return function.label + name
+
+    @contextmanager
+    def running_function(self, name: str | None) -> Iterator[FunctionScope]:
+        """Run the block as a recorded function. Its name must be unique in the caller's step."""
+        function = FunctionScope(self.scope(), "" if name is None else f"{fitted(name)}: ")
+        with setting(_function, function):
+            yield function
+
+    @asynccontextmanager
+    async def naming_function(self, name: str, key: object) -> AsyncIterator[str]:
+        """Yield the numbered name of a function that runs during the block, as for a step with this key."""
+        async with self._names.using(text_of(self._outer_names()), self.labelled(name), key) as numbered:
+            yield numbered
+
+    def _check_prompt_size(self, scope: StepScope, size: int) -> None:
+        earlier = self._notes.prompt_sizes.get(scope.path)
+        if earlier != size:
+            self._notes.prompt_sizes[scope.path] = size
+            self._ledger.add_prompt_size(scope.path, size)
+        if earlier not in (None, size) and not self._has_run_step:  # a step that has run again may change what follows
+            warn_of_tool_change(
+                f"the prompt of {scope.names[-1]!r:.80} has {size} messages in the replay instead of {earlier}, so a"
+                " memory may hold some twice: create the agent or session in the handler, or save it in a persisted"
+                " agent with per_agent=1"
+            )
+
     # -- steps ---------------------------------------------------------------------------------------------------
 
     async def step(self, call: StepArguments[T]) -> tuple[T, StepScope]:
@@ -250,8 +311,10 @@ class Recording:
         current_changed_objects().raise_failure()
         outer, outer_names = self.scope(), self._outer_names()
         self.model_calls += call.kind == "model"
-        async with self._names.using(text_of(outer_names), call.name, call.key) as numbered:
+        async with self._names.using(text_of(outer_names), self.labelled(call.name), call.key) as numbered:
             scope = StepScope(outer.attempt, outer, (*outer_names, numbered), call.kind)
+            if call.prompt_size is not None and self.function() is not None:
+                self._check_prompt_size(scope, call.prompt_size)
             earlier = self._ledger.unsettled()
             is_noted = self._notes.has_outcome(scope.names)
             if not is_noted and (placeholder := self._meet_unrecorded(scope, call)) is not None:
@@ -354,7 +417,7 @@ class Recording:
 
     async def _perform(self, scope: StepScope, call: StepArguments[Any]) -> Any:
         previous = _scope.set(scope)
-        scope.has_run = True
+        scope.has_run = self._has_run_step = True
         self.mark(is_replayed=self._has_begun(scope.names))
         try:
             call.results.append(await call.function())

@@ -5,24 +5,31 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
 from typing import Any
 
+from zmqagents._tasks import setting
 from zmqagents.errors import MessageTooLargeError
 from zmqagents.runtime import validation
 from zmqagents.runtime.durable.attempt.handler import (
+    current_attempt,
     current_job_handler,
     current_steps,
 )
 from zmqagents.runtime.durable.core.endings import Interruption
+from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.handler_life import (
     CANCELLED,
 )
 from zmqagents.runtime.durable.core.message import RetryPolicy
 from zmqagents.runtime.durable.core.warnings import WarningKind
-from zmqagents.runtime.durable.jobs.steps import run_step
+from zmqagents.runtime.durable.jobs import effects
+from zmqagents.runtime.durable.jobs.steps import run_step, take_step
+from zmqagents.runtime.durable.replay.digests import Arguments
 from zmqagents.runtime.durable.replay.outcomes import StepPolicy, StoredJournal
 from zmqagents.runtime.durable.store.approvals import JobRun
+from zmqagents.runtime.schema import split_key
 
 logger = logging.getLogger("zmqagents")
 
@@ -89,6 +96,13 @@ def current_run() -> JobRun | None:
     return JobRun.of(attempt.stored) if attempt is not None else None
 
 
+def parts_of(run: JobRun) -> tuple[str, str, str]:
+    """Return the type and the key of a job's agent, and the job's id."""
+    agent, _, job_id = split_key(run.key)
+    agent_type, _, agent_key = agent.partition("/")
+    return agent_type, agent_key, job_id
+
+
 def current_retry() -> RetryPolicy | None:
     """Return the retry policy of the calling job, or None outside a job."""
     attempt = current_job_handler()
@@ -123,6 +137,44 @@ async def adapter_step(name: str, function: Callable[[], Any], *, is_ordered: bo
     return await run_step(StepPolicy(is_ordered=is_ordered, is_of_adapter=True), name, function)
 
 
+@dataclass(frozen=True)
+class RecordedCall:
+    """The stored result of the empty step that ``recorded`` takes. Journals hold the name of this class."""
+
+    label: str
+    """The step's name, with its number."""
+
+
+async def mark_call(name: str, call: Callable[[], Any]) -> Any:
+    """Take an empty step that a replay matches as it would ``step(name, call)``, and return a ``RecordedCall``.
+
+    If an earlier deploy has stored a real step of that name, this has its outcome instead.
+    """
+
+    def label(_call: object) -> RecordedCall:
+        steps = current_steps()
+        return RecordedCall(name if steps is None else steps.running[steps.current_scope()].names[-1])
+
+    return await take_step(StepPolicy(invoke=label), name, call)
+
+
+def arguments_digest(call: Callable[[], Any]) -> str:
+    """Return the hash by which a replay would tell ``call`` from the concurrent steps of its name."""
+    entry = Entry("step", (), 0)
+    Arguments(call, None).describe(entry, is_concurrent=True)
+    return entry.fingerprint.hex()
+
+
+def warn_if_repeated(what: str) -> None:
+    """Warn if the calling job's replay repeats this effect outside a step."""
+    effects.warn_if_repeated(what)
+
+
+def only_reading() -> AbstractContextManager[None]:
+    """Exempt the block's calls from the calling job's warnings of repeated effects."""
+    return setting(current_attempt, None)
+
+
 def discard_step() -> None:
     """Keep the calling step's result or exception out of the journal. Its inner steps are still stored."""
     if (steps := current_steps()) is not None:
@@ -155,6 +207,12 @@ def release_steps(paths: Iterable[tuple[str, ...]]) -> None:
         steps.notes.release_steps(paths)
 
 
+def release_steps_with(error: BaseException, paths: list[tuple[str, ...]]) -> None:
+    """Release steps within the calling one if that step, or else the handler, fails because of ``error``."""
+    if (steps := current_steps()) is not None:
+        steps.current_scope().suspects.append((error, paths))
+
+
 def add_note(note: Any) -> None:
     """Add JSON data to the calling job's journal, for later attempts to read with ``notes()``.
 
@@ -168,6 +226,12 @@ def notes() -> list[Any]:
     """Return the data that the calling job's earlier attempts have stored with ``add_note``, in order."""
     steps = current_steps()
     return [] if steps is None else steps.notes.earlier()
+
+
+def notes_of(call: str) -> list[Any]:
+    """Return the ``notes()`` whose member ``call`` has this value. Each call in an attempt returns the same list."""
+    steps = current_steps()
+    return [] if steps is None else steps.notes.by_call[call]
 
 
 def stored_names() -> list[str]:

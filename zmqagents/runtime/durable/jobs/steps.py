@@ -28,6 +28,7 @@ from zmqagents.runtime.durable.core.message import NEVER_MS
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
 from zmqagents.runtime.durable.replay.catch_up import is_turn_replaying
 from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, StepPolicy
+from zmqagents.runtime.durable.replay.scopes import enclosure
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store.approvals import ApprovalAsked, Content, check_group, to_json
@@ -131,7 +132,12 @@ async def run_step(policy: StepPolicy, name: str, function: Callable[..., Any], 
             given.close()  # else a second warning would follow the error
         raise validation.wrong("function", given, "a function and then its arguments, as in step('ask', ask, text)")
     check_name(name)
-    call = partial(function, *args, **kwargs)
+    around = None if policy.is_of_adapter else enclosure.get()
+    return await (take_step if around is None else around.step)(policy, name, partial(function, *args, **kwargs))
+
+
+async def take_step(policy: StepPolicy, name: str, call: Callable[[], Any]) -> Any:
+    """Run or replay a validated step."""
     if (steps := current_steps()) is not None:
         return await steps.step(name, call, policy)
     if policy.commits:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 from typing import Any
 
 from msgspec.structs import replace
 
-from zmqagents.runtime.durable.core.entries import Entry, unused_failures
+from zmqagents.runtime.durable.core.entries import Entry, Path, unused_failures
 from zmqagents.runtime.durable.core.handler_life import (
     CLOSED,
 )
@@ -26,9 +28,9 @@ class AdapterNotes:
         self._outcomes = outcomes
         self._control = control
 
-    def release_steps(self, paths: Iterable[tuple[str, ...]]) -> None:
-        """Make steps run again. Each path lists a step's enclosing steps' names, outermost first, and then its own."""
-        found = (self._journal.entries.find("step", tuple((name, 0) for name in names)) for names in paths)
+    def release_steps(self, paths: Iterable[tuple[str, ...]], scope: Path = ()) -> None:
+        """Make steps run again. Each path lists the names of the steps from ``scope`` inwards, and then its own."""
+        found = (self._journal.entries.find("step", (*scope, *((name, 0) for name in names))) for names in paths)
         self._journal.release(entry for entry in found if entry is not None and entry.has_ended)
 
     def copy(self, entries: Sequence[tuple[Entry, bytes]]) -> None:
@@ -62,6 +64,15 @@ class AdapterNotes:
         entries = self._journal.entries.names_in(()).get(("note", ""), {}).values()
         earlier = (entry for entry in entries if entry.index < self._journal.loaded_count)
         return [json_text.decode(self._journal.body_of(entry)) for entry in earlier]
+
+    @cached_property
+    def by_call(self) -> defaultdict[str, list[Any]]:
+        """The notes of earlier attempts that have the member ``call``, by its value. A caller may append new ones."""
+        grouped: defaultdict[str, list[Any]] = defaultdict(list)
+        for note in self.earlier():
+            if isinstance(note, dict) and "call" in note:
+                grouped[note["call"]].append(note)
+        return grouped
 
     def has_stored_steps(self) -> bool:
         """Return whether an earlier attempt has stored a step."""

@@ -28,7 +28,7 @@ from zmqagents.runtime.durable.core.handler_life import (
 )
 from zmqagents.runtime.durable.core.message import JobPhase, Kind
 from zmqagents.runtime.durable.core.warnings import WarningKind
-from zmqagents.runtime.durable.replay.scopes import Scope
+from zmqagents.runtime.durable.replay.scopes import Scope, note_work
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.schema import key_of
 from zmqagents.runtime.serialization.failures import is_failure
@@ -56,6 +56,7 @@ class JobOperations:
         async def submit_as(child_id: str) -> None:
             await self._submit(key_of(agent, Kind.JOB, child_id), lambda: request(child_id))
 
+        note_work()
         with self._control.activity():
             if job_id is not None:
                 await submit_as(job_id)
@@ -71,6 +72,7 @@ class JobOperations:
                 await self._steps.flush()
             await request(signal_id)
 
+        note_work()
         with self._control.activity():
             await self._once(subject, digest, send_as)
 

@@ -38,10 +38,12 @@ class StepPolicy(NamedTuple):
 
     A replay then ignores its arguments, and an unstorable result raises without being stored as a failure.
     """
+    invoke: Callable[[Callable[[], Any]], Any] | None = None
+    """What each try calls with the step's function, instead of that function. A replay still compares its arguments."""
 
     async def call(self, function: Callable[[], Any], name: str) -> Any:
         """Call the step's function once and return its result. Raises TimeoutError after ``timeout_s``."""
-        result = function()
+        result = function() if self.invoke is None else self.invoke(function)
         if not inspect.isawaitable(result):
             return result
         if self.timeout_s is None:

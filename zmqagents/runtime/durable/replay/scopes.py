@@ -19,8 +19,9 @@ import hashlib
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
+from contextvars import ContextVar
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from uuid import UUID
 
 from msgspec import Struct, field
@@ -33,7 +34,7 @@ from zmqagents.runtime.durable.replay.digests import digest_of_value
 from zmqagents.runtime.durable.replay.identities import Identities
 from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.order import Order
-from zmqagents.runtime.durable.replay.outcomes import raised_from
+from zmqagents.runtime.durable.replay.outcomes import StepPolicy, raised_from
 from zmqagents.runtime.durable.replay.step_parts import StepParts
 from zmqagents.runtime.serialization.failures import is_failure, members_of
 
@@ -78,6 +79,25 @@ class CallInStep(Struct, eq=False):
         return str(UUID(int=int(self.name, 16) ^ self.round.number, version=5))
 
 
+class Enclosure(Protocol):
+    """A function whose agents a higher layer records, and which may take steps and waits between their calls."""
+
+    async def step(self, policy: StepPolicy, name: str, call: Callable[[], Any]) -> Any:
+        """Take a step that the application has asked for."""
+
+    def note_work(self) -> None:
+        """Note that the application begins or replays a wait, a submission or a signal."""
+
+
+enclosure: ContextVar[Enclosure | None] = ContextVar("zmqagents_enclosure", default=None)
+
+
+def note_work() -> None:
+    """Tell the caller's ``Enclosure``, if it has one, of a wait, a submission or a signal."""
+    if (around := enclosure.get()) is not None:
+        around.note_work()
+
+
 class Scope(Struct, eq=False):
     """The in-memory context of one running step, or of the handler's code outside all steps."""
 
@@ -91,6 +111,8 @@ class Scope(Struct, eq=False):
     """The ``Order`` and ``Identities`` for the steps started directly in this scope; None until first needed."""
     failures: dict[int, Failure] = field(default_factory=dict)
     """The failures of the steps nested directly in this step or handler, keyed by ``id(exception)``."""
+    suspects: list[tuple[BaseException, list[tuple[str, ...]]]] = field(default_factory=list)
+    """The finished steps that must run again if this scope fails with an exception, which they may have caused."""
     sequels: list[_Sequel] = field(default_factory=list)
     first_seen: dict[object, int] = field(default_factory=dict)
     """The index of the latest delivered outcome at each task's first step; -1 if it predates all failures."""

@@ -47,8 +47,8 @@ from zmqagents.runtime.durable.replay.identities import Identities
 from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
 from zmqagents.runtime.durable.replay.notes import AdapterNotes
 from zmqagents.runtime.durable.replay.order import Order
-from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, OutcomeCodec, StepPolicy
-from zmqagents.runtime.durable.replay.scopes import Scope
+from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, OutcomeCodec, StepPolicy, raised_from
+from zmqagents.runtime.durable.replay.scopes import Scope, note_work
 from zmqagents.runtime.durable.replay.snapshots import snapshot
 from zmqagents.runtime.durable.replay.step_parts import StepParts, TextPiece
 from zmqagents.runtime.durable.store.storage import Codec
@@ -464,6 +464,8 @@ class StepRunner:
         stored = await identities.claim(entry, name, arguments, is_sequential=order.is_sequential)
         if kind == "step":
             scope.note_beginning(entry, entry.seen[-1])
+        else:
+            note_work()
         if stored is not None:
             # After a failed step has run again, the handler may reach this name by another branch than before.
             if entry.arguments and stored.has_ended and order.is_out_of_place(stored):
@@ -560,6 +562,9 @@ class StepRunner:
 
     def _release(self, scope: Scope, error: BaseException, releasing: Releasing) -> bool:
         raised = scope.raised(error)
+        for suspected, paths in scope.suspects:
+            if any(cause is suspected for cause in raised_from(error)):
+                self.notes.release_steps(paths, scope.path)
         outages = [failure.entry for failure in scope.failures.values() if unavailable_in(failure.error) is not None]
         entries = list(self.journal.entries.within(scope.path))
         self.journal.release(released_by(releasing, raised, entries, outages))

@@ -1,0 +1,63 @@
+"""Runs a recorded function, and gives the steps that it takes itself their place among its agents' calls."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from zmqagents._tasks import setting
+from zmqagents.conversations.context import TurnContext, current_context
+from zmqagents.conversations.functions.frameworks import recording_agents
+from zmqagents.conversations.replay.values import pack, unpack
+from zmqagents.runtime.api.agents import running_handler
+from zmqagents.runtime.api.current_job import arguments_digest, warn_of_tool_change
+from zmqagents.runtime.api.replay import StepPolicy, enclosure, take_step
+
+
+@dataclass(eq=False)
+class FunctionBody:
+    """One run of a function in a conversation's turn. It is the runtime's ``Enclosure`` meanwhile."""
+
+    turn: TurnContext
+    name: str | None
+    """The beginning of its steps' names, which is unique in the caller's step."""
+    is_step: bool = False
+    """Whether the function is that of a step, whose result is stored."""
+    _handler: object = field(default_factory=running_handler)
+
+    async def run(self, call: Callable[[], Any]) -> Any:
+        """Call a sync or async function, and return its result."""
+        async with recording_agents(self.turn):
+            with self.turn.recording.running_function(self.name) as self.function, setting(enclosure, self):
+                result = call()
+                return await result if inspect.isawaitable(result) else result
+
+    @property
+    def is_calling(self) -> bool:
+        """Whether the caller is the function's own code. Its tools and the agents that it calls inherit its context."""
+        is_in_turn = current_context() is self.turn and running_handler() is self._handler
+        return is_in_turn and self.turn.recording.scope() is self.function.scope
+
+    def note_work(self) -> None:
+        """Count the models' answers so far as acted on, so that no retry asks for them again."""
+        if self.is_calling:
+            self.function.has_steps = True
+            self.turn.note_effect()
+
+    async def step(self, policy: StepPolicy, name: str, call: Callable[[], Any]) -> Any:
+        """Take a step that the application has asked for."""
+        return await (self._own_step if self.is_calling else take_step)(policy, name, call)
+
+    async def _own_step(self, policy: StepPolicy, name: str, call: Callable[[], Any]) -> Any:
+        """Put a step of the turn around it: the turn that answers an ``ask`` is another job, and has only those."""
+
+        def try_once(function: Callable[[], Any]) -> Any:
+            if "tool" in self.turn.recording.scope().contains:
+                warn_of_tool_change(f"another try of step {name!r} repeats its agents' tools: retry the turn instead")
+            return function()
+
+        take = partial(take_step, policy._replace(invoke=try_once), name, call)
+        return await self.turn.step(f"step {name}", take, dump=pack, load=unpack, key=arguments_digest(call))

@@ -1,0 +1,127 @@
+"""``recorded``: finds the call's place in its job or turn, and checks what its function does."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from types import CellType, FunctionType
+from typing import Any, ParamSpec, TypeVar, cast
+
+from zmqagents._awaiting import must_be_awaited
+from zmqagents.conversations.context import current_context
+from zmqagents.conversations.functions.body import FunctionBody
+from zmqagents.conversations.functions.frameworks import is_of_framework
+from zmqagents.conversations.functions.job_context import JobBody, JobContext
+from zmqagents.conversations.turn import Turn
+from zmqagents.runtime.api import current_job
+from zmqagents.runtime.api.replay import check_name, current_step
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+@must_be_awaited
+async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a function, and make each model call and tool call of the agents that it runs a step of the job.
+
+    The result is not stored. A replay calls the function again, and its finished calls return their stored results. So
+    the function is handler code: it may wait and take steps, and it needs a ``step`` for each effect of its own.
+
+    It also works inside a step, and in a hosted agent's turn. Outside a job or turn, it only calls the function.
+
+    Args:
+        name: Identifies the call in a replay, as the name of a step does.
+        function: An async function, such as ``agent.run``.
+        *args: Its arguments. A replay compares them as it does a step's, except for the frameworks' own objects.
+        **kwargs: Its keyword arguments.
+
+    Returns:
+        What the function returned.
+
+    Raises:
+        TypeError: The function has returned a stream, or has called a model or a tool of LangChain outside a step.
+        ImportError: The application has imported a version of a framework that its adapter doesn't support.
+
+    Note:
+        If the function raises, and that exception fails the attempt or the enclosing step, the retry asks again for
+        the models' answers that nothing has acted on: no tool, step, wait or child job.
+
+        If a job has stored a ``step`` with this name before a deploy, its outcome stands, and the function isn't
+        called. The reverse doesn't work: to go back to ``step``, use another name.
+    """
+    if not callable(given := cast("object", function)):
+        if inspect.iscoroutine(given):
+            given.close()  # else a second warning would follow the error
+        raise TypeError(
+            f"recorded({name!r}, ...) takes a function and then its arguments, as in (name, agent.run, text)"
+        )
+    call = partial(_result_of, check_name(name), partial(function, *args, **kwargs))
+    turn = current_context()
+    if turn is not None and turn.can_ask:
+        # The turn that answers an ``ask`` is another job, so the steps must be those of the turn.
+        key = current_job.arguments_digest(_compared(function, args, kwargs))
+        async with turn.recording.naming_function(name, key) as label:
+            result = await (body := FunctionBody(turn, label)).run(call)
+    elif (run := current_job.current_run()) is not None and current_job.is_recording():
+        if turn is not None:
+            turn.note_effect()
+            name = turn.recording.labelled(name)
+        mark = await current_job.mark_call(name, _compared(function, args, kwargs))
+        if not isinstance(mark, current_job.RecordedCall):
+            return cast("T", mark)
+        agent_type, agent_key, job_id = current_job.parts_of(run)
+        turn = JobContext(Turn(agent_type, agent_key, f"{job_id} {current_step.get()} {mark.label}"), mark.label)
+        result = await turn.call(body := JobBody(turn, mark.label), call)
+    else:
+        return cast("T", await call())
+    if not body.function.has_steps:
+        current_job.warn_of_tool_change(
+            f"recorded({name!r}) has met no call that it can record, so a replay repeats all that its function does:"
+            " use step() for a function that runs no agent, or that calls a provider's SDK directly"
+        )
+    return cast("T", result)
+
+
+async def _result_of(name: str, call: Callable[[], Any]) -> Any:
+    """Return the function's result. Raises TypeError for a stream, whose calls would follow when nothing records."""
+    result = call()
+    is_async = inspect.isawaitable(result) and not _is_stream(result)
+    result = await result if is_async else result
+    if is_async and not _is_stream(result):
+        return result
+    if hasattr(result, "stream_events"):  # OpenAI's SDK has begun the run already
+        result.cancel()
+    raise TypeError(
+        f"recorded({name!r}, ...) takes an async function that finishes its agents' runs, but this one has returned"
+        f" {type(result).__name__}: read a stream within an async function of your own, and pass that"
+    )
+
+
+def _is_stream(value: object) -> bool:
+    is_running = hasattr(value, "stream_events") and not getattr(value, "is_complete", False)
+    return is_running or hasattr(value, "__aiter__") or hasattr(value, "__aenter__")
+
+
+def _compared(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
+    """Return a call that only serves to match the replayed one."""
+    if isinstance(function, partial):
+        return _compared(function.func, (*function.args, *args), {**function.keywords, **kwargs})
+    if isinstance(function, FunctionType) and function.__closure__:
+        cells = tuple(map(_compared_cell, function.__closure__))
+        function = FunctionType(function.__code__, function.__globals__, None, function.__defaults__, cells)
+    return partial(function, *map(_compared_value, args), **{key: _compared_value(kwargs[key]) for key in kwargs})
+
+
+def _compared_cell(cell: CellType) -> CellType:
+    with suppress(ValueError):  # the variable has no value yet
+        return CellType(_compared_value(cell.cell_contents))
+    return cell
+
+
+def _compared_value(value: Any) -> Any:
+    """Reduce a framework's object to its name, if it has one. A history has new times and ids in each replay."""
+    if type(value) in (list, tuple) and any(map(is_of_framework, value)):
+        return None
+    return getattr(value, "name", None) if is_of_framework(value) else value

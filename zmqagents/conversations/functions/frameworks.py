@@ -1,0 +1,55 @@
+"""Activates the hooks of the frameworks that the application has imported. This imports no other framework."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from importlib import import_module
+from typing import TypeAlias
+
+from zmqagents.conversations.context import TurnContext
+
+Hook: TypeAlias = Callable[[TurnContext], AbstractAsyncContextManager[None] | None]
+
+_HOOKS = {
+    "agent_framework": "zmqagents.agent_framework.steps",
+    "agents.run_context": "zmqagents.openai_agents.copies",  # many applications have a module "agents" of their own
+    "autogen_agentchat": "zmqagents.agentchat.functions",
+    "autogen_core": "zmqagents.conversations.functions.core_tools",
+    "langchain_core": "zmqagents.conversations.functions.langchain",
+    "pydantic_ai": "zmqagents.pydantic_ai.steps",
+}
+"""The modules that have a ``record_function``, by a module which shows that the application uses their framework."""
+_PACKAGES = {"autogen_ext", *(module.partition(".")[0] for module in _HOOKS)}
+
+_loaded: dict[str, Hook] = {}
+
+
+def is_of_framework(value: object) -> bool:
+    """Return whether a framework defines the value's class or one of its bases."""
+    return any(cls.__module__.partition(".")[0] in _PACKAGES for cls in type(value).__mro__)
+
+
+def _unloaded() -> list[str]:
+    return [framework for framework in _HOOKS if framework in sys.modules and framework not in _loaded]
+
+
+@asynccontextmanager
+async def recording_agents(turn: TurnContext) -> AsyncIterator[None]:
+    """Make the model calls and tool calls in the block steps of this turn. Raises ImportError for an unfit version."""
+    while unloaded := _unloaded():  # in a thread, since an adapter imports much of its framework
+        _loaded[unloaded[0]] = (await asyncio.to_thread(import_module, _HOOKS[unloaded[0]])).record_function
+    active = dict(_loaded)
+    async with AsyncExitStack() as stack:
+        for hook in active.values():
+            if (block := hook(turn)) is not None:
+                await stack.enter_async_context(block)
+        try:
+            yield
+        finally:
+            for framework in (_HOOKS.keys() - active.keys()) & sys.modules.keys():
+                await turn.unrecorded(
+                    f"the calls of {framework}", "import it at the top of a module, not in a function"
+                )
