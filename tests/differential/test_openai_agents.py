@@ -21,6 +21,7 @@ from agents.extensions.handoff_filters import remove_all_tools
 from pydantic import BaseModel
 
 from tests.differential.harness import Answer, Patterns, Say, compare
+from tests.differential.in_job import compare_recorded
 from tests.differential.killing import compare_killed
 from tests.integration.openai_provider import INPUT_TOKENS, OUTPUT_TOKENS, Provider, call, reasoning
 from zmqagents.conversations import File, InputRequest, TurnResponse, Usage
@@ -402,3 +403,9 @@ async def test_hosted_agent_behaves_as_unhosted(pattern, api):
 
 async def test_killed_worker_changes_nothing(tmp_path):
     await compare_killed(patterns, tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("pattern", patterns, ids=str)
+async def test_recorded_run_behaves_as_plain_with_any_failure(pattern):
+    await compare_recorded(pattern, everywhere=True)

@@ -48,6 +48,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.usage import RequestUsage
 
 from tests.differential.harness import Answer, Patterns, Say, compare
+from tests.differential.in_job import compare_recorded
 from tests.differential.killing import compare_killed
 from zmqagents.conversations import File, InputRequest, TextDelta, TurnResponse
 from zmqagents.pydantic_ai import PydanticAIAdapter
@@ -718,3 +719,9 @@ async def test_hosted_agent_behaves_as_unhosted(pattern):
 
 async def test_hosted_agent_behaves_as_unhosted_through_sigkill(tmp_path):
     await compare_killed(patterns, tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("pattern", patterns, ids=str)
+async def test_recorded_run_behaves_as_plain_with_any_failure(pattern):
+    await compare_recorded(pattern, everywhere=True)

@@ -9,11 +9,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from agents import FunctionTool, Handoff, ModelResponse, RunState
+from agents._public_agent import _PUBLIC_AGENT_ATTR as PUBLIC_AGENT
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
 from agents.mcp import MCPUtil
 from agents.mcp.util import _MCPPolicyInvoker as PolicyInvoker
 from agents.models.fake_id import normalize_response_id
 from agents.run import get_default_agent_runner, set_default_agent_runner
+from agents.run_internal.agent_bindings import AgentBindings
 from agents.run_internal.model_provider_lifecycle import _normalize_run_config_for_runner as normalize_config
 from agents.tool import _DEFAULT_FAILURE_HANDLED_ATTR as DEFAULT_FAILURE_FLAG
 from agents.tool import _SYNC_FUNCTION_TOOL_MARKER as SYNCHRONOUS_FLAG
@@ -27,7 +29,9 @@ from zmqagents.conversations.private_names import require_names
 
 __all__ = [
     "DEFAULT_FAILURE_FLAG",
+    "PUBLIC_AGENT",
     "SYNCHRONOUS_FLAG",
+    "AgentBindings",
     "PolicyInvoker",
     "ToolInvoker",
     "convert_usage",
@@ -49,6 +53,7 @@ _HAS_TURN_DECISIONS = hasattr(ModelResponse, "end_turn")  # version 0.28 lacks t
 require_names(
     "openai-agents",
     {
+        AgentBindings.__init__: "public_agent execution_agent",
         FunctionTool: "_agent_instance",
         Handoff: "_agent_ref",
         MCPUtil: "_extract_custom_data",

@@ -2,16 +2,16 @@
 
 The SDK has no interceptor, and the application's objects must still work unhosted. A closure holds the agent that
 ``as_tool``, a tool or a guardrail runs, so only the SDK's default runner can replace that one with its copy. The
-wrapper of that runner and ``flag_mcp_errors`` are the adapter's only changes to the process. Outside a turn, both just
-pass on their arguments.
+wrapper of that runner, ``flag_mcp_errors`` and the wrappers in ``functions`` are the adapter's only changes to the
+process. Outside a turn, they just pass on their arguments.
 """
 
 from __future__ import annotations
 
 import copy
 import weakref
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,7 @@ from agents import Agent, Handoff, RunConfig, RunState, Tool, handoff
 from agents.sandbox import SandboxAgent
 
 from zmqagents._tasks import setting
-from zmqagents.conversations import TurnContext, current_context
+from zmqagents.conversations import current_context
 from zmqagents.openai_agents import compat
 from zmqagents.openai_agents.models import recorded_model
 from zmqagents.openai_agents.parts import RootRun
@@ -49,9 +49,11 @@ def _target_of(given: Any) -> Any:
 
 
 def recorded_agent(attempt: TurnAttempt, original: Agent[Any]) -> Agent[Any]:
-    """Return the attempt's copy of an agent. Raises TypeError for a ``SandboxAgent``."""
+    """Return a hosted attempt's copy of an agent, or else the agent. Raises TypeError for a ``SandboxAgent``."""
     if isinstance(original, SandboxAgent):
         raise TypeError(NO_SANDBOX.format(original.name))
+    if not attempt.is_hosted:
+        return original
     if id(original) in attempt.copies:  # hand-offs form cycles
         return attempt.copies[id(original)][1]
     agent = copy.copy(original)
@@ -59,7 +61,7 @@ def recorded_agent(attempt: TurnAttempt, original: Agent[Any]) -> Agent[Any]:
     _intercept(attempt, agent)
     # Before a call, the SDK checks ``is_enabled`` again, but only for the very objects in this list.
     agent.tools = [recorded_tool(attempt, tool) for tool in agent.tools]
-    agent.handoffs = [_recorded_handoff(attempt, given) for given in agent.handoffs]
+    agent.handoffs = [recorded_handoff(attempt, given) for given in agent.handoffs]
     agent.hooks = agent.hooks and unrecorded_hooks(agent.hooks)
     agent.input_guardrails = recorded_guardrails(agent.input_guardrails)
     agent.output_guardrails = recorded_guardrails(agent.output_guardrails)
@@ -82,7 +84,8 @@ async def _prepare_model_call(
     return [recorded_tool(attempt, tool) for tool in await get_all_tools(context)]
 
 
-def _recorded_handoff(attempt: TurnAttempt, given: Any) -> Handoff[Any, Any]:
+def recorded_handoff(attempt: TurnAttempt, given: Any) -> Handoff[Any, Any]:
+    """Return a copy of an entry of ``handoffs``, whose callback is a step."""
     original = given if isinstance(given, Handoff) else handoff(given)
     recorded = copy.copy(original)
     recorded.on_invoke_handoff = partial(_hand_off, original)
@@ -115,8 +118,9 @@ def recorded_config(attempt: TurnAttempt, given: Any) -> RunConfig:
         attempt.cleanup.push_async_callback(provider.aclose)
     config.model_provider = overriding(provider, get_model=lambda name: recorded_model(provider.get_model(name)))
     config.model = recorded_model(config.model)
-    config.input_guardrails = recorded_guardrails(config.input_guardrails)
-    config.output_guardrails = recorded_guardrails(config.output_guardrails)
+    if attempt.is_hosted:  # else their classes record them
+        config.input_guardrails = recorded_guardrails(config.input_guardrails)
+        config.output_guardrails = recorded_guardrails(config.output_guardrails)
     return config
 
 
@@ -126,19 +130,6 @@ def record_nested_runs() -> None:
     if not is_proxy(runner):
         methods = {name: partial(_start, runner, name) for name in ("run_streamed", "run_sync")}
         compat.set_default_agent_runner(overriding(runner, run=partial(_run, runner), **methods))
-
-
-@asynccontextmanager
-async def record_function(turn: TurnContext) -> AsyncIterator[None]:
-    """Record each run that begins in the block, as one that a hosted agent's tool begins."""
-    record_nested_runs()
-    if (outer := current_run.get(None)) is not None and outer.turn is turn:
-        yield
-        return
-    attempt = TurnAttempt(turn, logs_calls=False)
-    async with attempt.cleanup:
-        with setting(current_run, SdkRun(attempt)):
-            yield
 
 
 async def _run(runner: Any, starting_agent: Agent[Any], input: Any, **options: Any) -> Any:  # noqa: A002

@@ -43,7 +43,9 @@ def recorded_model(model: Any) -> Any:
     if not isinstance(model, agents.Model) or is_proxy(model):
         return model
     if any(cls.__name__ == "OpenAIHostedMultiAgentModel" for cls in type(model).__mro__):  # its module is experimental
-        raise TypeError("an OpenAIHostedMultiAgentModel can't be hosted: no replay could restore its open response")
+        raise TypeError(
+            "an OpenAIHostedMultiAgentModel can't be hosted or recorded: no replay could restore its open response"
+        )
     return overriding(
         model, get_response=partial(_get_response, model), stream_response=partial(_stream_response, model)
     )

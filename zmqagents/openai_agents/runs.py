@@ -51,14 +51,19 @@ def guardrail_name(tripwire: Any) -> str:
     return vars(tripwire).get("refusal") or getattr(tripwire, "guardrail_result", tripwire).guardrail.get_name()
 
 
-def unrecorded_hooks(hooks: T) -> T:
-    """Return a run's or an agent's hooks, whose changes to the context stay out of the steps that run beside them.
+async def call_hook(hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call a hook, and keep its changes to the context out of the steps that run beside it.
 
-    A replay runs the hooks again, so it would make those changes twice.
+    A replay runs the hook again, so it would make those changes twice.
     """
+    return await Stepwise(hook(*args, **kwargs).__await__(), current_run.get().pause_watching)
+
+
+def unrecorded_hooks(hooks: T) -> T:
+    """Return a run's or an agent's hooks, each of which goes through ``call_hook``."""
 
     async def call(name: str, *args: Any, **kwargs: Any) -> Any:
-        return await Stepwise(getattr(hooks, name)(*args, **kwargs).__await__(), current_run.get().pause_watching)
+        return await call_hook(getattr(hooks, name), *args, **kwargs)
 
     base = RunHooksBase if isinstance(hooks, RunHooksBase) else AgentHooksBase
     return overriding(hooks, **{name: partial(call, name) for name in dir(base) if name.startswith("on_")})
@@ -69,8 +74,8 @@ class TurnAttempt:
     """The data that all runs of one attempt at a turn share."""
 
     turn: TurnContext
-    logs_calls: bool = True
-    """Whether the turn's log is this adapter's, which needs the finished calls to keep a stopped turn."""
+    is_hosted: bool = True
+    """Whether this adapter runs the turn. A recorded function has no copies of agents, and logs no calls."""
     copies: dict[int, tuple[Agent[Any], Agent[Any]]] = field(default_factory=dict)
     """Each agent and its copy, by the ``id`` of either."""
     cleared_calls: set[tuple[str | None, str | None]] = field(default_factory=set)
@@ -195,6 +200,8 @@ class SdkRun:
                     result: T = await returned if inspect.isawaitable(returned) else returned
             except TRIPWIRES as tripwire:  # from a nested run; a replayed exception has only its plain attributes
                 tripwire.refusal = guardrail_name(tripwire)
+                if not (self.attempt.is_hosted or options.get("is_tool", True)):  # the caller may read all of them
+                    self.turn.decline(is_repeatable=True)
                 raise
             else:
                 changes.extend(self.watcher.take_changes())

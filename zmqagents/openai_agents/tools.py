@@ -83,7 +83,7 @@ class RecordedInvoker(compat.ToolInvoker):
         flags = [flag for flag in (_ERROR_FLAG, compat.DEFAULT_FAILURE_FLAG) if getattr(context, flag, False)]
         if compat.has_waited(context):  # only running it sets and clears the SDK's note of that; its steps are replayed
             run.turn.decline(is_repeatable=True)
-        elif not flags and self._tool._agent_instance is None and run.attempt.logs_calls:  # for ``kept_items``
+        elif not flags and self._tool._agent_instance is None and run.attempt.is_hosted:  # for ``kept_items``
             await run.turn.log_from_any_loop(entry)
         return result, flags
 

@@ -15,7 +15,7 @@ Hook: TypeAlias = Callable[[TurnContext], AbstractAsyncContextManager[None] | No
 
 _HOOKS = {
     "agent_framework": "zmqagents.agent_framework.steps",
-    "agents.run_context": "zmqagents.openai_agents.copies",  # many applications have a module "agents" of their own
+    "agents.run_context": "zmqagents.openai_agents.functions",  # many applications have their own module "agents"
     "autogen_agentchat": "zmqagents.agentchat.functions",
     "autogen_core": "zmqagents.conversations.functions.core_tools",
     "langchain_core": "zmqagents.conversations.functions.langchain",
