@@ -312,7 +312,7 @@ def guardrail_of_an_agent_tool(probe):
     return agent(probe, "boss", call("inner", input="x"), "Hi", tools=[inner])
 
 
-@patterns.add("Go")
+@patterns.add("Go", warning="tool row .* in a plain form")
 def results_of_any_kind(probe):
     class Row:
         def __str__(self):
@@ -403,6 +403,11 @@ async def test_hosted_agent_behaves_as_unhosted(pattern, api):
 
 async def test_killed_worker_changes_nothing(tmp_path):
     await compare_killed(patterns, tmp_path)
+
+
+@pytest.mark.parametrize("build", [airline, agents_as_tools_conditional, guardrail_of_an_agent_tool])
+async def test_recorded_run_behaves_as_plain(build):
+    await compare_recorded(next(pattern for pattern in patterns if pattern.build is build))
 
 
 @pytest.mark.soak

@@ -324,7 +324,7 @@ class Item:
     price: int
 
 
-@patterns.add("Buy", is_killed=True)
+@patterns.add("Buy", is_killed=True, warning="may change deps.cart, deps.total twice")
 def tools_change_deps(probe):
     async def add(ctx: RunContext[Session], price: int) -> str:
         await probe.tool("add", price=price)
@@ -359,7 +359,7 @@ def tools_put_standard_values_into_deps(probe):
     return Agent(scripted(probe, call("begin"), call("add"), "Done."), tools=[begin, add], instructions=summary)
 
 
-@patterns.add("Log in")
+@patterns.add("Log in", warning="deps.lock is not made again")
 def tool_puts_an_opaque_object_into_deps(probe):
     async def log_in(ctx: RunContext[Session]) -> str:
         await probe.tool("log_in")
@@ -719,6 +719,11 @@ async def test_hosted_agent_behaves_as_unhosted(pattern):
 
 async def test_hosted_agent_behaves_as_unhosted_through_sigkill(tmp_path):
     await compare_killed(patterns, tmp_path)
+
+
+@pytest.mark.parametrize("build", [tools_change_deps, output_function, approval_of_a_delegates_tool])
+async def test_recorded_run_behaves_as_plain(build):
+    await compare_recorded(next(pattern for pattern in patterns if pattern.build is build))
 
 
 @pytest.mark.soak

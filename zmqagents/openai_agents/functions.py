@@ -25,7 +25,7 @@ from zmqagents.openai_agents import compat, copies
 from zmqagents.openai_agents.models import recorded_model
 from zmqagents.openai_agents.proxy import overriding
 from zmqagents.openai_agents.runs import SdkRun, TurnAttempt, call_hook, current_run
-from zmqagents.openai_agents.tools import flag_mcp_errors, recorded_guardrails, recorded_tool
+from zmqagents.openai_agents.tools import recorded_guardrails, recorded_tool
 from zmqagents.runtime.api.agents import patch
 
 _HOOK_NAMES = {name for name in dir(AgentHooksBase) if name.startswith("on_")}
@@ -35,7 +35,6 @@ _HOOK_NAMES = {name for name in dir(AgentHooksBase) if name.startswith("on_")}
 async def record_function(turn: TurnContext) -> AsyncIterator[None]:
     """Record each run that begins in the block."""
     copies.record_nested_runs()
-    flag_mcp_errors()
     patch(compat.AgentBindings, "__init__", _binding_recorded)
     patch(InputGuardrail, "run", _recorded_guardrail)
     patch(OutputGuardrail, "run", _recorded_guardrail)
