@@ -50,6 +50,10 @@ class ToolHooks:
             else "if they keep state for the run outside deps, pass replay_tool_hooks=True to host(), which repeats"
             " them with their effects; otherwise pass False"
         )
+        if self._option is None and self.turn.runs_function:
+            advice = (
+                "a replay repeats only wrap_tool_execute, so move their code there, with a step for each of its effects"
+            )
         owners = [] if self._option is False else hook_owners(ctx, hooks)
         return [f"a replay has skipped the tool hooks of {', '.join(owners)}: {advice}"] if owners else []
 

@@ -19,11 +19,6 @@ from zmqagents.conversations import TurnContext, current_context
 from zmqagents.pydantic_ai.outputs import is_loaded, state_owners
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 
-_STATE_WARNING = (
-    "a replayed call {} a CapabilityState of {}, which is not restored: keep that data in deps, or use it only in tool"
-    " hooks and pass replay_tool_hooks=True to host()"
-)
-
 _running: ContextVar[tuple[Losses, ...]] = ContextVar("zmqagents_pydantic_ai_losses", default=())
 
 
@@ -54,9 +49,17 @@ class Losses:
             return
         logged = [entry["warnings"] for entry in self._turn.notes.log if entry.get("losses_of") == self._step]
         # Releases before 0.6.0 didn't log the use of states.
-        suspected = [_STATE_WARNING.format("may have used", owner) for owner in self._state_owners]
+        suspected = [_state_warning("may have used", owner) for owner in self._state_owners]
         for text in sorted(set(further).union(*(logged or [suspected]))):
             warn_of_tool_change(text)
+
+
+def _state_warning(use: str, owner: str) -> str:
+    is_in_function = (turn := current_context()) is not None and turn.runs_function
+    return (
+        f"a replayed call {use} a CapabilityState of {owner}, which is not restored: keep that data in deps, or use it"
+        f" only in {'wrap_tool_execute' if is_in_function else 'tool hooks and pass replay_tool_hooks=True to host()'}"
+    )
 
 
 def note_loss(ctx: RunContext[Any], *warnings: str) -> None:
@@ -79,5 +82,5 @@ def watching_states(get_reader: Callable[..., Any]) -> Callable[..., Any]:
 def _read_state(capability: Any, read: Callable[..., Any], /, ctx: Any, *arguments: Any, **options: Any) -> Any:
     # The call that loads a capability also activates it, and a replay does that again before the next request.
     if any(is_loaded(losses.ctx, capability) for losses in _running.get()):
-        note_loss(ctx, _STATE_WARNING.format("has used", type(capability).__name__))
+        note_loss(ctx, _state_warning("has used", type(capability).__name__))
     return read(ctx, *arguments, **options)
