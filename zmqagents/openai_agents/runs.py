@@ -22,7 +22,7 @@ from agents.lifecycle import AgentHooksBase, RunHooksBase
 from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext
 from zmqagents.conversations.messages import to_json
-from zmqagents.conversations.replay.deps import DepsWatcher
+from zmqagents.conversations.replay.deps import watcher_for
 from zmqagents.conversations.replay.values import add_services, pack, unpack
 from zmqagents.conversations.threads import ThreadedCalls
 from zmqagents.conversations.turn import digest_of
@@ -137,7 +137,7 @@ class SdkRun:
         """The name of the agent whose model was called last."""
         self.successful_calls: set[str] = set()
         """The ids of the speaker's tool calls that have neither raised nor timed out."""
-        self.watcher = DepsWatcher({"context": self.context}, is_own=True, persisted=self.turn.persisted_fields.names)
+        self.watcher = watcher_for(self.turn, {"context": self.context}, is_own=True)
         self._threads = ThreadedCalls()
 
     def hooks_after(self, given: RunHooks[Any] | None) -> RunHooks[Any]:
@@ -192,7 +192,7 @@ class SdkRun:
         changes: list[dict[str, Any]] = []
 
         async def call() -> T:
-            self.watcher.begin()
+            self.watcher.begin(is_threaded=is_threaded)
             try:
                 # If the code calls a model directly, that is not this run's response.
                 with setting(current_run, SdkRun(self.attempt, self.context, self.root_call_id)):
@@ -207,7 +207,7 @@ class SdkRun:
                 changes.extend(self.watcher.take_changes())
                 return result
             finally:
-                self.watcher.end()
+                self.watcher.end(is_threaded=is_threaded)
 
         def dump(result: T) -> dict[str, Any]:
             record = {"changes": changes}

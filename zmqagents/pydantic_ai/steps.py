@@ -31,7 +31,7 @@ from zmqagents._tasks import setting
 from zmqagents.conversations import ReasoningDelta, TextDelta, ToolCall, ToolResult, TurnContext, current_context
 from zmqagents.conversations.context import current_call_id
 from zmqagents.conversations.messages import TextEdit
-from zmqagents.conversations.replay.deps import DepsWatcher
+from zmqagents.conversations.replay.deps import DepsWatcher, watcher_for
 from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.conversations.replay.values import add_services, fields_of, pack, unpack
 from zmqagents.conversations.threads import ThreadedCalls
@@ -148,6 +148,8 @@ class StepRecorder(AbstractCapability[Any]):
         self.ctx = ctx
         if not self.is_delegate:
             progress[self.turn] = ctx.messages, ctx.run_id
+        elif self.turn.runs_function:  # within a tool's step, it would be too late to share it
+            self._watcher_for(ctx)
 
     # -- models ------------------------------------------------------------------------------------------------
 
@@ -386,8 +388,7 @@ class StepRecorder(AbstractCapability[Any]):
 
     def _watcher_for(self, ctx: RunContext[Any]) -> DepsWatcher:
         if self._watcher is None:
-            roots = {"deps": ctx.deps, "metadata": ctx.metadata}
-            self._watcher = DepsWatcher(roots, persisted=self.turn.persisted_fields.names)
+            self._watcher = watcher_for(self.turn, {"deps": ctx.deps, "metadata": ctx.metadata})
         return self._watcher
 
     # -- deferred calls ----------------------------------------------------------------------------------------

@@ -18,13 +18,18 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import WeakValueDictionary
 
 from pydantic import BaseModel
 
 from zmqagents.conversations.persisted_fields import loaded_field, saved_field
 from zmqagents.conversations.replay.aliases import aliases_in, restore_alias
-from zmqagents.conversations.replay.changed_objects import ChangedObjects, current_changed_objects
+from zmqagents.conversations.replay.changed_objects import (
+    ChangedObjects,
+    attempt_changed_objects,
+    current_changed_objects,
+)
 from zmqagents.conversations.replay.values import (
     MAX_ITEMS,
     MUTABLE_CONTAINERS,
@@ -40,8 +45,13 @@ from zmqagents.conversations.replay.values import (
 )
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import SerializationError
+from zmqagents.runtime.api.agents import running_handler
 from zmqagents.runtime.api.current_job import warn_of_tool_change
+from zmqagents.runtime.api.replay import current_step
 from zmqagents.runtime.api.serialization import decode_state, encode_state
+
+if TYPE_CHECKING:
+    from zmqagents.conversations.context import TurnContext
 
 MAX_LEVELS = 4  # of attributes that are compared one by one, so that their opaque siblings don't matter
 MAX_MEMBERS = 1_000  # of a dictionary that is compared item by item
@@ -118,8 +128,8 @@ class DepsWatcher:
         self._roots = roots
         self._is_own = is_own
         self._persisted = [[next(iter(roots)), name] for name in persisted]
-        self._changed_objects = current_changed_objects()
-        self._running = 0
+        self._first_changed_objects = current_changed_objects()
+        self._running = self._in_threads = 0
         self._last = _Snapshot(None, {}, None)
         self._untaken: list[dict[str, Any]] = []
         """The changes that running tools had made before a ``pause``."""
@@ -128,7 +138,12 @@ class DepsWatcher:
         self.changed: set[tuple[str, ...]] = set()
         """The paths of all data that tools have changed, whether they ran or were replayed."""
 
-    def begin(self) -> None:
+    @property
+    def _changed_objects(self) -> ChangedObjects:
+        """Those of the caller, since each ``recorded`` call has its own."""
+        return attempt_changed_objects.get(self._first_changed_objects)
+
+    def begin(self, *, is_threaded: bool = False) -> None:
         """Start watching a tool. Changes made while no tool ran are ignored, since a replay runs that code again."""
         self._changed_objects.raise_failure()  # this tool may have waited for the replay beside it
         if self.uncertain:
@@ -141,14 +156,16 @@ class DepsWatcher:
             self._untaken = []
             self._skip_changes()
         self._running += 1
+        self._in_threads += is_threaded
 
-    def end(self) -> None:
+    def end(self, *, is_threaded: bool = False) -> None:
         """Stop watching a tool, however it has ended."""
         self._running -= 1
+        self._in_threads -= is_threaded
 
     def pause(self) -> Callable[[], None] | None:
         """Ignore changes until the returned function is called. No tool may make progress in between."""
-        if not self._running:
+        if not self._running or self._in_threads:  # that of another run, which shares this watcher
             return None
         self._untaken = self.take_changes()
         return self._skip_changes
@@ -204,6 +221,20 @@ class DepsWatcher:
 
     def _note(self, changes: list[dict[str, Any]]) -> None:
         self.changed.update(tuple(change["path"]) for change in changes if "lost" not in change)
+
+
+_shared: WeakValueDictionary[object, DepsWatcher] = WeakValueDictionary()
+
+
+def watcher_for(turn: TurnContext, roots: dict[str, Any], *, is_own: bool = False) -> DepsWatcher:
+    """Return the watcher for a run that begins now.
+
+    In recorded functions, the runs beside each other share one if they have the same objects. Each would otherwise
+    record the others' changes too. A run inside a step has another, since a replay of that step skips it.
+    """
+    watcher = DepsWatcher(roots, is_own=is_own, persisted=turn.persisted_fields.names)
+    place = id(running_handler()), current_step.get(), turn.recording.scope().path
+    return _shared.setdefault((*place, *roots, *map(id, roots.values())), watcher) if turn.runs_function else watcher
 
 
 def _members_of(value: Any, level: int) -> dict[str, Any] | None:
