@@ -21,7 +21,7 @@ DOCUMENTS = sorted(
 )
 LINE = 120
 PAGES = sorted((ROOT / "docs").glob("*.md"))
-MAX_PAGES = 37
+MAX_PAGES = 38
 # The version, an alias for programs of 0.1.0, and what zmqagents.state exports for the rest of the package.
 UNDOCUMENTED = {"__version__", "Figures", "OUTCOMES_KEPT_S", "default_url", "describe_store", "file_of", "open_store"}
 

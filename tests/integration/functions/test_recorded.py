@@ -7,7 +7,7 @@ import time
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.integration.clusters import within
+from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
 from tests.integration.functions.clerks import Clerk, failing_once, outcome_of, submitted
 from tests.twins.records import MemoryRecordStore, RecordData
@@ -196,6 +196,26 @@ async def test_answer_stands_if_the_function_has_acted_on_it(runtime, clerk, act
     with pytest.raises(ValueError, match="an invalid plan"):
         await within(job.result())
     assert clerk.calls["model plan"] == 1
+
+
+@pytest.mark.parametrize("take", [step, recorded])
+async def test_answer_stands_if_a_call_beside_it_fails(run, clerk, take):
+    fail, has_planned = failing_once(), asyncio.Event()
+
+    async def sibling():
+        await clerk.run("other")
+        await has_planned.wait()
+        fail()
+
+    async def research():
+        failing = asyncio.ensure_future(take("sibling", sibling))
+        await eventually(lambda: clerk.calls["model other"])
+        answer = await clerk.run("plan")
+        has_planned.set()
+        await failing
+        return answer
+
+    assert await run(lambda: recorded("research", research)) == ("plan 1", [])
 
 
 # -- what it can't do --------------------------------------------------------------------------------------------------

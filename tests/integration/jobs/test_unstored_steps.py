@@ -5,6 +5,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubs
 
 from tests.integration.clusters import eventually
 from zmqagents import step
+from zmqagents.conversations import recorded
 
 pytestmark = pytest.mark.integration
 pytest_plugins = ["zmqagents.testing"]
@@ -18,16 +19,19 @@ SENDERS = {
 }
 
 
-@pytest.mark.parametrize("how", SENDERS)
-async def test_step_warns_once_in_the_handler_of_a_reminder_or_durable_event(agent_runtime, caplog, how):
+@pytest.mark.parametrize(("how", "take"), [*((how, step) for how in SENDERS), ("reminder", recorded)])
+async def test_step_warns_once_in_the_handler_of_a_reminder_or_durable_event(agent_runtime, caplog, how, take):
     paid = []
+
+    async def pay():
+        paid.append(1)
 
     class Payer(RoutedAgent):
         @message_handler
         async def on_text(self, message: str, ctx: MessageContext) -> None:
-            await step("pay", paid.append, 1)
+            await take("pay", pay)
 
-    name = f"payer_by_{how}"
+    name = f"payer_by_{how}_{take.__name__}"
     await Payer.register(agent_runtime, name, lambda: Payer("Pays"))
     await agent_runtime.add_subscription(TypeSubscription("bills", name))
     await agent_runtime.start()

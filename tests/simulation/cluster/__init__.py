@@ -15,6 +15,7 @@ without. Both runs must satisfy the oracle, finish all their work, and show the 
 ``days``         Skips idle days, and checks the retention of every record.
 ``agents``       The application, in two releases. ``stories/`` has its users. Both use only the public API.
 ``office``       More of it: the examples of docs/steps.md, and the textbook workflows.
+``research``     A recorded function, with a model client and a tool of AutoGen Core.
 ``oracle``       The rules, and the sentences of the manual that waive them.
 ``world``        One run.
 ``scenarios/``   Scripted runs, for what plans leave out: poison messages, bursts, rate limits and rollbacks.

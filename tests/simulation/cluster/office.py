@@ -319,6 +319,12 @@ class Hall(Book):
         finally:
             await mutex.signal("release")
 
+    async def research(self, work, service):
+        """docs/functions.md. No seed draws it; see ``test_plans.py``."""
+        from tests.simulation.cluster.research import research  # its imports may not exist in another commit
+
+        return await research(work, service)
+
     # -- redone and rolled-back jobs ---------------------------------------------------------------------------
 
     async def report(self, work, service):

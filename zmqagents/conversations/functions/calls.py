@@ -75,6 +75,7 @@ async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.a
         turn = JobContext(Turn(agent_type, agent_key, f"{job_id} {current_step.get()} {mark.label}"), mark.label)
         result = await turn.call(body := JobBody(turn, mark.label), call)
     else:
+        current_job.warn_if_unstored()
         return cast("T", await call())
     if not body.function.has_steps:
         current_job.warn_of_tool_change(
@@ -101,7 +102,7 @@ async def _result_of(name: str, call: Callable[[], Any]) -> Any:
 
 def _is_stream(value: object) -> bool:
     is_running = hasattr(value, "stream_events") and not getattr(value, "is_complete", False)
-    return is_running or hasattr(value, "__aiter__") or hasattr(value, "__aenter__")
+    return is_running or hasattr(value, "__aiter__")
 
 
 def _compared(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:

@@ -25,6 +25,7 @@ _HOOKS = {
 _PACKAGES = {"autogen_ext", *(module.partition(".")[0] for module in _HOOKS)}
 
 _loaded: dict[str, Hook] = {}
+_threaded: set[str] = set()
 
 
 def is_of_framework(value: object) -> bool:
@@ -36,11 +37,21 @@ def _unloaded() -> list[str]:
     return [framework for framework in _HOOKS if framework in sys.modules and framework not in _loaded]
 
 
+async def _hook_in(name: str) -> Hook:
+    """Import a module in a thread, since an adapter imports much of its framework, and return its hook."""
+    module = sys.modules.get(name)
+    if module is None or name in _threaded:  # another call's thread may not have finished it
+        _threaded.add(name)
+        module = await asyncio.to_thread(import_module, name)
+    hook: Hook = module.record_function
+    return hook
+
+
 @asynccontextmanager
 async def recording_agents(turn: TurnContext) -> AsyncIterator[None]:
     """Make the model calls and tool calls in the block steps of this turn. Raises ImportError for an unfit version."""
-    while unloaded := _unloaded():  # in a thread, since an adapter imports much of its framework
-        _loaded[unloaded[0]] = (await asyncio.to_thread(import_module, _HOOKS[unloaded[0]])).record_function
+    while unloaded := _unloaded():  # a hook's module may import another framework
+        _loaded[unloaded[0]] = await _hook_in(_HOOKS[unloaded[0]])
     active = dict(_loaded)
     async with AsyncExitStack() as stack:
         for hook in active.values():

@@ -45,7 +45,7 @@ class JobContext(TurnContext):
             with as_current_turn(self.identity):
                 return await self._run_recorded(partial(body.run, call))
         except Exception as error:
-            await self._ledger.end_with(error)
+            await self._ledger.end_with(error, known=current_job.known_errors())
             current_job.release_steps_with(error, self._own_journal.suspects)
             raise
 

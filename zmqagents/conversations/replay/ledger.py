@@ -13,7 +13,7 @@ these again costs tokens, but can't repeat a tool.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from typing import Any, Literal
 
@@ -187,8 +187,11 @@ class Ledger:
         """Record that a step has raised."""
         self._failures.append((error, path, kind))
 
-    async def end_with(self, error: Exception) -> None:
-        """Record the attempt's failure, and release the steps that the next attempt must run again."""
+    async def end_with(self, error: Exception, *, known: Collection[BaseException] = ()) -> None:
+        """Record the attempt's failure, and release the steps that the next attempt must run again.
+
+        The ``known`` exceptions have an origin in the job. If that is not among these steps, no answer is suspect.
+        """
         chain = list(_chain_of(error, lambda raised: raised.__cause__ or raised.__context__))
         failed = [path for raised, path, _ in self._failures if any(raised is cause for cause in chain)]
         self.fatal.update(failed)
@@ -198,7 +201,8 @@ class Ledger:
         for path in failed:
             self._note(fatal=list(path))
         released = list(self._error_results)
-        if not any(isinstance(cause, _OUTAGES) for cause in chain):
+        is_foreign = not failed and any(cause is other for cause in chain for other in known)
+        if not is_foreign and not any(isinstance(cause, _OUTAGES) for cause in chain):
             released += self._suspects_in(failed[0] if failed else ())
         if released:
             await self._journal.release(released)

@@ -16,6 +16,7 @@ from zmqagents.runtime.durable.attempt.handler import (
     current_attempt,
     current_job_handler,
     current_steps,
+    warn_if_step_is_repeated,
 )
 from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.entries import Entry
@@ -170,6 +171,11 @@ def warn_if_repeated(what: str) -> None:
     effects.warn_if_repeated(what)
 
 
+def warn_if_unstored() -> None:
+    """Warn once if the caller handles a reminder or a durable event, whose retries repeat its steps."""
+    warn_if_step_is_repeated()
+
+
 def only_reading() -> AbstractContextManager[None]:
     """Exempt the block's calls from the calling job's warnings of repeated effects."""
     return setting(current_attempt, None)
@@ -211,6 +217,14 @@ def release_steps_with(error: BaseException, paths: list[tuple[str, ...]]) -> No
     """Release steps within the calling one if that step, or else the handler, fails because of ``error``."""
     if (steps := current_steps()) is not None:
         steps.current_scope().suspects.append((error, paths))
+
+
+def known_errors() -> list[BaseException]:
+    """Return the exceptions of the steps in the calling step or handler, and those given to ``release_steps_with``."""
+    if (steps := current_steps()) is None:
+        return []
+    scope = steps.current_scope()
+    return [*(failure.error for failure in scope.failures.values()), *(error for error, _ in scope.suspects)]
 
 
 def add_note(note: Any) -> None:

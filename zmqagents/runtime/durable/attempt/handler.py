@@ -416,8 +416,9 @@ def warn_if_step_is_repeated() -> None:
 @lru_cache(maxsize=1_024)
 def _warn_of_unstored_steps(agent_type: str, type_name: str, delivery: str) -> None:
     logger.warning(
-        "the handler of %r for %.100r calls step() while it handles %s. Only a job stores its steps, so each retry"
-        " repeats them: submit the work as a job, with runtime.submit(work, self.id, job_id=ctx.message_id)",
+        "the handler of %r for %.100r calls step() or recorded() while it handles %s. Only a job stores its steps,"
+        " so each retry repeats them: submit the work as a job, with runtime.submit(work, self.id,"
+        " job_id=ctx.message_id)",
         agent_type,
         type_name,
         delivery,
