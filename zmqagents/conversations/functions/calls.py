@@ -14,6 +14,7 @@ from zmqagents.conversations.context import current_context
 from zmqagents.conversations.functions.body import FunctionBody
 from zmqagents.conversations.functions.frameworks import is_of_framework
 from zmqagents.conversations.functions.job_context import JobBody, JobContext
+from zmqagents.conversations.replay.values import fields_of, is_record
 from zmqagents.conversations.turn import Turn
 from zmqagents.runtime.api import current_job
 from zmqagents.runtime.api.replay import check_name, current_step
@@ -123,6 +124,12 @@ def _compared_cell(cell: CellType) -> CellType:
 
 def _compared_value(value: Any) -> Any:
     """Reduce a framework's object to its name, if it has one. A history has new times and ids in each replay."""
-    if type(value) in (list, tuple) and any(map(is_of_framework, value)):
-        return None
-    return getattr(value, "name", None) if is_of_framework(value) else value
+    if is_of_framework(value) or _is_history(value):
+        return getattr(value, "name", None)
+    members = value if type(value) is dict else fields_of(value) if is_record(value) else {}
+    others = {key: member for key, member in members.items() if not _is_history(member)}
+    return others if len(others) < len(members) else value  # an application's state may hold a history
+
+
+def _is_history(value: Any) -> bool:
+    return type(value) in (list, tuple) and any(map(is_of_framework, value))
