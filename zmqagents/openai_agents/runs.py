@@ -137,7 +137,9 @@ class SdkRun:
         """The name of the agent whose model was called last."""
         self.successful_calls: set[str] = set()
         """The ids of the speaker's tool calls that have neither raised nor timed out."""
-        self.watcher = watcher_for(self.turn, {"context": self.context}, is_own=True)
+        self.watcher = watcher_for(
+            self.turn.recording, {"context": self.context}, is_own=True, persisted=self.turn.persisted_fields.names
+        )
         self._threads = ThreadedCalls()
 
     def hooks_after(self, given: RunHooks[Any] | None) -> RunHooks[Any]:

@@ -388,7 +388,8 @@ class StepRecorder(AbstractCapability[Any]):
 
     def _watcher_for(self, ctx: RunContext[Any]) -> DepsWatcher:
         if self._watcher is None:
-            self._watcher = watcher_for(self.turn, {"deps": ctx.deps, "metadata": ctx.metadata})
+            roots = {"deps": ctx.deps, "metadata": ctx.metadata}
+            self._watcher = watcher_for(self.turn.recording, roots, persisted=self.turn.persisted_fields.names)
         return self._watcher
 
     # -- deferred calls ----------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from pydantic import BaseModel
@@ -30,6 +30,7 @@ from zmqagents.conversations.replay.changed_objects import (
     attempt_changed_objects,
     current_changed_objects,
 )
+from zmqagents.conversations.replay.recording import Recording
 from zmqagents.conversations.replay.values import (
     MAX_ITEMS,
     MUTABLE_CONTAINERS,
@@ -49,9 +50,6 @@ from zmqagents.runtime.api.agents import running_handler
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 from zmqagents.runtime.api.replay import current_step
 from zmqagents.runtime.api.serialization import decode_state, encode_state
-
-if TYPE_CHECKING:
-    from zmqagents.conversations.context import TurnContext
 
 MAX_LEVELS = 4  # of attributes that are compared one by one, so that their opaque siblings don't matter
 MAX_MEMBERS = 1_000  # of a dictionary that is compared item by item
@@ -165,7 +163,7 @@ class DepsWatcher:
 
     def pause(self) -> Callable[[], None] | None:
         """Ignore changes until the returned function is called. No tool may make progress in between."""
-        if not self._running or self._in_threads:  # that of another run, which shares this watcher
+        if not self._running or self._in_threads:  # a thread, also of another run, would make progress
             return None
         self._untaken = self.take_changes()
         return self._skip_changes
@@ -226,15 +224,15 @@ class DepsWatcher:
 _shared: WeakValueDictionary[object, DepsWatcher] = WeakValueDictionary()
 
 
-def watcher_for(turn: TurnContext, roots: dict[str, Any], *, is_own: bool = False) -> DepsWatcher:
-    """Return the watcher for a run that begins now.
+def watcher_for(recording: Recording, roots: dict[str, Any], **options: Any) -> DepsWatcher:
+    """Return the watcher for a run that begins now. The options are those of ``DepsWatcher``.
 
     In recorded functions, the runs beside each other share one if they have the same objects. Each would otherwise
     record the others' changes too. A run inside a step has another, since a replay of that step skips it.
     """
-    watcher = DepsWatcher(roots, is_own=is_own, persisted=turn.persisted_fields.names)
-    place = id(running_handler()), current_step.get(), turn.recording.scope().path
-    return _shared.setdefault((*place, *roots, *map(id, roots.values())), watcher) if turn.runs_function else watcher
+    watcher = DepsWatcher(roots, **options)
+    place = id(running_handler()), current_step.get(), recording.scope().path
+    return _shared.setdefault((*place, *roots, *map(id, roots.values())), watcher) if recording.function() else watcher
 
 
 def _members_of(value: Any, level: int) -> dict[str, Any] | None:
