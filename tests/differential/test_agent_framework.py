@@ -47,6 +47,7 @@ from agent_framework import (
 from agent_framework.orchestrations import ConcurrentBuilder, GroupChatBuilder, HandoffBuilder, SequentialBuilder
 
 from tests.differential.harness import Answer, Patterns, compare
+from tests.differential.in_job import compare_recorded
 from tests.differential.killing import compare_killed
 from zmqagents.agent_framework.adapter import FrameworkAdapter
 from zmqagents.conversations import InputRequest, TextDelta, ToolCall, TurnResponse, Usage
@@ -580,3 +581,9 @@ async def test_hosted_agent_behaves_as_unhosted(pattern):
 
 async def test_hosted_agent_behaves_as_unhosted_through_sigkill(tmp_path):
     await compare_killed(patterns, tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("pattern", patterns, ids=str)
+async def test_recorded_run_equals_the_plain_one_wherever_an_attempt_is_lost(pattern):
+    await compare_recorded(pattern, everywhere=True)

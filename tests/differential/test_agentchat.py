@@ -47,6 +47,7 @@ from autogen_ext.models.replay import ReplayChatCompletionClient
 from pydantic import BaseModel
 
 from tests.differential.harness import Patterns, Say, compare
+from tests.differential.in_job import compare_recorded
 from tests.differential.killing import compare_killed
 from zmqagents.agentchat.adapter import AgentChatAdapter
 from zmqagents.conversations import File, TextDelta, ToolCall, TurnResponse, Usage
@@ -446,3 +447,9 @@ async def test_hosted_agent_behaves_as_unhosted(pattern):
 
 async def test_hosted_agent_behaves_as_unhosted_through_sigkill(tmp_path):
     await compare_killed(patterns, tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("pattern", patterns, ids=str)
+async def test_recorded_run_equals_the_plain_one_wherever_an_attempt_is_lost(pattern):
+    await compare_recorded(pattern, everywhere=True)
