@@ -414,7 +414,7 @@ class TurnContext(metaclass=_HidesHostMembers):
         if scope.has_placeholder:  # this also stores the note that it has finished
             event = f"not recorded: {_subject_of(name)}"
             await _run_on(self._loop, lambda: self.add_to_timeline(event, scope.why_declined))
-        elif scope.why_declined is not None:
+        elif scope.why_declined is not None and (self.can_ask or not scope.is_repeatable):  # a job is meant to wait
             await self.unrecorded(_subject_of(name), scope.why_declined)
         return result
 
