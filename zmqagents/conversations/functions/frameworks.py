@@ -33,7 +33,7 @@ def is_of_framework(value: object) -> bool:
 
 
 def _unloaded() -> list[str]:
-    return [framework for framework in _HOOKS if framework in sys.modules and framework not in _loaded]
+    return [framework for framework in _HOOKS if sys.modules.get(framework) and framework not in _loaded]
 
 
 @asynccontextmanager
@@ -49,7 +49,7 @@ async def recording_agents(turn: TurnContext) -> AsyncIterator[None]:
         try:
             yield
         finally:
-            for framework in (_HOOKS.keys() - active.keys()) & sys.modules.keys():
+            for framework in filter(sys.modules.get, _HOOKS.keys() - active.keys()):
                 await turn.unrecorded(
                     f"the calls of {framework}", "import it at the top of a module, not in a function"
                 )
