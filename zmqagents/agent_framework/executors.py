@@ -10,7 +10,9 @@ from there, and an executor beside an unfinished one would run twice.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import uuid
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
@@ -32,6 +34,7 @@ from zmqagents.agent_framework.compat import intercept
 from zmqagents.agent_framework.effects import UNSTORABLE, Holder, StepEffects, dump_record, load_record
 from zmqagents.agent_framework.unfinished import warning_of_repeats
 from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.replay.values import Packed, in_fixed_order
 
 path = ContextVar("zmqagents_executor", default="")
 """The ids of the running executors, from the outermost. It tells apart the steps of concurrent agents."""
@@ -60,11 +63,25 @@ def _recorded_handler(turn: TurnContext, find_handler: partial[Any]) -> Callable
         ):
             # Release 0.3.0 has recorded the steps within a handler without one around them.
             if not _is_applications(executor) or turn.notes.is_legacy:
+                _record_request_ids(turn, context)
                 await handler(*arguments, **options)
             else:
                 await _handler_step(turn, executor, partial(handler, *arguments, **options), context)
 
     return handle
+
+
+def _record_request_ids(turn: TurnContext, context: WorkflowContext[Any, Any]) -> None:
+    """Give a request the same id in each replay of a function, which may have shown it to a person."""
+    request_info = context.request_info
+
+    async def with_id(*arguments: Any, request_id: str | None = None, **options: Any) -> None:
+        new_id = partial(asyncio.sleep, 0, str(uuid.uuid4()))
+        request_id = request_id or await turn.step(f"request{path.get()}", new_id, is_tool=False)
+        await request_info(*arguments, request_id=request_id, **options)
+
+    if turn.runs_function:
+        context.request_info = with_id  # type: ignore[method-assign, unused-ignore]
 
 
 def _forwards_updates(executor: Executor, context: WorkflowContext[Any, Any]) -> bool:
@@ -78,7 +95,7 @@ def _is_applications(executor: Executor) -> bool:
 
 
 async def _handler_step(
-    turn: TurnContext, executor: Executor, handle: Callable[[], Awaitable[None]], context: WorkflowContext[Any, Any]
+    turn: TurnContext, executor: Executor, handle: partial[Awaitable[None]], context: WorkflowContext[Any, Any]
 ) -> None:
     has_checkpoint = type(executor).on_checkpoint_save is not Executor.on_checkpoint_save
     attributes = Holder(executor, lambda name, _: name not in _FRAMEWORKS_OWN)
@@ -92,6 +109,7 @@ async def _handler_step(
         has_run = True
         turn.allow_waits()
         log.watch(context)
+        _record_request_ids(turn, context)
         effects.begin()
         try:
             with warning_of_repeats(turn, effects, executor.id):
@@ -115,7 +133,9 @@ async def _handler_step(
             return {**effects.dump(), "calls": calls}
         return {**effects.dump(), "calls": calls, "state": state}
 
-    record = await turn.step(f"executor{path.get()}", run, dump=dump_record, load=load_record)
+    # A function may run copies of a workflow together.
+    key = in_fixed_order(Packed(handle.args).data) if turn.runs_function else None
+    record = await turn.step(f"executor{path.get()}", run, dump=dump_record, load=load_record, key=key)
     if errors:
         raise errors[0]
     if has_run:

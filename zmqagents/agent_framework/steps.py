@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import inspect
+import uuid
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from functools import partial
@@ -86,13 +87,21 @@ class _ModelCall:
         self._name = f"model{executors.path.get()}"
         load = partial(_load_response, options.get("response_format"))
         self._how: dict[str, Any] = {"dump": to_dict, "load": load, "usage": _usage_of}
-        self._how["key"] = _key_of(options.get("instructions"), arguments["messages"])
+        self._how["key"] = _key_of(turn, options.get("instructions"), arguments["messages"])
         self._how["prompt_size"] = len(arguments["messages"])
         self._response: ChatResponse[Any] | None = None
 
     async def run(self) -> ChatResponse[Any]:
-        response: ChatResponse[Any] = await self._turn.step(self._name, self._request, **self._how)
+        response: ChatResponse[Any] = await self._turn.step(self._name, self._response_with_ids, **self._how)
         await self._show(response, is_streamed=False)
+        return response
+
+    async def _response_with_ids(self) -> Any:
+        """Store the ids that become those of approval requests. The framework would generate others in each replay."""
+        response = await self._request()
+        for call in (item for said in response.messages for item in said.contents) if self._turn.runs_function else ():
+            if call.type == "function_call" and call.id is None and not call.informational_only:
+                call.id = f"af-call-{uuid.uuid4().hex}"
         return response
 
     async def _show(self, response: ChatResponse[Any], *, is_streamed: bool) -> None:
@@ -153,8 +162,10 @@ def _usage_of(response: ChatResponse[Any]) -> Usage:
     return Usage(details.get("input_token_count") or 0, details.get("output_token_count") or 0)
 
 
-def _key_of(instructions: str | None, messages: Sequence[Message]) -> str:
-    """Return a key that tells apart the concurrent calls within one tool or executor."""
+def _key_of(turn: TurnContext, instructions: str | None, messages: Sequence[Message]) -> str:
+    """Return a key that tells apart the concurrent calls within one tool, executor or function."""
+    if turn.runs_function:  # it may run copies of an agent together, whose histories have equal ends
+        return digest_of([instructions, *([item.text, item.call_id] for said in messages for item in said.contents)])
     return digest_of([instructions, *(message.text for message in (*messages[:1], *messages[-1:]))])
 
 
