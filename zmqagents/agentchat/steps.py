@@ -24,14 +24,17 @@ from autogen_core.tools import FunctionTool, StaticWorkbench
 from zmqagents._tasks import setting
 from zmqagents.agentchat import gaps, models
 from zmqagents.agentchat.compat import ChatToken, Participant, inner_agents
+from zmqagents.agentchat.members import Member, Members, VolatileState
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.tool_events import dump_events, load_events
 from zmqagents.conversations.context import TurnContext, current_call_id, current_context
 from zmqagents.conversations.finished_calls import StartedCall
 from zmqagents.conversations.functions.core_tools import is_in_tool_step
-from zmqagents.conversations.model_clients import lease, record_calls_of
+from zmqagents.conversations.model_clients import lease, record_calls_of, speaker
 from zmqagents.conversations.objects import copied, is_shipped, referenced_by
+from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.api.agents import argument_of, patch
+from zmqagents.runtime.api.current_job import warn_of_tool_change
 
 
 def unrecorded(agent: Participant) -> Iterator[str]:
@@ -110,14 +113,21 @@ async def _tool_step(
     tee, inner, results = _EventTee(options["stream"]), lease.get(), []
     tools = list(_tools_named(options["workbench"], call.name))
     controls = [control for tool in tools for control in _controls_of(tool)]
+    delegates = _delegates_of(tools) if turn.runs_function else {}
 
     async def run() -> dict[str, Any]:
         before = [await _state_of(control) for control in controls]
+        memories = {path: digest_of(await member.save()) for path, member in delegates.items()}
         _, result = await execute(**options | {"stream": tee})
         results.append(result)
         record: dict[str, Any] = result.model_dump(mode="json")
         if (after := [await _state_of(control) for control in controls]) != before:
             record["controls"] = after
+        for path, member in delegates.items():
+            if digest_of(await member.save()) != memories[path]:
+                state = await member.save_for_store()
+                stored = None if isinstance(state, VolatileState) else state
+                record.setdefault("memories", {})[path] = [memories[path], stored]
         agents = [agent for tool in tools for agent in inner_agents(tool, named=True)]
         if agents and inner is not None:
             record["agents"] = await inner.save(agents)
@@ -139,11 +149,31 @@ async def _tool_step(
     await started.finish(record, is_error=bool(record["is_error"]))
     for event in load_events(record):
         await tee.put(event)
+    for path, (before, after) in record.get("memories", {}).items():
+        await _remember(delegates.get(path), before, after)
     if "agents" in record and inner is not None:
         await inner.load(record["agents"])
     for control, state in zip(controls, record.get("controls", ()), strict=False):
         await _restore(control, state)
     return FunctionExecutionResult.model_validate(record)
+
+
+def _delegates_of(tools: Sequence[Any]) -> dict[str, Member]:
+    """Return the agents and teams that these tools of the speaker may run, by path. A function has no lease of them."""
+    agents = [agent for tool in tools for agent in inner_agents(tool, named=True)]
+    members = Members(speaker.get(), is_shared=True).within(agents, borrowed=True) if agents and speaker.get() else []
+    return {member.path: member for member in members if member.path and not getattr(member.agent, "_is_running", 0)}
+
+
+async def _remember(delegate: Member | None, before: str, state: Any) -> None:
+    """Give a delegate the memory of a replayed call. If it had another before that call, other jobs may share it."""
+    if delegate is not None and state is not None and digest_of(await delegate.save()) == before:
+        await delegate.load(state)
+    elif delegate is not None:
+        warn_of_tool_change(
+            f"a replayed tool can't restore the memory of {delegate.name!r}, which has changed or can't be stored:"
+            " create the agent in the handler, or in the tool"
+        )
 
 
 def _tools_named(workbenches: Sequence[Any], name: str) -> Iterator[Any]:

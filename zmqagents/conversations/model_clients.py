@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any
 
-from autogen_core.models import ChatCompletionClient, CreateResult
+from autogen_core.models import ChatCompletionClient, CreateResult, FunctionExecutionResult
 
 from zmqagents._tasks import iterate_with, setting
 from zmqagents.conversations.context import TurnContext, current_context
@@ -152,8 +152,9 @@ def _prompt_of(turn: TurnContext, arguments: Sequence[Any], options: Mapping[str
     """Return a step's ``prompt_size``, and a ``key`` that tells apart the concurrent calls of one agent."""
     given = arguments[0] if arguments else options.get("messages")
     messages = given if isinstance(given, list | tuple) else []
-    # A function may run copies of an agent together. After a tool call, only their tasks tell them apart.
+    # A function may run copies of an agent together. Only their tasks or their calls' ids may tell them apart.
     telling = messages if turn.runs_function else [*messages[:1], *messages[-1:]]
     contents = [getattr(message, "content", message) for message in telling]
     items = [item for content in contents for item in (content if isinstance(content, list) else [content])]
+    items += [item.call_id for item in items if turn.runs_function and isinstance(item, FunctionExecutionResult)]
     return {"key": digest_of([item for item in items if isinstance(item, str)]), "prompt_size": len(messages)}

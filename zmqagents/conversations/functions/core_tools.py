@@ -80,16 +80,13 @@ def _recorded_tool(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _checked_stream(original: Callable[..., Any]) -> Callable[..., Any]:
-    async def events(turn: TurnContext, tool: BaseTool[Any, Any], stream: Any) -> AsyncIterator[Any]:
-        if not current_step.get() and turn.is_durable:
-            await turn.unrecorded(f"the tool {tool.name!r}", "read its stream in a step, or call run_json")
+    @wraps(original)
+    async def run_json_stream(self: BaseTool[Any, Any], *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        turn, stream = _recording_turn(), original(self, *arguments, **options)
+        if turn is not None and turn.is_durable and not current_step.get():
+            await turn.unrecorded(f"the tool {self.name!r}", "read its stream in a step, or call run_json")
         async with aclosing(iterate_with(is_in_tool_step, value=False, items=stream)) as items:
             async for item in items:
                 yield item
-
-    @wraps(original)
-    def run_json_stream(self: BaseTool[Any, Any], *arguments: Any, **options: Any) -> Any:
-        turn, stream = _recording_turn(), original(self, *arguments, **options)
-        return stream if turn is None else events(turn, self, stream)
 
     return run_json_stream
