@@ -261,7 +261,9 @@ def with_notes(_turn=None):
     return {"function_invocation_kwargs": {"notes": {"counts": Counter(), "log": deque()}, "queue": deque(maxlen=2)}}
 
 
-@patterns.add("Shop", options={"options": with_notes}, unhosted=lambda hosted: unhosted(hosted, with_notes))
+@patterns.add(
+    "Shop", options={"options": with_notes}, unhosted=lambda hosted: unhosted(hosted, with_notes), warning="connection"
+)
 def tool_that_leaves_standard_values_and_a_live_object(probe):
     async def add(item: str, context: FunctionInvocationContext) -> str:
         await probe.tool("add", item=item)
@@ -581,6 +583,11 @@ async def test_hosted_agent_behaves_as_unhosted(pattern):
 
 async def test_hosted_agent_behaves_as_unhosted_through_sigkill(tmp_path):
     await compare_killed(patterns, tmp_path)
+
+
+@pytest.mark.parametrize("pattern", [one for one in patterns if one.is_killed or "middleware" in str(one)], ids=str)
+async def test_recorded_run_equals_the_plain_one(pattern):
+    await compare_recorded(pattern)
 
 
 @pytest.mark.soak

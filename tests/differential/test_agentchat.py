@@ -422,7 +422,7 @@ def fallback_after_a_timeout(probe):
     return Custom(Model(probe), respond)
 
 
-@patterns.add("Hello", repeats=("dropped",), warning="repeats model Model: its reader", usage_per_call=None)
+@patterns.add("Hello", repeats=("dropped",), warning="repeats model( Model)?: its reader", usage_per_call=None)
 def stream_that_its_reader_drops(probe):
     async def respond(client):
         async with aclosing(Model(probe, name="dropped").create_stream(said("Hi"))) as chunks:
@@ -447,6 +447,11 @@ async def test_hosted_agent_behaves_as_unhosted(pattern):
 
 async def test_hosted_agent_behaves_as_unhosted_through_sigkill(tmp_path):
     await compare_killed(patterns, tmp_path)
+
+
+@pytest.mark.parametrize("pattern", [one for one in patterns if one.is_killed or "flow" in str(one)], ids=str)
+async def test_recorded_run_equals_the_plain_one(pattern):
+    await compare_recorded(pattern)
 
 
 @pytest.mark.soak

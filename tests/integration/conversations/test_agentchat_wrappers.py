@@ -13,10 +13,18 @@ pytestmark = pytest.mark.integration
 PROGRAM = """
 import asyncio, inspect
 import autogen_core as core
-from zmqagents.agentchat import compat, gaps, images, internals as chat, models, steps
+from zmqagents.agentchat import compat, functions, gaps, images, internals as chat, models, steps
+from zmqagents.conversations.functions import core_tools
 from zmqagents.runtime import autogen_compat
 
+class Client(core.models.ChatCompletionClient):
+    async def create(self): ...
+    async def create_stream(self): yield
+
 WRAPPED = [
+    (Client, "create"), (Client, "create_stream"), (chat.BaseGroupChat, "run_stream"),
+    (core.tools.BaseTool, "run_json"), (core.tools.BaseStreamTool, "run_json_stream"),
+    (core.tools.StaticWorkbench, "call_tool"),
     (chat.AssistantAgent, "_execute_tool_call"), (chat.AssistantAgent, "on_messages_stream"),
     (chat.BaseGroupChat, "_init"), (chat.BaseGroupChat, "load_state"), (chat.CodeExecutorAgent, "execute_code_block"),
     (chat.GraphFlowManager, "load_state"), (chat.MessageFactory, "create"),
@@ -44,6 +52,12 @@ async def main():
         setattr(owner, name, generator if inspect.isasyncgenfunction(original) else spy)
     for module in (compat, gaps, models, steps):
         module.install_patches()
+    functions.record_function(None)
+    core_tools.record_function(None)
+    for method in (Client.create, core.tools.BaseTool.run_json, core.tools.StaticWorkbench.call_tool):
+        assert inspect.iscoroutinefunction(method), method
+    for method in (chat.BaseGroupChat.run_stream, core.tools.BaseStreamTool.run_json_stream):
+        assert inspect.isasyncgenfunction(method), method
     images.undecoded()
     autogen_compat.report_teams()
     autogen_compat.extend_serializer_lookup(list)
