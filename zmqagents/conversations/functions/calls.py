@@ -57,7 +57,7 @@ async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.a
         raise TypeError(
             f"recorded({name!r}, ...) takes a function and then its arguments, as in (name, agent.run, text)"
         )
-    call = partial(_result_of, check_name(name), partial(function, *args, **kwargs))
+    call = partial(_result_of, check_name(name), lambda: _patched(function)(*args, **kwargs))
     turn = current_context()
     if turn is not None and turn.can_ask:
         # The turn that answers an ``ask`` is another job, so the steps must be those of the turn.
@@ -83,6 +83,14 @@ async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.a
             " use step() for a function that runs no agent, or that calls a provider's SDK directly"
         )
     return cast("T", result)
+
+
+def _patched(function: Callable[..., Any]) -> Any:
+    """Look a method up again: in a process's first call, ``client.create`` was bound before its class was patched."""
+    if not inspect.ismethod(function):
+        return function
+    current = getattr(function.__self__, getattr(function, "__name__", ""), None)
+    return current if getattr(current, "__wrapped__", None) is function.__func__ else function
 
 
 async def _result_of(name: str, call: Callable[[], Any]) -> Any:
