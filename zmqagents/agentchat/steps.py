@@ -123,11 +123,8 @@ async def _tool_step(
         record: dict[str, Any] = result.model_dump(mode="json")
         if (after := [await _state_of(control) for control in controls]) != before:
             record["controls"] = after
-        for path, member in delegates.items():
-            if digest_of(await member.save()) != memories[path]:
-                state = await member.save_for_store()
-                stored = None if isinstance(state, VolatileState) else state
-                record.setdefault("memories", {})[path] = [memories[path], stored]
+        if changed := await _changed_memories(delegates, memories):
+            record["memories"] = changed
         agents = [agent for tool in tools for agent in inner_agents(tool, named=True)]
         if agents and inner is not None:
             record["agents"] = await inner.save(agents)
@@ -163,6 +160,13 @@ def _delegates_of(tools: Sequence[Any]) -> dict[str, Member]:
     agents = [agent for tool in tools for agent in inner_agents(tool, named=True)]
     members = Members(speaker.get(), is_shared=True).within(agents, borrowed=True) if agents and speaker.get() else []
     return {member.path: member for member in members if member.path and not getattr(member.agent, "_is_running", 0)}
+
+
+async def _changed_memories(delegates: dict[str, Member], before: dict[str, str]) -> dict[str, Any]:
+    """Return each changed delegate's earlier digest, and its state; None if that can't be stored."""
+    changed = [path for path, member in delegates.items() if digest_of(await member.save()) != before[path]]
+    states = {path: await delegates[path].save_for_store() for path in changed}
+    return {path: [before[path], None if isinstance(state, VolatileState) else state] for path, state in states.items()}
 
 
 async def _remember(delegate: Member | None, before: str, state: Any) -> None:

@@ -2,7 +2,9 @@
 
 import asyncio
 
-from tests.integration.clusters import within
+import pytest
+
+from tests.integration.clusters import eventually, within
 from tests.integration.functions.clerks import outcome_of, submitted
 from zmqagents import wait_for_signal
 
@@ -31,6 +33,10 @@ async def replayed(runtime, handle):
     _, warnings = await outcome_of(job)
     assert results == [results[0]] * 2
     return results[0], warnings
+
+
+def soaks(*values):
+    return [pytest.param(value, marks=pytest.mark.soak) for value in values]
 
 
 def names_of(probe):
@@ -65,3 +71,9 @@ class SlowTool:
             self.running -= 1
         self.finished += 1
         return "dug"
+
+    async def timing_out(self, run):
+        """Await a run with a timeout. In the first attempt, that begins only with the tool."""
+        task = asyncio.ensure_future(run)
+        await eventually(lambda: self.begun)
+        return await asyncio.wait_for(task, 0.3)

@@ -22,7 +22,7 @@ from tests.differential.probe import Probe
 from tests.differential.test_agent_framework import action, agent
 from tests.integration.clusters import eventually, within
 from tests.integration.functions.clerks import outcome_of, submitted
-from tests.integration.functions.replays import SlowTool, names_of, outage, replayed, signal_when_suspended
+from tests.integration.functions.replays import SlowTool, names_of, outage, replayed, signal_when_suspended, soaks
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import JobCancelledError, wait_for_signal
 from zmqagents.conversations import Conversation, FunctionAdapter, TextDelta, ask, current_turn, host, recorded
@@ -62,7 +62,7 @@ async def concurrent(shop, text="Tea"):
     return [event.data async for event in workflow.run(text, stream=True) if event.type == "output"][-1].text
 
 
-runs = pytest.mark.parametrize("run", [alone, streamed, sequential, concurrent])
+runs = pytest.mark.parametrize("run", [streamed, *soaks(alone, sequential, concurrent)])
 
 
 def shop(probe, *replies, tools=()):
@@ -152,7 +152,7 @@ async def test_synchronous_tool_has_an_idempotency_key(runtime, probe):
 async def test_run_that_has_timed_out_times_out_in_the_replay(runtime, probe, slow, run):
     async def handle():
         try:
-            return await asyncio.wait_for(recorded("dig", run, digger(probe, slow)), 0.5)
+            return await slow.timing_out(recorded("dig", run, digger(probe, slow)))
         except asyncio.TimeoutError:
             slow.release.set()
             return await recorded("fallback", alone, agent("spare", probe, "Too late"))
@@ -258,7 +258,7 @@ async def test_request_has_the_same_id_in_a_replay(runtime, probe, request_id, s
 
 
 @runs
-@pytest.mark.parametrize("is_submitted", [False, True])
+@pytest.mark.parametrize("is_submitted", [True, *soaks(False)])
 async def test_hosted_function_asks_in_a_tool_and_between_runs(runtime, probe, run, is_submitted):
     async def refund() -> str:
         return str(await ask("Refund?") and await probe.tool("refund"))

@@ -16,7 +16,7 @@ from tests.differential.probe import Probe
 from tests.differential.test_agentchat import assistant, tool
 from tests.integration.clusters import eventually, within
 from tests.integration.functions.clerks import outcome_of, submitted
-from tests.integration.functions.replays import SlowTool, names_of, outage, replayed, signal_when_suspended
+from tests.integration.functions.replays import SlowTool, names_of, outage, replayed, signal_when_suspended, soaks
 from tests.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import JobCancelledError, Retry, concurrency, wait_for_signal
@@ -49,7 +49,7 @@ def in_tool(agent):
     return assistant("boss", Probe(), {agent.name: {"task": "Do it"}}, tools=[AgentTool(agent)])
 
 
-runners = pytest.mark.parametrize("runner_of", [alone, in_team, in_tool])
+runners = pytest.mark.parametrize("runner_of", [in_team, *soaks(alone, in_tool)])
 
 
 def shop(probe, *replies, tools=()):
@@ -104,6 +104,21 @@ async def test_persisted_agent_has_each_message_once_after_a_retry_and_a_wait(ru
     assert names_of(probe) == ["shop", "pay", "shop", "shop", "shop", "pay", "shop"]
 
 
+async def test_persisted_team_continues_after_a_member_has_failed(runtime, probe):
+    class TeamDesk(PersistedDesk):
+        @rpc
+        async def on_task(self, message: str, ctx: MessageContext) -> str:
+            return await recorded("reply", last_text, self.delegate)
+
+    def new_desk():
+        return TeamDesk(RoundRobinGroupChat([shop(probe, reply), assistant("critic", probe, "Fine")], max_turns=2))
+
+    reply = outage("Paid")
+    await TeamDesk.register(runtime, "desk", new_desk)
+    assert await outcome_of(await runtime.submit("Tea", AgentId("desk", "a"), retry=RETRY)) == ("Fine", [])
+    assert names_of(probe) == ["shop", "pay", "shop", "shop", "critic"]
+
+
 @pytest.mark.parametrize("runner_of", [alone, in_team])
 async def test_model_error_is_retried_by_its_class(runtime, probe, runner_of):
     reply = outage("Paid")
@@ -122,7 +137,7 @@ async def test_model_error_is_retried_by_its_class(runtime, probe, runner_of):
 # -- replays -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("is_stream_an_argument", [False, True])
+@pytest.mark.parametrize("is_stream_an_argument", [False, *soaks(True)])
 async def test_console_reads_the_stream_of_a_team(runtime, probe, is_stream_an_argument):
     async def show(team):
         return await Console(team.run_stream(task="Tea"))
@@ -136,7 +151,7 @@ async def test_console_reads_the_stream_of_a_team(runtime, probe, is_stream_an_a
     assert (texts[-1], warnings, names_of(probe)) == ("Paid", [], ["shop", "pay", "shop"])
 
 
-@pytest.mark.parametrize("runner_of", [alone, in_team])
+@pytest.mark.parametrize("runner_of", [alone, *soaks(in_team)])
 @pytest.mark.parametrize("is_one_function", [False, True])
 async def test_concurrent_runs_get_their_own_results(runtime, probe, runner_of, is_one_function):
     def order(item):
@@ -232,11 +247,11 @@ def digger(probe, slow):
 
 
 @runners
-@pytest.mark.parametrize("is_inside", [False, True])
+@pytest.mark.parametrize("is_inside", [False, *soaks(True)])
 async def test_run_that_has_timed_out_times_out_in_the_replay(runtime, probe, slow, runner_of, is_inside):
     async def hurry(run):
         try:
-            return await asyncio.wait_for(run, 0.5)
+            return await slow.timing_out(run)
         except asyncio.TimeoutError:
             slow.release.set()
             return await recorded("fallback", last_text, assistant("spare", probe, "Too late"))
@@ -251,13 +266,13 @@ async def test_run_that_has_timed_out_times_out_in_the_replay(runtime, probe, sl
     assert (names_of(probe), slow.finished) == (["shop", "pay", "shop", "spare"], 0)
 
 
-@pytest.mark.parametrize("is_reset", [False, True])
+@pytest.mark.parametrize("is_reset", [True, *soaks(False)])
 async def test_team_runs_again_after_a_timeout(runtime, probe, slow, is_reset):
     async def handle():
         clerk = assistant("clerk", probe, lambda prompt: {"dig": {}} if "Dig" in prompt[-1] else "ok", tools=[slow.dig])
         team = RoundRobinGroupChat([clerk, assistant("critic", probe, "fine")], max_turns=2)
         with pytest.raises(asyncio.TimeoutError):
-            await asyncio.wait_for(recorded("dig", team.run, task="Dig"), 0.3)
+            await slow.timing_out(recorded("dig", team.run, task="Dig"))
         if is_reset:
             await team.reset()
         return sorted(message.to_text() for message in (await recorded("rest", team.run, task="Rest")).messages)
@@ -303,7 +318,7 @@ async def test_cancelled_job_stops_its_tool(runtime, probe, slow, runner_of):
 
 
 @runners
-@pytest.mark.parametrize("drain_timeout_s", [0.1, NEVER_S])
+@pytest.mark.parametrize("drain_timeout_s", [0.1, *soaks(NEVER_S)])
 async def test_job_moves_to_another_host_within_a_run(cluster, probe, slow, runner_of, drain_timeout_s):
     class Caller(RoutedAgent):
         @rpc
@@ -391,7 +406,7 @@ async def test_user_proxy_in_a_team_waits_for_a_signal(runtime, probe):
 
 
 @runners
-@pytest.mark.parametrize("is_submitted", [False, True])
+@pytest.mark.parametrize("is_submitted", [True, *soaks(False)])
 async def test_hosted_function_asks_in_a_tool_and_between_runs(runtime, probe, runner_of, is_submitted):
     async def refund() -> str:
         return str(await ask("Refund?") and await probe.tool("refund"))

@@ -11,7 +11,6 @@ import pytest
 from autogen_core import CancellationToken, Image
 from autogen_core.models import (
     AssistantMessage,
-    ChatCompletionClient,
     FunctionExecutionResult,
     FunctionExecutionResultMessage,
 )
@@ -22,7 +21,7 @@ from tests.differential.probe import Probe
 from tests.differential.test_agentchat import Model, Verdict, said, text_of, tool
 from tests.integration.conversations import mcp_server
 from tests.integration.functions.clerks import outcome_of, submitted
-from tests.integration.functions.replays import SlowTool, names_of, outage, replayed
+from tests.integration.functions.replays import SlowTool, names_of, outage, replayed, soaks
 from tests.timeouts import DEADLINE_S
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents.conversations import current_turn, recorded
@@ -65,7 +64,7 @@ def by_stream(*tools):
     return call
 
 
-callers = pytest.mark.parametrize("caller_of", [by_run_json, by_workbench, by_stream])
+callers = pytest.mark.parametrize("caller_of", [by_run_json, by_workbench, *soaks(by_stream)])
 
 
 async def tool_loop(client, call_tool):
@@ -125,7 +124,7 @@ async def test_tool_that_has_timed_out_times_out_in_the_replay(runtime, caller_o
 
     async def dig():
         try:
-            return await asyncio.wait_for(caller_of(FunctionTool(slow.dig, "Digs"))("dig", {}), 0.05)
+            return await slow.timing_out(caller_of(FunctionTool(slow.dig, "Digs"))("dig", {}))
         except asyncio.TimeoutError:
             slow.release.set()
             return "too late"
@@ -212,8 +211,9 @@ class Late(Clerk, Component[Config]):
 PROGRAM = """
 import asyncio, sys
 sys.modules["autogen_agentchat"] = None
-from autogen_core.models import ChatCompletionClient
+from autogen_core.models import ChatCompletionClient, UserMessage
 from tests.integration.clusters import new_cluster
+from tests.integration.functions.clerks import Clerk
 from tests.integration.functions.replays import replayed
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents.conversations import recorded
@@ -226,6 +226,8 @@ async def mail():
 async def main():
     async with new_cluster() as cluster:
         runtime = await cluster.host(state=MemoryRecordStore(RecordData()))
+        first, prompt = Clerk(), [UserMessage(content="hello", source="user")]
+        assert (await replayed(runtime, lambda: recorded("greet", first.create, prompt)))[1] == []
         assert await replayed(runtime, lambda: recorded("mail", mail)) == ("mail 2", [])
     assert [clerk.calls for clerk in clerks] == [{"model mail": 2, "mail mail": 1}, {}]
     assert len(sys.modules["late_client"].calls) == 2
@@ -237,7 +239,7 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_client_that_the_function_imports_is_recorded_without_agentchat(tmp_path):
+def test_first_call_and_a_client_that_is_imported_later_are_recorded_without_agentchat(tmp_path):
     (tmp_path / "late_client.py").write_text(CLIENT)
     command, root = [sys.executable, "-c", PROGRAM, str(tmp_path)], Path(__file__).parents[3]
     done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False, cwd=root)
