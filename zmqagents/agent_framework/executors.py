@@ -10,7 +10,6 @@ from there, and an executor beside an unfinished one would run twice.
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import uuid
 from collections.abc import Awaitable, Callable
@@ -76,12 +75,15 @@ def _record_request_ids(turn: TurnContext, context: WorkflowContext[Any, Any]) -
     request_info = context.request_info
 
     async def with_id(*arguments: Any, request_id: str | None = None, **options: Any) -> None:
-        new_id = partial(asyncio.sleep, 0, str(uuid.uuid4()))
-        request_id = request_id or await turn.step(f"request{path.get()}", new_id, is_tool=False)
+        request_id = request_id or await turn.step(f"request{path.get()}", _new_id, is_tool=False)
         await request_info(*arguments, request_id=request_id, **options)
 
     if turn.runs_function:
         context.request_info = with_id  # type: ignore[method-assign, unused-ignore]
+
+
+async def _new_id() -> str:
+    return str(uuid.uuid4())
 
 
 def _forwards_updates(executor: Executor, context: WorkflowContext[Any, Any]) -> bool:
