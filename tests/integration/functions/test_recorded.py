@@ -237,8 +237,8 @@ async def test_memory_that_survives_an_attempt_gets_a_warning(run, clerk, task):
     async def act():
         return await clerk.run(task, memory)
 
-    _, warnings = await run(lambda: recorded("act", act))
-    assert "create the agent or session in the handler" in warnings[0]
+    _, [warning] = await run(lambda: recorded("act", act))
+    assert "create the agent or session in the handler" in warning
 
 
 async def numbers():

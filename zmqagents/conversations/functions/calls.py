@@ -57,6 +57,8 @@ async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.a
         raise TypeError(
             f"recorded({name!r}, ...) takes a function and then its arguments, as in (name, agent.run, text)"
         )
+    if isinstance(function, partial):
+        return await recorded(name, function.func, *function.args, *args, **{**function.keywords, **kwargs})
     call = partial(_result_of, check_name(name), lambda: _patched(function)(*args, **kwargs))
     turn = current_context()
     if turn is not None and turn.can_ask:
@@ -115,8 +117,6 @@ def _is_stream(value: object) -> bool:
 
 def _compared(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
     """Return a call that only serves to match the replayed one."""
-    if isinstance(function, partial):
-        return _compared(function.func, (*function.args, *args), {**function.keywords, **kwargs})
     if isinstance(function, FunctionType) and function.__closure__:
         cells = tuple(map(_compared_cell, function.__closure__))
         function = FunctionType(function.__code__, function.__globals__, None, function.__defaults__, cells)

@@ -157,7 +157,8 @@ class Recording:
         self.model_calls = 0
         """How many model steps this attempt has begun to run or replay."""
         self.running: set[StepScope] = set()
-        self._has_run_step = False
+        self._may_diverge = False
+        """Whether the prompts may differ from the last attempt's, because a step has run or one has differed."""
         self.is_replayed_after_success = False
         """Whether the work is only a part of its job."""
         self.is_catching_up = bool(notes.steps)
@@ -297,7 +298,8 @@ class Recording:
         if earlier != size:
             self._notes.prompt_sizes[scope.path] = size
             self._ledger.add_prompt_size(scope.path, size)
-        if earlier not in (None, size) and not self._has_run_step:  # a step that has run again may change what follows
+        if earlier not in (None, size) and not self._may_diverge:
+            self._may_diverge = True
             warn_of_tool_change(
                 f"the prompt of {scope.names[-1]!r:.80} has {size} messages in the replay instead of {earlier}, so a"
                 " memory may hold some twice: create the agent or session in the handler, or save it in a persisted"
@@ -417,7 +419,7 @@ class Recording:
 
     async def _perform(self, scope: StepScope, call: StepArguments[Any]) -> Any:
         previous = _scope.set(scope)
-        scope.has_run = self._has_run_step = True
+        scope.has_run = self._may_diverge = True
         self.mark(is_replayed=self._has_begun(scope.names))
         try:
             call.results.append(await call.function())
