@@ -155,7 +155,7 @@ async def mark_call(name: str, call: Callable[[], Any]) -> Any:
         steps = current_steps()
         return RecordedCall(name if steps is None else steps.running[steps.current_scope()].names[-1])
 
-    return await take_step(StepPolicy(invoke=label), name, call)
+    return await take_step(StepPolicy(invoke=label, is_marker=True), name, call)
 
 
 def arguments_digest(call: Callable[[], Any]) -> str:

@@ -127,6 +127,8 @@ class Entry(Struct, omit_defaults=True, gc=False):
     """Whether several tasks use this name, so that its steps are matched by arguments before call order."""
     role: Literal["", "plain", "commit", "turn"] = ""
     """Whether a step has ``commit=True``, belongs to a conversation's turn, or neither; empty before release 0.7.0."""
+    is_marker: bool = False
+    """Whether this is the empty step of a ``recorded`` call. The names of that call's steps begin with this one's."""
     submitted_in: Path = ()
     """The path of the outermost step that submitted this child job; empty if the handler itself did."""
     is_ordered: bool = True

@@ -40,6 +40,8 @@ class StepPolicy(NamedTuple):
     """
     invoke: Callable[[Callable[[], Any]], Any] | None = None
     """What each try calls with the step's function, instead of that function. A replay still compares its arguments."""
+    is_marker: bool = False
+    """See ``Entry.is_marker``."""
 
     async def call(self, function: Callable[[], Any], name: str) -> Any:
         """Call the step's function once and return its result. Raises TimeoutError after ``timeout_s``."""

@@ -123,6 +123,7 @@ class StepRunner:
             entry, stored = await self.begin(scope, "step", prefix + name, None if policy.is_of_adapter else function)
             if stored is not None and stored.has_ended and await self.has_replayed(scope, stored):
                 return self.outcome_of(scope, stored)
+            entry.is_marker = policy.is_marker
             # The function returned earlier, but the handler cancelled the step before it got the result. Store that
             # result again instead of repeating the effect.
             if stored is not None and stored.has_result:
