@@ -14,7 +14,7 @@ from zmqagents._text import closest_first
 from zmqagents.admin.monitor import POLL_ERRORS
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.inspection import INSPECT, listing
+from zmqagents.runtime.api.inspection import INSPECT, listing, nest_in_recorded
 from zmqagents.runtime.api.monitoring import PeerInfo
 from zmqagents.runtime.api.reports import (
     HandlerReport,
@@ -200,6 +200,7 @@ def _add_running_steps(job: JobDetails, hosts: list[HostView]) -> None:
     handlers = [
         handler for host in hosts if host.live for handler in host.live.handlers if handler.message_id == job.id
     ]
+    added = []
     for step in (step for handler in handlers for step in handler.steps):
         rows = [row for row in job.timeline if (row.kind, row.name) == ("step", step.name)]
         # The store was read after the host, so the step may have ended since.
@@ -210,7 +211,9 @@ def _add_running_steps(job: JobDetails, hosts: list[HostView]) -> None:
         running.path = step.path
         running.detail = f"try {step.tries + 1}" if step.tries else ""
         job.timeline = [row for row in job.timeline if row not in rows or row.status.startswith("failed")]
-        job.timeline.append(running)
+        added.append(running)
+    nest_in_recorded(added, job.timeline)
+    job.timeline += added
     job.timeline.sort(key=lambda row: (row.kind != "submitted", row.started))
 
 

@@ -228,7 +228,7 @@ class Actions:
         if message.kind is Kind.JOB:
             typer.echo()
             headings = "TIME", "EVENT", "DURATION", "STATUS", "DETAIL"
-            print_table(headings, [*map(_timeline_row, details.timeline)], needs_labels=False)
+            print_table(headings, _timeline_rows(details.timeline), needs_labels=False)
         _print_ways_on(details)
         if details.traceback and not verbose:
             print_note("--verbose adds the whole traceback")
@@ -296,11 +296,23 @@ def _print_ways_on(job: JobDetails) -> None:
         print_note(f"`jobs retry` would repeat {job.retry_repeats}{alternative}")
 
 
-def _timeline_row(entry: TimelineEntry) -> tuple[str, ...]:
+def _timeline_rows(timeline: list[TimelineEntry]) -> list[tuple[str, ...]]:
+    """Format a timeline in order of time, except that the steps of a ``recorded`` call follow it, indented."""
+    calls = {tuple(entry.path): index for index, entry in enumerate(timeline) if entry.kind == "recorded"}
+
+    def place_of(index: int, path: list[str]) -> list[int]:
+        enclosing = (tuple(path[:level]) for level in range(1, len(path)))
+        return [*(calls[outer] for outer in enclosing if outer in calls), index]
+
+    places = sorted(place_of(index, entry.path) for index, entry in enumerate(timeline))
+    return [_timeline_row(timeline[place[-1]], len(place)) for place in places]
+
+
+def _timeline_row(entry: TimelineEntry, depth: int) -> tuple[str, ...]:
     duration = "" if entry.duration_s is None else format_duration(entry.duration_s)
     payload = "" if entry.payload is None else json.dumps(entry.payload, ensure_ascii=False)
     detail = abridged(" ".join(filter(None, (entry.detail, payload))), MAX_DETAIL_CHARS)
     if entry.deadline is not None:
         detail += f"{'; next at' if entry.kind == 'step' else 'until'} {format_time(entry.deadline)}"
-    indent = "  " if entry.kind in ("step", "wait", "sleep", "child") else ""
+    indent = "  " * depth if entry.kind in ("step", "recorded", "wait", "sleep", "child") else ""
     return format_time(entry.started), f"{indent}{entry.kind} {entry.name}".rstrip(), duration, entry.status, detail

@@ -18,6 +18,7 @@ const GIST = /"(content|text|return_value|result|tool_name|name)": "((?:[^"\\]|\
 
 const startOf = (entry) => Date.parse(entry.started);
 const endOf = (entry) => startOf(entry) + 1_000 * (entry.duration_s ?? 0);
+const isStep = (entry) => ["step", "recorded"].includes(entry.kind);
 const groupOf = (name, children = []) => ({ name, children, entry: null });
 // A step that the application itself takes within a turn has no revision, and is shown as it was named.
 const isGenerated = ({ entry }) => !entry || REVISION.test(entry.name);
@@ -38,9 +39,9 @@ function nest(entries, inTurn) {
     let node = root;
     for (const [depth, name] of path.entries()) {
       // An enclosing step that a crash has cut off has no entry, or one that starts after its first children.
-      let child = node.children.findLast((sibling) => sibling.name === name && (sibling.entry?.kind ?? "step") === "step");
+      let child = node.children.findLast((sibling) => sibling.name === name && (!sibling.entry || isStep(sibling.entry)));
       const isOwn = depth === path.length - 1;
-      if (!child || (isOwn && (child.entry || entry.kind !== "step"))) node.children.push((child = groupOf(name)));
+      if (!child || (isOwn && (child.entry || !isStep(entry)))) node.children.push((child = groupOf(name)));
       node = child;
     }
     node.entry = entry;
@@ -62,17 +63,17 @@ function bySubgraph(nodes) {
 }
 
 // Adds what depends on a node's descendants, and a key that survives refreshes.
-function complete(node, key, inTurn) {
+function complete(node, key, inTurn, inRecorded = false) {
   if (inTurn && !node.isSubgraph) node.children = bySubgraph(node.children);
   const { entry, children } = node;
   const uses = new Map();
   for (const child of children) {
     uses.set(child.name, (uses.get(child.name) ?? 0) + 1);
-    complete(child, `${key}\n${child.name} ${uses.get(child.name)}`, inTurn);
+    complete(child, `${key}\n${child.name} ${uses.get(child.name)}`, inTurn, entry?.kind === "recorded");
   }
   // A step that a crash has cut off belongs to the attempt that finished it. Subgraphs stay in the order of their calls.
   if (!children.some((child) => child.isSubgraph)) children.sort((child, other) => child.from - other.from);
-  const isOfAdapter = inTurn && isGenerated(node);
+  const isOfAdapter = inTurn ? isGenerated(node) : inRecorded && entry?.kind === "step";
   const isDone = entry?.status === "done";
   return Object.assign(node, {
     key,
@@ -109,7 +110,7 @@ export class StepTree {
     this.options = options;
   }
 
-  /** `buttonOf(entry)` may return a button for an outermost step. */
+  /** `buttonOf(entry)` may return a button for an outermost step, which may be a `recorded` call or one of its steps. */
   render(job, buttonOf = () => "") {
     const entries = job.timeline.filter((entry) => entry.kind !== "submitted"); // the axis starts there
     if (!entries.length) return html`<div class="tree"><p>Nothing is recorded.</p></div>`;
@@ -124,7 +125,7 @@ export class StepTree {
         <span class="lane"><span>0</span><span>${duration(axis.spanMs / 1_000)}</span></span>
       </div>
       ${job.omitted ? html`<p>${count(job.omitted)} earlier entries are left out; <code>zmqagents jobs show</code> prints all.</p>` : ""}
-      ${root.children.map((node) => this.#row(node, 0, axis, !inTurn && node.entry?.kind === "step" ? buttonOf(node.entry) : ""))}</div>`;
+      ${root.children.map((node) => this.#row(node, 0, axis, inTurn ? null : buttonOf))}</div>`;
   }
 
   #toggleAll() {
@@ -153,8 +154,9 @@ export class StepTree {
     return html`<details class=${kind} .open=${isOpen} .style=${`--depth:${depth}`}><summary @click=${toggle}>${summary}</summary>${isOpen ? content() : ""}</details>`;
   }
 
-  #row(node, depth, axis, button = "") {
+  #row(node, depth, axis, buttonOf) {
     const { entry, children, key } = node;
+    const button = buttonOf && entry && isStep(entry) ? buttonOf(entry) : "";
     const { kind = "group", status = "", detail = "", payload = null, deadline, child } = entry ?? {};
     const text = payload === null || payload === "null" ? "" : this.options.textOf(payload);
     const note = detail + (deadline ? `${kind === "step" ? "; next try" : "ends"} ${ago(deadline)}` : "");
@@ -177,7 +179,7 @@ export class StepTree {
       html`<span class="title"><small>${text ? "output" : "details"}</small> <span class="gist">${gist}</span></span>`,
       facts,
     );
-    const content = () => [children.map((child) => this.#row(child, depth + 1, axis)), text || note ? outcome() : ""];
+    const content = () => [children.map((child) => this.#row(child, depth + 1, axis, kind === "recorded" ? buttonOf : null)), text || note ? outcome() : ""];
     return this.#foldable({ key, kind, depth, isOpenByDefault: this.#isExpanded || node.isUnfinished }, summary, content);
   }
 }

@@ -214,10 +214,10 @@ class TimelineEntry(Struct, kw_only=True):
     """One line of a job's history."""
 
     kind: str
-    """One of submitted, attempt, step, wait, sleep, signal, child, cancelled and clean-up."""
+    """One of submitted, attempt, step, recorded, wait, sleep, signal, child, cancelled and clean-up."""
     name: str = ""
     path: list[str] = []
-    """The name of a step or wait, split into those of the enclosing steps and its own."""
+    """The name of a step or wait, split into those of the enclosing steps and ``recorded`` calls, and its own."""
     started: str
     duration_s: float | None = None
     """The duration, or the time so far if the entry has not ended."""

@@ -238,6 +238,8 @@ async def details_of(
     events = timeline_of(message, history, store.now_ms())
     details.omitted = 0 if max_entries is None else max(len(events) - max_entries, 0)
     await add_contents(store, message, details, with_preview=False)
+    if history.notes and details.usage is msgspec.UNSET:  # a list doesn't read the journal of a job that is no turn
+        details.usage = turns.usage_in(history.notes)
     writes = GraphWrites(history.notes)
     for entry, result in events[details.omitted :]:
         payload = result and (writes.of(entry.name) or result)  # a failed run of the same node has neither

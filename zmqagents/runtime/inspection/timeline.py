@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
+from datetime import datetime
 from typing import TypeAlias
 
 from msgspec.structs import replace
@@ -47,7 +49,11 @@ def timeline_of(job: DurableMessage, history: JobHistory, now_ms: int) -> list[T
     looks = {entry.path[-1][0]: (entry, value) for entry, value in history.entries if entry.kind == "result"}
     for entry, value in history.entries:
         key = entry.path[-1][0]
-        if entry.kind == "step":
+        if entry.is_marker and entry.outcome == "done":
+            # The journal doesn't say whether its function has returned.
+            row = _entry("recorded", entry.name, entry.started_ms, status="done" if job.state == "succeeded" else "")
+            events.append((replace(row, path=entry.names), None))
+        elif entry.kind == "step":
             events.append(_of_step(job, entry, value, until_ms))
         elif entry.is_wait:
             events.append((replace(_of_wait(job, entry, until_ms), path=entry.names), None))
@@ -65,7 +71,37 @@ def timeline_of(job: DurableMessage, history: JobHistory, now_ms: int) -> list[T
             row.detail = f"{'decided' if signal.approval else 'sent'} by {signal.user.id}:"
         events.append((row, signal.value))
     events.sort(key=lambda event: event[0].started)
+    rows = [row for row, _ in events]
+    nest_in_recorded(rows, rows)
     return [(_entry("submitted", job.type_name, job.created_us // 1_000), None), *events]
+
+
+def nest_in_recorded(rows: Iterable[TimelineEntry], timeline: Iterable[TimelineEntry]) -> None:
+    """Move each of the new ``rows``, in order of their start, into the timeline's ``recorded`` calls that made it.
+
+    In the journal, "plan: model" is a sibling of "plan". Its path becomes that of a child, and its name stays.
+    """
+    calls = {row.name: row for row in timeline if row.kind == "recorded"}
+    for row in rows if calls else ():
+        names, row.path, outer = row.path, [], ""
+        for name in names:
+            start = 0
+            for colon in re.finditer(": ", name):
+                if (call := calls.get(outer + name[: colon.start()])) is not None:
+                    row.path.append(name[start : colon.start()])
+                    start = colon.end()
+                    _account_for(row, call)
+            row.path.append(name[start:])
+            outer += f"{name}/"
+
+
+def _account_for(step: TimelineEntry, call: TimelineEntry) -> None:
+    """Extend a ``recorded`` call to the end of one of its steps, and show if that step is running or will run again."""
+    delay = datetime.fromisoformat(step.started) - datetime.fromisoformat(call.started)
+    call.duration_s = max(call.duration_s or 0, round(delay.total_seconds() + (step.duration_s or 0), 3))
+    is_open = step.status in ("running", "cut off") or step.status.endswith(", released")
+    if is_open and step.kind == "step" and call.status not in ("done", "running"):
+        call.status = step.status
 
 
 def _attempts(job: DurableMessage, now_ms: int) -> Iterator[TimelineEntry]:
