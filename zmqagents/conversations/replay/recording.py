@@ -294,9 +294,7 @@ class Recording:
 
     def _check_prompt_size(self, scope: StepScope, size: int) -> None:
         earlier = self._notes.prompt_sizes.get(scope.path)
-        if earlier != size:
-            self._notes.prompt_sizes[scope.path] = size
-            self._ledger.add_prompt_size(scope.path, size)
+        self._notes.prompt_sizes[scope.path] = size
         if earlier not in (None, size) and not self._has_run_step:  # a step that has run again may change what follows
             warn_of_tool_change(
                 f"the prompt of {scope.names[-1]!r:.80} has {size} messages in the replay instead of {earlier}, so a"
@@ -419,6 +417,8 @@ class Recording:
         previous = _scope.set(scope)
         scope.has_run = self._has_run_step = True
         self.mark(is_replayed=self._has_begun(scope.names))
+        if call.prompt_size is not None and self.function() is not None:  # inside the step, so that a redo forgets it
+            self._ledger.add_prompt_size(scope.path, call.prompt_size)
         try:
             call.results.append(await call.function())
             return self._dump(scope, call)
