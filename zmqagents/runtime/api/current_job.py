@@ -219,7 +219,7 @@ def add_note(note: Any) -> None:
     The note is persisted with the journal's next write. Raises MessageTooLargeError. Outside a job, this does nothing.
     """
     if (steps := current_steps()) is not None:
-        steps.notes.add(note)
+        steps.notes.add(note, None if steps.attempt.is_turn else steps.current_scope())  # a turn can't be redone
 
 
 def notes() -> list[Any]:

@@ -81,7 +81,7 @@ def _step_of(job: DurableMessage, entries: Sequence[Entry], start: FromStep) -> 
 def _is_inside(entry: Entry, step: Entry) -> bool:
     """Return whether the outermost ``step`` has made the entry."""
     if entry.kind != "job":
-        return len(entry.path) > 1 and entry.path[:1] == step.path
+        return entry.submitted_in == step.path or (len(entry.path) > 1 and entry.path[:1] == step.path)
     # Earlier releases don't record the step that has submitted a child, so there the time has to tell.
     return entry.submitted_in == step.path if step.role else step.started_ms <= entry.started_ms <= step.ended_ms
 

@@ -17,6 +17,7 @@ from zmqagents.runtime.durable.core.handler_life import (
 from zmqagents.runtime.durable.replay.control import Control
 from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
 from zmqagents.runtime.durable.replay.outcomes import OutcomeCodec
+from zmqagents.runtime.durable.replay.scopes import Scope
 from zmqagents.runtime.serialization import json_text
 
 
@@ -52,12 +53,19 @@ class AdapterNotes:
             self._journal.append(replace(entry, seen=seen, batch=batch, released=released, replaces=None), body)
         self._journal.release(unused_failures(self._journal.entries.within(())))
 
-    def add(self, note: Any) -> None:
-        """Append JSON data to the journal, unless the handler has ended. Raises MessageTooLargeError."""
+    def add(self, note: Any, writer: Scope | None = None) -> None:
+        """Append JSON data to the journal, unless the handler has ended. Raises MessageTooLargeError.
+
+        With its ``writer``, the note says which step it is in or has followed. A redo discards it with that step.
+        """
         if self._control.phase not in CLOSED:
             body = self._outcomes.encode_note(note, MAX_JOURNAL_BYTES - self._journal.entries.size_bytes)
-            count = len(self._journal.entries.names_in(()).get(("note", ""), ()))
-            self._journal.append(Entry("note", (("", count),), self._journal.now_ms()), body)
+            earlier = self._journal.entries.names_in(()).get(("note", ""), {})
+            count = next(reversed(earlier), -1) + 1  # a redo leaves gaps
+            entry = Entry("note", (("", count),), self._journal.now_ms())
+            if writer is not None:
+                entry.seen, entry.submitted_in = writer.seen[:1] or (self._control.order.seen,), writer.path[:1]
+            self._journal.append(entry, body)
 
     def earlier(self) -> list[Any]:
         """Return the notes that earlier attempts have stored, in order."""
