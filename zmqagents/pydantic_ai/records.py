@@ -27,6 +27,9 @@ SIGNALS = (
 )
 """What a tool raises to steer the run. The run continues after them, so they are recorded like results."""
 
+# Pydantic AI defers building this schema. It must not stall the event loop in the first model call.
+ModelMessagesTypeAdapter.dump_json([])
+
 _RETURNS: TypeAdapter[list[ToolReturn[Any]]] = TypeAdapter(
     list[ToolReturn], config=ConfigDict(defer_build=True, ser_json_bytes="base64", val_json_bytes="base64")
 )
