@@ -190,6 +190,7 @@ _ALL = (
     _graph_turns("langgraph", "AsyncPostgresSaver", "langgraph.checkpoint.postgres"),
     _graph_turns("langgraph-delta", "AsyncPostgresSaver, DeltaChannel", "langgraph.checkpoint.postgres", delta=True),
     Contender("hosted-openai", "zmqagents, hosted", "openai_turns", {"hosted": True}, imports=("agents",)),
+    Contender("recorded-openai", "zmqagents, recorded", "openai_turns", {"recorded": True}, imports=("agents",)),
     Contender("openai-agents", "Runner.run_streamed with a SQLiteSession", "openai_turns", imports=("agents",)),
     Contender("zmqagents-local", "zmqagents, in one process", "local_runtimes", {"runtime": "zmqagents"}, _ALONE),
     Contender("zmqagents-10-subscriptions", "zmqagents, 10 others", _TABLES, {"others": 10}, _ALONE),

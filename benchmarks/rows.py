@@ -489,6 +489,15 @@ _ALL = (
         goals=(Goal("hosted-openai", "openai-agents", must=2),),
     ),
     Row(
+        "recorded-run",
+        "CPU of a job with a recorded run with a tool in OpenAI's Agents SDK, on SQLite",
+        "µs",
+        LESS,
+        ("recorded-openai", "hosted-openai"),
+        chat_measures.submitted_turn,
+        goals=(Goal("recorded-openai", "hosted-openai", must=1),),
+    ),
+    Row(
         "turn-bytes",
         f"bytes that a turn writes to SQLite, the worst of 20, 200 and {chat_measures.LONG_MESSAGES:,} messages",
         "KB",

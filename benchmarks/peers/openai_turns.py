@@ -1,6 +1,7 @@
-"""A turn with a tool in OpenAI's Agents SDK: submitted to a host in the same process, or streamed with a session.
+"""A run with a tool in OpenAI's Agents SDK: a submitted turn, ``recorded`` in a job, or streamed with a session.
 
-The server is a scripted provider of the Responses API. Its CPU time is not counted.
+Turns and jobs are handled in the caller's process. The server is a scripted provider of the Responses API. Its CPU time
+is not counted.
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ from contextlib import AsyncExitStack, closing
 from typing import Any
 
 import agents
+from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from benchmarks.serving import Command
 from benchmarks.wire import BenchError
 from zmqagents import ZmqAgentRuntime
-from zmqagents.conversations import Conversation, host
+from zmqagents.conversations import Conversation, host, recorded
 
 from .base import Adapter, Address, Server, Side
 
@@ -51,6 +53,19 @@ class ModelServer(Server):
         await self._provider.close()
 
 
+class Office(RoutedAgent):
+    """Runs an agent in its jobs."""
+
+    def __init__(self, agent: agents.Agent[Any]) -> None:
+        super().__init__("Answers questions")
+        self._agent = agent
+
+    @rpc
+    async def on_question(self, message: str, ctx: MessageContext) -> str:
+        """Return the agent's answer."""
+        return str((await recorded("answer", agents.Runner.run, self._agent, message)).final_output)
+
+
 class Turns(Side):
     """Takes turns, and measures its own process."""
 
@@ -66,12 +81,18 @@ class Turns(Side):
         client = await stack.enter_async_context(scripted.client_of(address["url"]))
         model = agents.OpenAIResponsesModel("scripted", client)
         self._agent = agents.Agent("clerk", model=model, tools=[agents.function_tool(look_up)])
-        if self.options.get("hosted"):
+        self._converse = self._converse_alone
+        if self.options.get("hosted") or self.options.get("recorded"):
             state = f"sqlite://{self._file}"
             self._runtime = ZmqAgentRuntime(
                 cluster=address["cluster"], listen="loopback", discovery="none", state=state
             )
-            await host(self._runtime, self._agent)
+            if self.options.get("hosted"):
+                self._converse = self._converse_hosted
+                await host(self._runtime, self._agent)
+            else:
+                self._converse = self._submit_jobs
+                await Office.register(self._runtime, "office", lambda: Office(self._agent))
             await stack.enter_async_context(self._runtime)
         await self.job(0)
         return address
@@ -84,7 +105,7 @@ class Turns(Side):
         """Return the mean microseconds of CPU time for a turn. Raises BenchError for a wrong answer."""
         until_s, before_s, turns = time.monotonic() + seconds, time.process_time(), 0
         while not turns or time.monotonic() < until_s:
-            async for answer in self._converse_hosted() if self.options.get("hosted") else self._converse_alone():
+            async for answer in self._converse():
                 if answer != ANSWER:
                     raise BenchError(f"the agent has answered {answer!r:.80}")
             turns += TURNS_PER_CONVERSATION
@@ -97,6 +118,12 @@ class Turns(Side):
             async for _part in turn.parts():
                 pass
             yield (await turn.result()).text
+
+    async def _submit_jobs(self) -> AsyncIterator[str]:
+        office = AgentId("office", uuid.uuid4().hex)
+        for _ in range(TURNS_PER_CONVERSATION):
+            job = await self._runtime.submit(QUESTION, office)
+            yield await job.result()
 
     async def _converse_alone(self) -> AsyncIterator[str]:
         with closing(agents.SQLiteSession(uuid.uuid4().hex, self._file)) as session:
