@@ -2,7 +2,10 @@
 
 import asyncio
 import json
+import os
 import re
+import subprocess
+import sys
 from collections import Counter
 from dataclasses import dataclass
 
@@ -10,8 +13,11 @@ import pytest
 from autogen_core.models import SystemMessage
 from typer.testing import CliRunner
 
+from tests.integration import commands
 from tests.integration.clusters import within
 from tests.integration.functions.clerks import Clerk, outcome_of, submitted
+from tests.integration.functions.deployed_agents import CHANGES
+from tests.integration.processes import DEADLINE_S, ROOT
 from tests.internals import limit_scheduler
 from tests.unit.runtime.durable.steps.scripts import reach
 from zmqagents import step
@@ -219,3 +225,54 @@ async def test_failed_job_asks_again_for_an_invalid_answer(runtime, clerk, actio
     await jobs(action, job)
     assert await within(job.result()) == "valid"
     assert clerk.calls == {"model mail": 3, "mail mail": 1}
+
+
+# -- a deploy: the first jobs of a process, and jobs check -----------------------------------------------------------
+
+APP = "tests.integration.functions.deployed_agents"
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param("core", marks=pytest.mark.slow),
+        *(
+            pytest.param(name, marks=pytest.mark.soak)
+            for name in ("openai_agents", "pydantic_ai", "agentchat", "agent_framework")
+        ),
+    ],
+)
+def deployed(request, tmp_path_factory):
+    """The environment of an application whose jobs wait, and what its worker has printed."""
+    url = f"sqlite://{tmp_path_factory.mktemp('deployed')}/jobs.db"
+    environment = {"FRAMEWORKS": request.param, "ZMQAGENTS_STATE": url}
+    worker = [sys.executable, "-m", APP, url]
+    output = subprocess.check_output(worker, cwd=ROOT, env=os.environ | environment, text=True, timeout=DEADLINE_S)
+    assert "RAN" in output
+    return environment, output
+
+
+async def findings_of(environment):
+    """The finding for each change."""
+    done = await commands.run("jobs", "check", f"{APP}:setup", "--json", **environment)
+    assert "RAN" not in done.stdout + done.stderr
+    assert (done.document["jobs"], done.document["unchecked"]) == (len(CHANGES), 0)
+    return {found["agent"].partition(".")[0]: (found["level"], found["text"]) for found in done.document["findings"]}
+
+
+def test_first_jobs_import_nothing_of_ours_in_the_event_loop(deployed):
+    assert deployed[1].splitlines()[-1] == "imported:"
+
+
+async def test_check_passes_unchanged_code(deployed):
+    assert await findings_of(deployed[0]) == {}
+
+
+async def test_check_finds_a_removed_or_renamed_call(deployed):
+    assert await findings_of(deployed[0] | {"DEPLOYED": "1"}) == {
+        "removed": ("error", "step 'plan' is stored, but the handler skips it"),
+        "removed_last": ("error", "step 'write' is stored, but the handler skips it"),
+        "renamed": ("error", "step 'plan' is stored but skipped, and step 'outline' would run instead"),
+        "renamed_last": ("error", "step 'write' is stored but skipped, and step 'draft' would run instead"),
+        "added": ("note", "step 'guard' is new"),
+    }
