@@ -3,6 +3,8 @@
 Each job has a change, which is its agent's type. ``DEPLOYED`` makes them all. Each model and tool call prints "RAN".
 """
 
+# ruff: noqa: T201
+
 import asyncio
 import os
 import sys

@@ -17,6 +17,7 @@ from tests.integration import commands
 from tests.integration.clusters import within
 from tests.integration.functions.clerks import Clerk, outcome_of, submitted
 from tests.integration.functions.deployed_agents import CHANGES
+from tests.integration.observability.test_inspection import inspector_of
 from tests.integration.processes import DEADLINE_S, ROOT
 from tests.internals import limit_scheduler
 from tests.unit.runtime.durable.steps.scripts import reach
@@ -102,6 +103,25 @@ async def test_recorded_call_lasts_as_long_as_its_steps_and_the_job_has_their_to
     assert (call["kind"], call["status"], call["payload"]) == ("recorded", "done", None)
     assert call["duration_s"] >= model["duration_s"] > 0
     assert details["usage"] == {"input_tokens": 2, "output_tokens": 1}
+
+
+async def test_running_step_is_shown_in_its_recorded_call(cluster, runtime, clerk):
+    has_begun, may_end = asyncio.Event(), asyncio.Event()
+
+    async def hold():
+        has_begun.set()
+        await may_end.wait()
+
+    job = await submitted(runtime, lambda: recorded("send", clerk.run, "mail", before_mail=hold))
+    await within(has_begun.wait())
+    async with inspector_of(cluster, None) as inspector:
+        view = await inspector.view(str(job.agent), job.id)
+    may_end.set()
+    assert [(row.path, row.status) for row in view.job.timeline if row.path] == [
+        (["send"], "running"),
+        (["send", "model"], "done"),
+        (["send", "tool mail"], "running"),
+    ]
 
 
 async def test_only_recorded_calls_enclose_the_steps_with_their_names(runtime, clerk):

@@ -20,11 +20,13 @@ from tests.effort import soak
 from tests.integration.accessibility import contrast_violations
 from tests.integration.analysts import Analyst, Ask
 from tests.integration.clusters import Cluster, within
+from tests.integration.functions.clerks import Clerk
 from tests.integration.processes import DEADLINE_S, ROOT, Launch, Program
 from tests.internals import limit_scheduler
 from tests.requirements import require_tool
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, reach, script
 from zmqagents import step, wait_for_signal
+from zmqagents.conversations import recorded
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind
 from zmqagents.runtime.runtime import internals_of
@@ -277,6 +279,24 @@ async def test_step_in_the_timeline_lists_what_a_redo_repeats_and_then_redoes_it
     await dialog.get_by_role("button", name="Redo job").click()
     await reach(job, "waiting")
     assert done == ["charge", "summarize", "mail", "summarize"]
+
+
+@pytest.mark.parametrize("options", [["--allow-actions", "--state", "sqlite://{folder}/shop.db"]], ids=["actions"])
+async def test_recorded_call_encloses_its_steps_and_each_can_be_redone(cluster, page, tmp_path):
+    @script
+    async def mailing(_):
+        await recorded("send", Clerk().run, "mail")
+
+    host = await cluster.host(Actor, state=f"sqlite://{tmp_path}/shop.db", discovery="mdns")
+    await within((await host.submit(mailing, ACTOR, job_id="o-17")).result())
+    expect.set_options(timeout=SHOWN_MS)
+    await page.get_by_role("link", name="Runs", exact=True).click()
+    await page.get_by_role("link", name="o-17").click()
+    await page.get_by_role("button", name="Expand all").click()
+    await expect(page.locator(".recorded b")).to_have_text(["send", "model", "tool mail", "model #2"])
+    await expect(page.get_by_role("button", name="Redo from send")).to_have_count(4)
+    await page.get_by_role("button", name="Redo from send: model #2").click()
+    await expect(page.get_by_role("dialog").get_by_role("listitem")).to_have_text(["step 'send: model #2'"])
 
 
 async def test_hidden_page_stops_polling_until_it_is_visible_again(page: Page) -> None:

@@ -167,7 +167,7 @@ export class StepTree {
     const percent = (ms) => `${(100 * ms) / axis.spanMs}%`;
     const summary = html`<span class="title">${["step", "group"].includes(kind) ? "" : html`<small>${kind}</small> `}
         <b title=${entry?.name ?? node.name}>${child ? html`<a href=${this.options.linkTo(...child)}>${node.label}</a>` : node.label}</b>
-        ${status === "done" ? "" : html`<span class="status ${classOf(status)}">${status}</span>`}
+        ${["done", ""].includes(status) ? "" : html`<span class="status ${classOf(status)}">${status}</span>`}
         <span class="gist">${children.length ? plural(node.size, "step") : isMark ? "returned" : gist}</span>${button}</span>
       <span class="lane"><i class=${classOf(status)} .style=${`left:min(${percent(node.from - axis.from)},100% - 3px);width:${percent(node.to - node.from)}`}></i></span>
       <span class="time">${time}</span>`;

@@ -5,4 +5,14 @@ from zmqagents.runtime.inspection.inspector import INSPECT
 from zmqagents.runtime.inspection.stored import details_of, expanded, readable, request_summary_of, summary_of
 from zmqagents.runtime.inspection.timeline import iso_time, nest_in_recorded
 
-__all__ = ["INSPECT", "details_of", "expanded", "iso_time", "listing", "nest_in_recorded", "readable", "request_summary_of", "summary_of"]
+__all__ = [
+    "INSPECT",
+    "details_of",
+    "expanded",
+    "iso_time",
+    "listing",
+    "nest_in_recorded",
+    "readable",
+    "request_summary_of",
+    "summary_of",
+]

@@ -130,7 +130,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
     is_marker: bool = False
     """Whether this is the empty step of a ``recorded`` call. The names of that call's steps begin with this one's."""
     submitted_in: Path = ()
-    """The path of the outermost step that submitted this child job or wrote this note; empty if the handler itself did."""
+    """The path of the outermost step that submitted this child job or wrote this note; empty if the handler did."""
     is_ordered: bool = True
     """Whether this outcome is delivered in journal order, so that concurrent steps end alike in every replay."""
     # ``replay/order.py`` explains the remaining fields.
