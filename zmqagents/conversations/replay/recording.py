@@ -295,9 +295,7 @@ class Recording:
 
     def _check_prompt_size(self, scope: StepScope, size: int) -> None:
         earlier = self._notes.prompt_sizes.get(scope.path)
-        if earlier != size:
-            self._notes.prompt_sizes[scope.path] = size
-            self._ledger.add_prompt_size(scope.path, size)
+        self._notes.prompt_sizes[scope.path] = size
         if earlier not in (None, size) and not self._may_diverge:
             self._may_diverge = True
             warn_of_tool_change(
@@ -421,6 +419,8 @@ class Recording:
         previous = _scope.set(scope)
         scope.has_run = self._may_diverge = True
         self.mark(is_replayed=self._has_begun(scope.names))
+        if call.prompt_size is not None and self.function() is not None:  # inside the step, so that a redo forgets it
+            self._ledger.add_prompt_size(scope.path, call.prompt_size)
         try:
             call.results.append(await call.function())
             return self._dump(scope, call)
