@@ -47,6 +47,7 @@ from agent_framework import (
 from agent_framework.orchestrations import ConcurrentBuilder, GroupChatBuilder, HandoffBuilder, SequentialBuilder
 
 from tests.differential.harness import Answer, Patterns, compare
+from tests.differential.in_job import compare_recorded
 from tests.differential.killing import compare_killed
 from zmqagents.agent_framework.adapter import FrameworkAdapter
 from zmqagents.conversations import InputRequest, TextDelta, ToolCall, TurnResponse, Usage
@@ -260,7 +261,9 @@ def with_notes(_turn=None):
     return {"function_invocation_kwargs": {"notes": {"counts": Counter(), "log": deque()}, "queue": deque(maxlen=2)}}
 
 
-@patterns.add("Shop", options={"options": with_notes}, unhosted=lambda hosted: unhosted(hosted, with_notes))
+@patterns.add(
+    "Shop", options={"options": with_notes}, unhosted=lambda hosted: unhosted(hosted, with_notes), warning="connection"
+)
 def tool_that_leaves_standard_values_and_a_live_object(probe):
     async def add(item: str, context: FunctionInvocationContext) -> str:
         await probe.tool("add", item=item)
@@ -580,3 +583,14 @@ async def test_hosted_agent_behaves_as_unhosted(pattern):
 
 async def test_hosted_agent_behaves_as_unhosted_through_sigkill(tmp_path):
     await compare_killed(patterns, tmp_path)
+
+
+@pytest.mark.parametrize("pattern", [one for one in patterns if one.is_killed or "middleware" in str(one)], ids=str)
+async def test_recorded_run_equals_the_plain_one(pattern):
+    await compare_recorded(pattern)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("pattern", patterns, ids=str)
+async def test_recorded_run_equals_the_plain_one_wherever_an_attempt_is_lost(pattern):
+    await compare_recorded(pattern, everywhere=True)

@@ -1,3 +1,3 @@
 import pytest
 
-pytest.register_assert_rewrite("tests.integration.functions.replays")
+pytest.register_assert_rewrite("tests.integration.functions.stories")

@@ -1,73 +1,79 @@
-"""Runs a handler's code plainly, and in jobs that replay it. All must have the same result and make the same calls."""
+"""Makes a job replay its whole handler."""
 
-from collections import Counter
-from dataclasses import dataclass, field
+import asyncio
 
 import pytest
 
-from tests.integration.clusters import within
-from tests.integration.functions.clerks import failing_once, outcome_of, submitted
-from zmqagents import durable_sleep
+from tests.integration.clusters import eventually, within
+from tests.integration.functions.clerks import outcome_of, submitted
+from zmqagents import wait_for_signal
 
 
-@dataclass
-class Cart:
-    items: list = field(default_factory=list)
+async def signal_when_suspended(job, name="go", value=True):
+    async def suspension():
+        while (status := await job.status()).state != "waiting":
+            if status.state == "failed":
+                await job.result()
+            await asyncio.sleep(0.01)
 
-
-class Calls:
-    """Counts the finished calls of models and tools."""
-
-    def __init__(self):
-        self.reset()
-
-    def reset(self, outage_at=None):
-        self.finished, self.model_calls, self._outage_at = Counter(), 0, outage_at
-
-    def admit(self, name):
-        """Count a model call, or return False for the one that must fail."""
-        self.model_calls += 1
-        self.finished[name] += self.model_calls != self._outage_at
-        return self.model_calls != self._outage_at
-
-
-class Stories(list):
-    """Async functions that take a desk, which creates agents and has their ``calls``."""
-
-    def add(self, story=None, *, is_sampled=False):
-        if story is None:
-            return lambda story: self.add(story, is_sampled=is_sampled)
-        self.append(pytest.param(story, id=story.__name__, marks=() if is_sampled else pytest.mark.soak))
-        return story
-
-
-async def compare_replays(runtime, desk, story):
-    """With a wait at the end, and with a retry after the last model call has failed."""
-    expected = str(await within(story(desk))), []
-    calls, last = desk.calls.finished, desk.calls.model_calls
-    results = []
-
-    async def with_wait():
-        results.append(str(await story(desk)))
-        await durable_sleep("pause", 0.15)
-        return results[-1]
-
-    desk.calls.reset()
-    assert await outcome_of(await submitted(runtime, with_wait)) == expected
-    assert (results, desk.calls.finished) == ([expected[0]] * 2, calls)
-
-    desk.calls.reset(outage_at=last)
-    assert await outcome_of(await submitted(runtime, lambda: story(desk))) == expected
-    assert desk.calls.finished == calls
+    await within(suspension())
+    await job.signal(name, value)
 
 
 async def replayed(runtime, handle):
-    """The result and the warnings of a job whose handler fails once, at its end."""
-    fail = failing_once()
+    """The result of ``handle()``, which a replay must equal, and the job's warnings."""
+    results = []
 
-    async def handle_and_fail():
-        result = await handle()
-        fail()
-        return result
+    async def handle_and_wait():
+        results.append(await handle())
+        await wait_for_signal("go")
 
-    return await outcome_of(await submitted(runtime, handle_and_fail))
+    job = await submitted(runtime, handle_and_wait, attempts=1)
+    await signal_when_suspended(job)
+    _, warnings = await outcome_of(job)
+    assert results == [results[0]] * 2
+    return results[0], warnings
+
+
+def soaks(*values):
+    return [pytest.param(value, marks=pytest.mark.soak) for value in values]
+
+
+def names_of(probe):
+    return [call.name for call in probe.calls]
+
+
+def outage(reply):
+    """A reply of a scripted model, which fails at first."""
+    errors = [ConnectionError("the provider is down")]
+
+    def fail_or_reply(_prompt):
+        if errors:
+            raise errors.pop()
+        return reply
+
+    return fail_or_reply
+
+
+class SlowTool:
+    """Its ``dig`` ends only when it is released."""
+
+    def __init__(self):
+        self.begun = self.running = self.finished = 0
+        self.release = asyncio.Event()
+
+    async def dig(self) -> str:
+        self.begun += 1
+        self.running += 1
+        try:
+            await self.release.wait()
+        finally:
+            self.running -= 1
+        self.finished += 1
+        return "dug"
+
+    async def timing_out(self, run):
+        """Await a run with a timeout. In the first attempt, that begins only with the tool."""
+        task = asyncio.ensure_future(run)
+        await eventually(lambda: self.begun)
+        return await asyncio.wait_for(task, 0.3)

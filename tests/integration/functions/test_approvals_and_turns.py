@@ -11,7 +11,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 from tests.integration.clusters import within
 from tests.integration.functions.clerks import outcome_of
-from tests.integration.functions.replays import Cart
+from tests.integration.functions.stories import Cart
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import Retry
 from zmqagents.conversations import Conversation, FunctionAdapter, TextDelta, TurnResponse, ask, host, recorded

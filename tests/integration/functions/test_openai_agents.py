@@ -18,7 +18,7 @@ from agents.sandbox import SandboxAgent
 
 from tests.integration.clusters import within
 from tests.integration.functions.clerks import submitted
-from tests.integration.functions.replays import Cart, Stories, compare_replays, replayed
+from tests.integration.functions.stories import Cart, Stories, compare_replays, replayed
 from tests.integration.functions.with_openai_agents import Desk
 from tests.integration.openai_provider import call
 from tests.twins.records import MemoryRecordStore, RecordData

@@ -11,7 +11,7 @@ from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.messages import ModelMessagesTypeAdapter
 from pydantic_ai.usage import RunUsage
 
-from tests.integration.functions.replays import Cart, Stories, compare_replays, replayed
+from tests.integration.functions.stories import Cart, Stories, compare_replays, replayed
 from tests.integration.functions.with_pydantic_ai import Desk
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import step

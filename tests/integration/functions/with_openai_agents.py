@@ -6,7 +6,7 @@ import uuid
 import agents
 from agents import Agent, RunContextWrapper, Runner, function_tool
 
-from tests.integration.functions.replays import Calls
+from tests.integration.functions.stories import Calls
 from tests.integration.openai_provider import Provider, call
 from zmqagents import wait_for_signal
 from zmqagents.conversations import recorded

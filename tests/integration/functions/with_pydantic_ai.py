@@ -8,7 +8,7 @@ from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
-from tests.integration.functions.replays import Calls
+from tests.integration.functions.stories import Calls
 from zmqagents import wait_for_signal
 from zmqagents.conversations import recorded
 

@@ -156,7 +156,7 @@ async def mark_call(name: str, call: Callable[[], Any]) -> Any:
         steps = current_steps()
         return RecordedCall(name if steps is None else steps.running[steps.current_scope()].names[-1])
 
-    return await take_step(StepPolicy(invoke=label), name, call)
+    return await take_step(StepPolicy(invoke=label, is_marker=True), name, call)
 
 
 def arguments_digest(call: Callable[[], Any]) -> str:
@@ -233,7 +233,7 @@ def add_note(note: Any) -> None:
     The note is persisted with the journal's next write. Raises MessageTooLargeError. Outside a job, this does nothing.
     """
     if (steps := current_steps()) is not None:
-        steps.notes.add(note)
+        steps.notes.add(note, None if steps.attempt.is_turn else steps.current_scope())  # a turn can't be redone
 
 
 def notes() -> list[Any]:
