@@ -59,7 +59,7 @@ async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.a
             f"recorded({name!r}, ...) takes a function and then its arguments, as in (name, agent.run, text)"
         )
     if isinstance(function, partial):
-        return await recorded(name, function.func, *function.args, *args, **{**function.keywords, **kwargs})
+        return cast("T", await recorded(name, function.func, *function.args, *args, **{**function.keywords, **kwargs}))
     call = partial(_result_of, check_name(name), lambda: _patched(function)(*args, **kwargs))
     turn = current_context()
     if turn is not None and turn.can_ask:
