@@ -29,6 +29,7 @@ from zmqagents.conversations.turn import digest_of
 from zmqagents.openai_agents.proxy import overriding
 from zmqagents.runtime.api.agents import Stepwise
 from zmqagents.runtime.api.current_job import warn_of_tool_change
+from zmqagents.runtime.api.replay import current_step
 
 logger = logging.getLogger("zmqagents")
 
@@ -133,6 +134,8 @@ class SdkRun:
         self.successful_calls: set[str] = set()
         """The ids of the speaker's tool calls that have neither raised nor timed out."""
         self.watcher = DepsWatcher({"context": self.context}, is_own=True, persisted=self.turn.persisted_fields.names)
+        if self.turn.runs_function:
+            self.watcher = self.watcher.shared_in(current_step.get())
         self._threads = ThreadedCalls()
 
     def hooks_after(self, given: RunHooks[Any] | None) -> RunHooks[Any]:

@@ -52,7 +52,7 @@ from zmqagents.pydantic_ai.outputs import (
 from zmqagents.pydantic_ai.records import SIGNALS, ToolOutcome, dump_outcome, load_outcome, outcome_without_effects
 from zmqagents.pydantic_ai.waiting import WaitableCall
 from zmqagents.runtime.api.current_job import warn_of_tool_change
-from zmqagents.runtime.api.replay import add_run_contexts
+from zmqagents.runtime.api.replay import add_run_contexts, current_step
 
 T = TypeVar("T")
 
@@ -91,6 +91,7 @@ class StepRecorder(AbstractCapability[Any]):
     released: ModelResponse | None = field(default=None, init=False)
     """The latest response whose text has waited, and is streamed by now."""
     _watcher: DepsWatcher | None = field(default=None, init=False)
+    _outer_step: str = field(default_factory=current_step.get, init=False)
     _has_requested: bool = field(default=False, init=False)
     _undecided: set[asyncio.Future[None]] = field(default_factory=set, init=False)
     """A future for each tool call that has neither begun to run nor been replayed."""
@@ -388,6 +389,8 @@ class StepRecorder(AbstractCapability[Any]):
         if self._watcher is None:
             roots = {"deps": ctx.deps, "metadata": ctx.metadata}
             self._watcher = DepsWatcher(roots, persisted=self.turn.persisted_fields.names)
+            if self.turn.runs_function:
+                self._watcher = self._watcher.shared_in(self._outer_step)
         return self._watcher
 
     # -- deferred calls ----------------------------------------------------------------------------------------

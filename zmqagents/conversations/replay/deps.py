@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from types import ModuleType
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 from pydantic import BaseModel
 
@@ -40,12 +41,14 @@ from zmqagents.conversations.replay.values import (
 )
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import SerializationError
+from zmqagents.runtime.api.agents import running_handler
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 from zmqagents.runtime.api.serialization import decode_state, encode_state
 
 MAX_LEVELS = 4  # of attributes that are compared one by one, so that their opaque siblings don't matter
 MAX_MEMBERS = 1_000  # of a dictionary that is compared item by item
 
+_shared: WeakValueDictionary[tuple[object, ...], DepsWatcher] = WeakValueDictionary()
 _ABSENT = object()
 _TOO_LARGE = f"it has a cycle or over {MAX_ITEMS:,} items, so changes in it can't be found"
 
@@ -127,6 +130,14 @@ class DepsWatcher:
         """The replayed changes that any tool of the current response may have made."""
         self.changed: set[tuple[str, ...]] = set()
         """The paths of all data that tools have changed, whether they ran or were replayed."""
+
+    def shared_in(self, step: str) -> DepsWatcher:
+        """Return the one watcher of these objects for all runs that the handler begins directly in this step.
+
+        A function's concurrent runs often share their objects. With a watcher each, every tool would also store the
+        changes of those beside it. A run within a tool is in another step: that tool must store the changes too.
+        """
+        return _shared.setdefault((running_handler(), step, *map(id, self._roots.values())), self)
 
     def begin(self) -> None:
         """Start watching a tool. Changes made while no tool ran are ignored, since a replay runs that code again."""
