@@ -92,11 +92,12 @@ async def test_copy_of_an_app_pays_only_approved_refunds_under_the_dev_server(ap
         assert await project.printed(r"Paying for order (\d+)", 2) == ["17", "19"]
 
 
-@pytest.mark.parametrize("app", APPS)
+@pytest.mark.parametrize("app", [*APPS, *soak("research")])  # test_research_example.py tries some of its crashes
 def test_crash_test_of_an_app_passes(app: str) -> None:
     done = run_pytest(EXAMPLES / app)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "CrashTestWarning" not in done.stdout
+    assert "ReplayWarning" not in done.stdout
 
 
 @pytest.mark.parametrize("app", APPS)
@@ -108,6 +109,15 @@ def test_crash_test_of_an_app_fails_without_the_idempotency_key(app: str, tmp_pa
     [failure] = shown("Host an agent, and crash it")
     assert done.returncode == pytest.ExitCode.TESTS_FAILED
     assert failure in done.stdout
+
+
+@pytest.mark.soak
+async def test_copy_of_the_research_app_mails_its_report_under_the_dev_server(tmp_path: Path) -> None:
+    async with dev_project(tmp_path) as project:
+        copy_app("research", project.folder)
+        await project.start()
+        assert "Three pages describe the prices of tea." in await project.reply("research/ann/turns/1", "tea")
+        await project.printed(r"Mailing \d+ characters, with the key \w{32}")
 
 
 @pytest.mark.parametrize("first", ["worker", *soak("coordinator")])

@@ -62,7 +62,7 @@ class Manager:
     async def search(self, query, findings):
         try:
             return (await Runner.run(self.searcher, query, context=findings)).final_output
-        except Exception:  # the report does without this search
+        except Exception:  # noqa: BLE001 - the report does without this search
             return None
 
     async def write(self, subject, summaries):
