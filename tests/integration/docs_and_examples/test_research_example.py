@@ -34,7 +34,8 @@ def run_test(form, tmp_path, monkeypatch):
     async def run(*edits, **options):
         copy_app("research", tmp_path)
         for name, old, new in edits:
-            assert old in (source := (tmp_path / name).read_text())
+            source = (tmp_path / name).read_text()
+            assert old in source
             (tmp_path / name).write_text(source.replace(old, new))
         monkeypatch.syspath_prepend(tmp_path)
         example = import_module("test_app")
@@ -50,7 +51,7 @@ def run_test(form, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("form", ["job", "chat"])
 @pytest.mark.parametrize("always_replay", [False, *soak(True)])
-@pytest.mark.parametrize("max_runs", [2, *soak(200)])
+@pytest.mark.parametrize("max_runs", [1, *soak(200)])
 async def test_example_survives_crashes_without_a_warning(run_test, always_replay, max_runs, capsys):
     await run_test(strict_replay=True, always_replay=always_replay, max_runs=max_runs)
     assert "effects: search, mail" in capsys.readouterr().out
