@@ -57,7 +57,9 @@ async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.a
         raise TypeError(
             f"recorded({name!r}, ...) takes a function and then its arguments, as in (name, agent.run, text)"
         )
-    call = partial(_result_of, check_name(name), partial(function, *args, **kwargs))
+    if isinstance(function, partial):
+        return await recorded(name, function.func, *function.args, *args, **{**function.keywords, **kwargs})
+    call = partial(_result_of, check_name(name), lambda: _patched(function)(*args, **kwargs))
     turn = current_context()
     if turn is not None and turn.can_ask:
         # The turn that answers an ``ask`` is another job, so the steps must be those of the turn.
@@ -85,6 +87,14 @@ async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.a
     return cast("T", result)
 
 
+def _patched(function: Callable[..., Any]) -> Any:
+    """Look a method up again: in a process's first call, ``client.create`` was bound before its class was patched."""
+    if not inspect.ismethod(function):
+        return function
+    current = getattr(function.__self__, getattr(function, "__name__", ""), None)
+    return current if getattr(current, "__wrapped__", None) is function.__func__ else function
+
+
 async def _result_of(name: str, call: Callable[[], Any]) -> Any:
     """Return the function's result. Raises TypeError for a stream, whose calls would follow when nothing records."""
     result = call()
@@ -107,8 +117,6 @@ def _is_stream(value: object) -> bool:
 
 def _compared(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
     """Return a call that only serves to match the replayed one."""
-    if isinstance(function, partial):
-        return _compared(function.func, (*function.args, *args), {**function.keywords, **kwargs})
     if isinstance(function, FunctionType) and function.__closure__:
         cells = tuple(map(_compared_cell, function.__closure__))
         function = FunctionType(function.__code__, function.__globals__, None, function.__defaults__, cells)
