@@ -197,7 +197,7 @@ async def _respond(run: RootRun, agent: agents.Agent[Any], options: dict[str, An
     try:
         while (result := await _checked_run(run.turn, agent, given, options)).interruptions:
             await run.release_texts()
-            run.watcher.uncertain.clear()  # no tool was cut off, so none will run again
+            run.watcher.end_response()  # no tool was cut off, so none will run again
             given = result.to_state()
             await asyncio.gather(*(_ask(run, given, call, _streamed_id(call, result)) for call in result.interruptions))
     except TRIPWIRES as tripwire:

@@ -162,7 +162,7 @@ class SdkRun:
         """Note the speaker, and forget the tools of the previous response."""
         self.speaker = agent.name
         self.successful_calls.clear()
-        self.watcher.uncertain.clear()
+        self.watcher.end_response()
 
     async def on_tool_start(self, _context: Any, _agent: object, tool: Tool) -> None:
         """Warn of a tool that is not recorded. The step also keeps the replay of a stopped turn from running it."""

@@ -124,7 +124,7 @@ class StepRecorder(AbstractCapability[Any]):
         """
         self._set_context(ctx)
         if self._watcher is not None:
-            self._watcher.uncertain.clear()
+            self._watcher.end_response()
         is_new_response = self._has_requested and Agent.is_call_tools_node(node)
         if is_new_response and self.holds_text and not self.is_delegate:
             response = node.model_response

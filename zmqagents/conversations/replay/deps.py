@@ -55,6 +55,8 @@ MAX_LEVELS = 4  # of attributes that are compared one by one, so that their opaq
 MAX_MEMBERS = 1_000  # of a dictionary that is compared item by item
 
 _ABSENT = object()
+_SETTLED: dict[str, Any] = {"path": []}
+"""Follows the changes of the last of some overlapping tools, if all have finished. None of them will run again."""
 _TOO_LARGE = f"it has a cycle or over {MAX_ITEMS:,} items, so changes in it can't be found"
 
 
@@ -131,8 +133,13 @@ class DepsWatcher:
         self._last = _Snapshot(None, {}, None)
         self._untaken: list[dict[str, Any]] = []
         """The changes that running tools had made before a ``pause``."""
-        self.uncertain: list[str] = []
-        """The replayed changes that any tool of the current response may have made."""
+        self.is_shared = False
+        """Whether it serves the concurrent runs of a function."""
+        self._unfinished = 0
+        """The tools that have begun and not taken their changes. Unlike ``_running``, it includes failed ones."""
+        self._has_taken_uncertain = False
+        self._uncertain: list[str] = []
+        """The replayed changes that a tool beside theirs may have made, as long as that one may run again."""
         self.changed: set[tuple[str, ...]] = set()
         """The paths of all data that tools have changed, whether they ran or were replayed."""
 
@@ -144,16 +151,16 @@ class DepsWatcher:
     def begin(self, *, is_threaded: bool = False) -> None:
         """Start watching a tool. Changes made while no tool ran are ignored, since a replay runs that code again."""
         self._changed_objects.raise_failure()  # this tool may have waited for the replay beside it
-        if self.uncertain:
-            paths = ", ".join(self.uncertain)
-            warn_of_tool_change(
-                f"a tool that runs again may change {paths} twice: run the tools that change it one at a time"
-                " (in Pydantic AI, with sequential=True)"
-            )
+        if self._uncertain:
+            paths = ", ".join(dict.fromkeys(self._uncertain))
+            remedy = "run the tools that change it one at a time (in Pydantic AI, with sequential=True)"
+            remedy = "give each concurrent run its own, or return the data from the tool" if self.is_shared else remedy
+            warn_of_tool_change(f"a tool that runs again may change {paths} twice: {remedy}")
         if not self._running:
             self._untaken = []
             self._skip_changes()
         self._running += 1
+        self._unfinished += 1
         self._in_threads += is_threaded
 
     def end(self, *, is_threaded: bool = False) -> None:
@@ -161,11 +168,16 @@ class DepsWatcher:
         self._running -= 1
         self._in_threads -= is_threaded
 
+    def end_response(self) -> None:
+        """Note that all tools of a model's response have ended. That says nothing of other runs' tools."""
+        if not self.is_shared:
+            self._uncertain.clear()
+
     def pause(self) -> Callable[[], None] | None:
         """Ignore changes until the returned function is called. No tool may make progress in between."""
         if not self._running or self._in_threads:  # a thread, also of another run, would make progress
             return None
-        self._untaken = self.take_changes()
+        self._untaken = self._take_changes()
         return self._skip_changes
 
     def has_own_changes(self) -> bool:
@@ -173,7 +185,16 @@ class DepsWatcher:
         return self._running == 1 and any(_differences(self._last, _Snapshot.of(self._roots, earlier=self._last), []))
 
     def take_changes(self) -> list[dict[str, Any]]:
-        """Return the changes since the last call, as JSON data."""
+        """Return the changes since the last call, as JSON data, for a tool that has finished."""
+        changes = self._take_changes()
+        self._unfinished -= 1
+        self._has_taken_uncertain |= self.is_shared and any(change["is_uncertain"] for change in changes)
+        if self._has_taken_uncertain and not self._unfinished:
+            self._has_taken_uncertain = False
+            changes.append(_SETTLED)
+        return changes
+
+    def _take_changes(self) -> list[dict[str, Any]]:
         self._changed_objects.raise_failure()  # a tool that has caught it from its delegate must not count as finished
         before, self._last = self._last, _Snapshot.of(self._roots, earlier=self._last)
         changes = [
@@ -190,8 +211,11 @@ class DepsWatcher:
         """Make the changes of a replayed tool. Raises SerializationError if one in a persisted field can't be made."""
         self._note(changes)
         for change in changes:
+            if change == _SETTLED:
+                self._uncertain.clear()
+                continue
             if change["is_uncertain"]:
-                self.uncertain.append(".".join(change["path"]))
+                self._uncertain.append(".".join(change["path"]))
             self._apply_or_report(change)
             for place, first in change.get("aliases", ()):
                 restore_alias(self._roots, place, first)
@@ -218,7 +242,7 @@ class DepsWatcher:
         self._last = _Snapshot.of(self._roots, earlier=self._last)
 
     def _note(self, changes: list[dict[str, Any]]) -> None:
-        self.changed.update(tuple(change["path"]) for change in changes if "lost" not in change)
+        self.changed.update(tuple(change["path"]) for change in changes if change["path"] and "lost" not in change)
 
 
 _shared: WeakValueDictionary[object, DepsWatcher] = WeakValueDictionary()
@@ -231,8 +255,9 @@ def watcher_for(recording: Recording, roots: dict[str, Any], **options: Any) -> 
     record the others' changes too. A run inside a step has another, since a replay of that step skips it.
     """
     watcher = DepsWatcher(roots, **options)
+    watcher.is_shared = recording.function() is not None
     place = id(running_handler()), current_step.get(), recording.scope().path
-    return _shared.setdefault((*place, *roots, *map(id, roots.values())), watcher) if recording.function() else watcher
+    return _shared.setdefault((*place, *roots, *map(id, roots.values())), watcher) if watcher.is_shared else watcher
 
 
 def _members_of(value: Any, level: int) -> dict[str, Any] | None:

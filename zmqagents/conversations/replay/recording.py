@@ -34,7 +34,7 @@ from zmqagents.conversations.replay.recorded import Path, text_of
 from zmqagents.conversations.replay.step_names import StepNames
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.errors import JobError, MessageTooLargeError, SerializationError
-from zmqagents.runtime.api.current_job import warn_of_tool_change
+from zmqagents.runtime.api.current_job import wait_for_replay, warn_of_tool_change
 from zmqagents.runtime.api.replay import CatchUp, ReplayMark, note_new_work, note_replayed, replay_mark, step_prefix
 
 T = TypeVar("T")
@@ -422,6 +422,8 @@ class Recording:
         if call.prompt_size is not None and self.function() is not None:  # inside the step, so that a redo forgets it
             self._ledger.add_prompt_size(scope.path, call.prompt_size)
         try:
+            if scope.kind != "model" and self.function() is not None:
+                await wait_for_replay()  # it must find the changes of other runs' tools, which had finished before it
             call.results.append(await call.function())
             return self._dump(scope, call)
         finally:

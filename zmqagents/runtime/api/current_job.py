@@ -181,6 +181,15 @@ def only_reading() -> AbstractContextManager[None]:
     return setting(current_attempt, None)
 
 
+async def wait_for_replay() -> None:
+    """Wait until the steps beside the calling one have got their stored outcomes, or seem to be gone."""
+    steps = current_steps()
+    if steps is not None and (outer := steps.current_scope().outer) is not None:
+        order = steps.inside(outer)[0]
+        if order.is_replaying:
+            await order.barrier(None)
+
+
 def discard_step() -> None:
     """Keep the calling step's result or exception out of the journal. Its inner steps are still stored."""
     if (steps := current_steps()) is not None:
