@@ -7,7 +7,8 @@ import pytest
 
 from tests.integration.clusters import within
 from tests.integration.functions.clerks import failing_once, outcome_of, submitted
-from zmqagents import durable_sleep
+from tests.integration.functions.replays import signal_when_suspended
+from zmqagents import wait_for_signal
 
 
 @dataclass
@@ -49,11 +50,12 @@ async def compare_replays(runtime, desk, story):
 
     async def with_wait():
         results.append(str(await story(desk)))
-        await durable_sleep("pause", 0.15)
+        await wait_for_signal("go")
         return results[-1]
 
     desk.calls.reset()
-    assert await outcome_of(await submitted(runtime, with_wait)) == expected
+    await signal_when_suspended(job := await submitted(runtime, with_wait))
+    assert await outcome_of(job) == expected
     assert (results, desk.calls.finished) == ([expected[0]] * 2, calls)
 
     desk.calls.reset(outage_at=last)

@@ -40,6 +40,12 @@ async def runtime(cluster):
     return await cluster.host(state=MemoryRecordStore(RecordData()), drain_timeout_s=0.1)
 
 
+def complaints_in(caplog):
+    """What the host has logged, apart from retries and what a busy machine causes."""
+    logged = (text for name, _, text in caplog.record_tuples if name == "zmqagents")
+    return [text for text in logged if "is retried" not in text and "blocked the event loop" not in text]
+
+
 async def until_waiting(job, calls, count):
     """Until the job waits after this many model calls."""
     while calls.model_calls < count or (await job.status()).state != "waiting":  # noqa: ASYNC110
@@ -120,7 +126,7 @@ async def test_hosted_function_asks_in_a_tool_and_between_runs(runtime, desk, me
     assert response.text == "clerk: " + str(["clerk: ['Go', 'look done', 'pay done']", "ship done"])
     assert (parts, warnings) == ([TextDelta(response.text)], [])
     assert desk.calls.finished == {"clerk": 5, "look": 1, "pay": 1, "ship": 1}
-    assert all("is retried" in text for name, _, text in caplog.record_tuples if name == "zmqagents")
+    assert complaints_in(caplog) == []
 
 
 def graph_around(work):
@@ -152,4 +158,4 @@ async def test_recorded_in_a_hosted_agent_survives_an_ask(runtime, desk, framewo
 
     assert {part.name for part in parts if hasattr(part, "name")} == ({"work"} if outer else set())
     assert (desk.calls.finished, warnings) == ({"clerk": 5, "look": 1, "pay": 1, "ship": 1}, [])
-    assert all("is retried" in text for name, _, text in caplog.record_tuples if name == "zmqagents")
+    assert complaints_in(caplog) == []

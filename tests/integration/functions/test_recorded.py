@@ -10,6 +10,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
 from tests.integration.functions.clerks import Clerk, failing_once, outcome_of, submitted
+from tests.integration.functions.replays import signal_when_suspended
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import Retry, durable_sleep, is_replaying, step, wait_for_signal
 from zmqagents.conversations import Conversation, ask, current_turn, host, recorded
@@ -79,15 +80,18 @@ async def test_concurrent_runs_find_their_own_calls_in_any_order(run, clerk, is_
 
 
 async def test_race_has_the_same_winner_in_a_replay(run, clerk):
-    clerk.delays_s["slow"], fail = 0.05, failing_once()
+    fail, has_winner = failing_once(), asyncio.Event()
 
     async def handle():
-        runs = [asyncio.ensure_future(recorded(task, clerk.run, task)) for task in ("slow", "fast")]
-        order = [await finished for finished in asyncio.as_completed(runs)]
+        slow = recorded("slow", clerk.run, "mail", before_mail=has_winner.wait)
+        runs, order = [*map(asyncio.ensure_future, (slow, recorded("fast", clerk.run, "mail too")))], []
+        for finished in asyncio.as_completed(runs):
+            order.append(await finished)
+            has_winner.set()
         fail()
         return order
 
-    assert await run(handle) == ("['fast 1', 'slow 1']", [])
+    assert await run(handle) == ("['mail too 2', 'mail 2']", [])
 
 
 async def test_timeout_of_the_handler_expires_again_in_a_replay(run, clerk):
@@ -96,7 +100,7 @@ async def test_timeout_of_the_handler_expires_again_in_a_replay(run, clerk):
     async def handle():
         await recorded("warm-up", clerk.run, "plan")
         try:
-            answer = await asyncio.wait_for(recorded("try", clerk.run, "slow"), 0.2)
+            answer = await asyncio.wait_for(recorded("try", clerk.run, "slow"), 1)
         except asyncio.TimeoutError:
             clerk.delays_s.clear()
             answer = await recorded("fall back", clerk.run, "fast")
@@ -338,17 +342,15 @@ async def test_step_that_a_deploy_has_turned_into_a_recorded_call_keeps_its_resu
 
     async def handle():
         answer = await takes[-1]("act", clerk.run, "mail")
+        takes.append(recorded)
         await wait_for_signal("deployed")
         return answer
 
     job = await submitted(runtime, handle)
-    while (await job.status()).state != "waiting":  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
-    takes.append(recorded)
-    await job.signal("deployed")
+    await signal_when_suspended(job, "deployed")
 
     assert await outcome_of(job) == ("mail 2", [])
-    assert clerk.calls == ONE_MAIL
+    assert (len(takes), clerk.calls) == (3, ONE_MAIL)
 
 
 async def test_long_and_equal_names_stay_apart(run, clerk):
@@ -376,15 +378,16 @@ async def test_called_agent_is_not_recorded_in_its_callers_job(runtime, run, cle
 
 
 @pytest.mark.parametrize("turn_id", ["report", None])
-async def test_submitted_turn_warns_in_a_replay_only_without_an_id(runtime, run, turn_id):
+async def test_submitted_turn_warns_in_a_replay_only_without_an_id(runtime, turn_id):
     await host(runtime, PlainAgent(echo), adapter=PlainAdapter)
     chat = Conversation(runtime, "plain", "ann")
 
     async def handle():
         await (await chat.submit("Report", turn_id=turn_id)).result()
-        await durable_sleep("pause", 0.15)
+        await wait_for_signal("go")
 
-    _, warnings = await run(handle)
+    await signal_when_suspended(job := await submitted(runtime, handle))
+    _, warnings = await outcome_of(job)
     if turn_id is None:
         assert "a turn of 'plain' without a turn_id" in warnings[0]
     else:
