@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
+from autogen_agentchat.conditions import ExternalTermination, TimeoutTermination
+from autogen_agentchat.messages import StopMessage
 from autogen_agentchat.teams import BaseGroupChat
 
 from zmqagents.agentchat import compat, gaps, models, steps
@@ -21,6 +23,31 @@ def record_function(_turn: TurnContext) -> None:
     for module in (compat, gaps, models, steps):
         module.install_patches()
     patch(BaseGroupChat, "run_stream", _abortable_team)
+    for condition in (ExternalTermination, TimeoutTermination):
+        patch(condition, "__call__", _recorded_verdict)
+
+
+def _recorded_verdict(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Make a condition's checks steps. It depends on the time or on other code, so a replayed team would talk on."""
+
+    @wraps(original)
+    async def check(self: Any, *arguments: Any, **options: Any) -> Any:
+        turn, call = current_context(), partial(original, self, *arguments, **options)
+        if turn is None or not turn.runs_function:
+            return await call()
+        messages = arguments[0] if arguments else options["messages"]
+        stop = await turn.step(
+            f"check {type(self).__name__}",
+            call,
+            dump=lambda stop: stop and stop.dump(),
+            load=lambda record: record and StopMessage.load(record),
+            key=[message.to_text() for message in messages],
+            is_tool=False,
+        )
+        self._terminated = stop is not None
+        return stop
+
+    return check
 
 
 def _abortable_team(original: Callable[..., Any]) -> Callable[..., Any]:

@@ -11,7 +11,7 @@ from typing import Any
 
 from autogen_agentchat.agents import AssistantAgent, CodeExecutorAgent, UserProxyAgent
 from autogen_agentchat.base import AndTerminationCondition, OrTerminationCondition
-from autogen_agentchat.conditions import ExternalTermination
+from autogen_agentchat.conditions import ExternalTermination, TimeoutTermination
 from autogen_agentchat.messages import MessageFactory
 from autogen_agentchat.teams import BaseGroupChat
 from autogen_agentchat.teams._group_chat._base_group_chat_manager import BaseGroupChatManager
@@ -46,7 +46,7 @@ require_names(
         BaseGroupChatManager: "_active_speakers _message_thread _output_message_queue reset",
         ChatAgentContainer: "_agent",
         CodeExecutorAgent: "execute_code_block",
-        ExternalTermination: "_setted",
+        ExternalTermination: "_setted _terminated",
         GraphFlowManager: "_activation _enqueued_any _graph _origin_remaining _ready _remaining"
         " _reset_execution_state _save_triggered_activation_group _triggered_activation_groups load_state",
         Image: "from_base64",
@@ -55,6 +55,7 @@ require_names(
         SelectorGroupChatManager: "_model_context load_state",
         SequentialRoutedAgent: "_fifo_lock on_message_impl",
         TaskRunnerTool: "run_stream",
+        TimeoutTermination: "_terminated",
         UserProxyAgent: "_get_input",
         model_context.ChatCompletionContext: "_initial_messages",
         models.ChatCompletionClient: "create create_stream",

@@ -24,7 +24,7 @@ class Client(core.models.ChatCompletionClient):
 WRAPPED = [
     (Client, "create"), (Client, "create_stream"), (chat.BaseGroupChat, "run_stream"),
     (core.tools.BaseTool, "run_json"), (core.tools.BaseStreamTool, "run_json_stream"),
-    (core.tools.StaticWorkbench, "call_tool"),
+    (core.tools.StaticWorkbench, "call_tool"), (chat.TimeoutTermination, "__call__"),
     (chat.AssistantAgent, "_execute_tool_call"), (chat.AssistantAgent, "on_messages_stream"),
     (chat.BaseGroupChat, "_init"), (chat.BaseGroupChat, "load_state"), (chat.CodeExecutorAgent, "execute_code_block"),
     (chat.GraphFlowManager, "load_state"), (chat.MessageFactory, "create"),

@@ -4,7 +4,12 @@ import asyncio
 
 import pytest
 from autogen_agentchat.agents import UserProxyAgent
-from autogen_agentchat.conditions import HandoffTermination, TextMentionTermination
+from autogen_agentchat.conditions import (
+    ExternalTermination,
+    HandoffTermination,
+    TextMentionTermination,
+    TimeoutTermination,
+)
 from autogen_agentchat.messages import HandoffMessage, TextMessage
 from autogen_agentchat.teams import RoundRobinGroupChat, Swarm
 from autogen_agentchat.tools import AgentTool, TeamTool
@@ -443,3 +448,21 @@ async def test_stop_ends_the_run_of_a_hosted_function(runtime, probe, slow, runn
     slow.release.set()
     assert (await within(chat.send("Again"))).text.endswith("Done")
     assert slow.finished == 1
+
+
+@pytest.mark.parametrize("is_timeout", [True, False])
+async def test_team_that_time_or_other_code_has_stopped_ends_there_in_a_replay(runtime, probe, is_timeout):
+    stop = TimeoutTermination(NEVER_S) if is_timeout else ExternalTermination()
+
+    def speak_and_stop(_prompt):
+        vars(stop).update({"_start_time": -NEVER_S} if is_timeout else {"_setted": True})
+        return "Enough"
+
+    async def discuss():
+        members = [assistant("first", probe, "Tea"), assistant("second", probe, speak_and_stop)]
+        team = RoundRobinGroupChat(members, termination_condition=stop | TextMentionTermination("Never"), max_turns=5)
+        result = await recorded("discuss", team.run, task="Go")
+        return [message.to_text() for message in result.messages], result.stop_reason
+
+    (texts, _), warnings = await replayed(runtime, discuss)
+    assert (texts, warnings, names_of(probe)) == (["Go", "Tea", "Enough"], [], ["first", "second"])

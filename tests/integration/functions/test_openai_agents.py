@@ -17,7 +17,7 @@ from agents.mcp import MCPServerStdio
 from agents.sandbox import SandboxAgent
 
 from tests.integration.clusters import within
-from tests.integration.functions.clerks import submitted
+from tests.integration.functions.clerks import outcome_of, submitted
 from tests.integration.functions.stories import Cart, Stories, compare_replays, replayed
 from tests.integration.functions.with_openai_agents import Desk
 from tests.integration.openai_provider import call
@@ -382,3 +382,19 @@ async def test_sandbox_agent_is_refused(runtime):
     job = await submitted(runtime, lambda: recorded("code", Runner.run, SandboxAgent(name="coder"), "Go"), attempts=1)
     with pytest.raises(TypeError, match="'coder' is a SandboxAgent"):
         await within(job.result())
+
+
+async def test_retry_after_a_tripped_guardrail_asks_again_without_a_warning(runtime, desk):
+    drafts = ["Polite", "Rude"]
+
+    def check(_context, _agent, output):
+        return agents.GuardrailFunctionOutput(None, tripwire_triggered="Rude" in output)
+
+    def draft():
+        writer = desk.agent("writer", drafts.pop(), output_guardrails=[agents.OutputGuardrail(check)])
+        return Runner.run(writer, "Go")
+
+    async def handle():
+        return (await recorded("write", draft)).final_output
+
+    assert await outcome_of(await submitted(runtime, handle)) == ("Polite", [])

@@ -14,6 +14,7 @@ from tests.integration.functions.replays import signal_when_suspended
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import Retry, durable_sleep, is_replaying, step, wait_for_signal
 from zmqagents.conversations import Conversation, ask, current_turn, host, recorded
+from zmqagents.conversations.functions import frameworks
 
 pytestmark = pytest.mark.integration
 
@@ -109,6 +110,25 @@ async def test_timeout_of_the_handler_expires_again_in_a_replay(run, clerk):
 
     assert await run(handle) == ("fast 1", [])
     assert "model slow" not in clerk.calls
+
+
+async def test_timeout_during_the_first_imports_expires_again_in_a_replay(run, clerk, monkeypatch):
+    delays_s, fail = [60], failing_once()
+    monkeypatch.setattr(frameworks, "_loaded", {})
+    hook_in = frameworks._hook_in
+
+    async def import_slowly(name):
+        await asyncio.sleep(delays_s.pop() if delays_s else 0)
+        return await hook_in(name)
+
+    async def handle():
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(recorded("try", clerk.run, "plan"), 1)
+        await step("give up", print)
+        fail()
+
+    monkeypatch.setattr(frameworks, "_hook_in", import_slowly)
+    assert (await run(handle), clerk.calls) == (("None", []), {})
 
 
 async def test_retry_of_an_enclosing_step_repeats_no_tool(run, clerk):
@@ -242,7 +262,22 @@ async def test_memory_that_survives_an_attempt_gets_a_warning(run, clerk, task):
         return await clerk.run(task, memory)
 
     _, [warning] = await run(lambda: recorded("act", act))
-    assert "create the agent or session in the handler" in warning
+    assert "create the agent in the handler" in warning
+
+
+async def test_loop_whose_items_have_shifted_gets_a_warning(run, clerk):
+    tickets, fail = ["a", "b"], failing_once()
+
+    async def triage():
+        return [await clerk.run(ticket) for ticket in list(tickets)]
+
+    async def handle():
+        await recorded("triage", triage)
+        tickets.insert(0, "c")
+        fail()
+
+    _, warnings = await run(handle)
+    assert len([warning for warning in warnings if "have got the answers to other prompts" in warning]) == 1
 
 
 async def numbers():

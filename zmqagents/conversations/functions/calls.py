@@ -12,7 +12,7 @@ from typing import Any, ParamSpec, TypeVar, cast
 from zmqagents._awaiting import must_be_awaited
 from zmqagents.conversations.context import current_context
 from zmqagents.conversations.functions.body import FunctionBody
-from zmqagents.conversations.functions.frameworks import is_of_framework
+from zmqagents.conversations.functions.frameworks import is_of_framework, load_hooks
 from zmqagents.conversations.functions.job_context import JobBody, JobContext
 from zmqagents.conversations.replay.values import fields_of, is_record
 from zmqagents.conversations.turn import Turn
@@ -71,7 +71,8 @@ async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.a
         if turn is not None:
             turn.note_effect()
             name = turn.recording.labelled(name)
-        mark = await current_job.mark_call(name, _compared(function, args, kwargs))
+        # The handler's timeout may expire during the first call's imports, and only a step would remember that.
+        mark = await current_job.mark_call(name, _compared(function, args, kwargs), load_hooks)
         if not isinstance(mark, current_job.RecordedCall):
             return cast("T", mark)
         agent_type, agent_key, job_id = current_job.parts_of(run)

@@ -47,11 +47,16 @@ async def _hook_in(name: str) -> Hook:
     return hook
 
 
-@asynccontextmanager
-async def recording_agents(turn: TurnContext) -> AsyncIterator[None]:
-    """Make the model calls and tool calls in the block steps of this turn. Raises ImportError for an unfit version."""
+async def load_hooks() -> None:
+    """Import the hooks that are missing. Raises ImportError for a framework's version that they don't support."""
     while unloaded := _unloaded():  # a hook's module may import another framework
         _loaded[unloaded[0]] = await _hook_in(_HOOKS[unloaded[0]])
+
+
+@asynccontextmanager
+async def recording_agents(turn: TurnContext) -> AsyncIterator[None]:
+    """Make the model calls and tool calls in the block steps of this turn."""
+    await load_hooks()
     active = dict(_loaded)
     async with AsyncExitStack() as stack:
         for hook in active.values():

@@ -293,15 +293,22 @@ class Recording:
         async with self._names.using(text_of(self._outer_names()), self.labelled(name), key) as numbered:
             yield numbered
 
-    def _check_prompt_size(self, scope: StepScope, size: int) -> None:
+    def _check_prompt(self, scope: StepScope, size: int) -> None:
+        """Warn if a function's model call doesn't fit its record. A prompt that only has another time does."""
+        if self._names.has_shifted and not self._may_diverge:
+            self._may_diverge = True
+            warn_of_tool_change(
+                f"the runs before {scope.names[-1]!r:.80} have changed in the replay, so some have got the answers to"
+                " other prompts: load the items of a loop in a step, and give each run its own recorded()"
+            )
         earlier = self._notes.prompt_sizes.get(scope.path)
         self._notes.prompt_sizes[scope.path] = size
         if earlier not in (None, size) and not self._may_diverge:
             self._may_diverge = True
             warn_of_tool_change(
                 f"the prompt of {scope.names[-1]!r:.80} has {size} messages in the replay instead of {earlier}, so a"
-                " memory may hold some twice: create the agent or session in the handler, or save it in a persisted"
-                " agent with per_agent=1"
+                " memory may hold some twice: create the agent in the handler, or save it in a persisted agent with"
+                " per_agent=1. Read and write a stored session in steps"
             )
 
     # -- steps ---------------------------------------------------------------------------------------------------
@@ -314,7 +321,7 @@ class Recording:
         async with self._names.using(text_of(outer_names), self.labelled(call.name), call.key) as numbered:
             scope = StepScope(outer.attempt, outer, (*outer_names, numbered), call.kind)
             if call.prompt_size is not None and self.function() is not None:
-                self._check_prompt_size(scope, call.prompt_size)
+                self._check_prompt(scope, call.prompt_size)
             earlier = self._ledger.unsettled()
             is_noted = self._notes.has_outcome(scope.names)
             if not is_noted and (placeholder := self._meet_unrecorded(scope, call)) is not None:
@@ -390,7 +397,8 @@ class Recording:
         self._ledger.settle(earlier, scope.names, kind)
         if is_noted or scope.is_declined:  # the journal has nothing to release
             return
-        if kind == "model":
+        # A job warns of a stored step that it skips, such as a guardrail's verdict on an answer that was replaced.
+        if kind == "model" or (kind == "other" and self.function() is not None):
             self._ledger.add_answer(scope.names)
         if call.is_failure is not None and call.is_failure(result):
             self._ledger.add_error_result(scope.names)

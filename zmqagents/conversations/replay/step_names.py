@@ -32,6 +32,8 @@ class _Name(NameUse):
     running: int = 0
     is_concurrent: bool = False
     is_unmatched: bool = False
+    taken_by_others: set[_Keyed] = field(default_factory=set)
+    """The keys whose numbers went to steps with other keys."""
 
     def take(self, name: str, count: int) -> str:
         self.claim(count)
@@ -56,6 +58,8 @@ class StepNames:
         self._remember = remember
         self._names: defaultdict[tuple[str, str], _Name] = defaultdict(_Name)
         """The use of each name, by the path of the enclosing step and the name."""
+        self.has_shifted = False
+        """Whether a step has come after one with another key had taken its number, as when a loop's items change."""
 
     def restore(self, entries: Iterable[Any]) -> None:
         """Learn the keys of earlier attempts, before the first step."""
@@ -80,7 +84,10 @@ class StepNames:
         use.running += 1
         try:
             count = await use.count_for(digest.encode())
-            if use.earlier.get(count) != _Keyed(digest.encode()):
+            own, earlier = _Keyed(digest.encode()), use.earlier.get(count)
+            if earlier != own:
+                self.has_shifted |= own in use.taken_by_others
+                use.taken_by_others.update([earlier] if earlier else [])
                 self._remember([path, name, count + 1, digest, use.is_concurrent])
             yield use.take(name, count)
         finally:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -146,13 +146,14 @@ class RecordedCall:
     """The step's name, with its number."""
 
 
-async def mark_call(name: str, call: Callable[[], Any]) -> Any:
+async def mark_call(name: str, call: Callable[[], Any], prepare: Callable[[], Awaitable[None]]) -> Any:
     """Take an empty step that a replay matches as it would ``step(name, call)``, and return a ``RecordedCall``.
 
-    If an earlier deploy has stored a real step of that name, this has its outcome instead.
+    The step only awaits ``prepare()``. If an earlier deploy has stored a real one of that name, this has its outcome.
     """
 
-    def label(_call: object) -> RecordedCall:
+    async def label(_call: object) -> RecordedCall:
+        await prepare()
         steps = current_steps()
         return RecordedCall(name if steps is None else steps.running[steps.current_scope()].names[-1])
 
