@@ -19,6 +19,7 @@ from hypothesis.internal.conjecture import providers
 
 from tests import cache, effort
 from tests.compatibility.releases import checkout, each_release, shared
+from tests.cpu_report import CpuReport
 from tests.timeouts import FACTOR
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ def pytest_addoption(parser):
     parser.addoption("--short", action="store_true", help="leave out the tests marked slow, unless a path is given")
     parser.addoption("--all", action="store_true", help="also run the tests that are marked soak")
     parser.addoption("--newest", action="store_true", help="ignore tools/constraints.txt in what tests install")
+    parser.addoption("--cpu-report", type=int, metavar="N", help="list the N files that took the most CPU time")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -75,6 +77,8 @@ def pytest_configure(config):
     configure_hypothesis()
     if config.option.timeout is None:
         config.option.timeout = float(config.getini("timeout")) * FACTOR
+    if files := config.getoption("--cpu-report"):
+        config.pluginmanager.register(CpuReport(files))
 
 
 def configure_hypothesis():
