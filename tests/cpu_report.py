@@ -12,6 +12,10 @@ from collections import Counter
 import pytest
 
 
+def _children_s(times: os.times_result) -> float:
+    return times.children_user + times.children_system
+
+
 class CpuReport:
     """Measures where the tests run, and adds up where their reports arrive; under xdist, these processes differ."""
 
@@ -30,8 +34,8 @@ class CpuReport:
         before, now = self._before, os.times()
         self._before = now
         # xdist sends a report's extra attributes along with it.
-        report.own_cpu_s = now.user + now.system - before.user - before.system
-        report.children_cpu_s = now.children_user + now.children_system - before.children_user - before.children_system
+        report.own_cpu_s = (now.user + now.system) - (before.user + before.system)
+        report.children_cpu_s = _children_s(now) - _children_s(before)
         return report
 
     def pytest_runtest_logreport(self, report):

@@ -28,6 +28,7 @@ DEFINITION = ["setup.cfg", "pyproject.toml", "tools/constraints.txt", "zmqagents
 SETTINGS = {"PYTHON", "PYTHONPATH", "CI", "ZMQAGENTS_REQUIRE_ALL"}
 
 BESIDE = f"-n {min((os.cpu_count() or 1) + 2, 4)} --dist loadfile --no-loadscope-reorder"
+FULL = f"{BESIDE} --cpu-report=20"
 CHECKS = ["ruff check", "ruff format --check", "lint-imports "]
 
 
@@ -101,7 +102,7 @@ def test_full_run_takes_every_step_and_sums_up(tree: Path, tmp_path: Path) -> No
     ran = run([str(tree / "tools/test"), "--full"], tmp_path)
 
     assert ran.returncode == 0, ran.stderr
-    steps = [*CHECKS, f"python -m pytest {BESIDE}", "mypy ", "python tools/docs"]
+    steps = [*CHECKS, f"python -m pytest {FULL}", "mypy ", "python tools/docs"]
     assert called(ran.stdout) == steps
     assert ran.stdout.count("passed") == 2 * len(steps)
 
@@ -112,7 +113,7 @@ def test_coverage_is_measured_beside_every_other_step(tree: Path, options: list[
 
     assert ran.returncode == 0, ran.stderr
     steps = called(ran.stdout)
-    assert steps[: len(CHECKS) + 1] == [*CHECKS, f"python -m coverage run -m pytest {BESIDE}{for_pytest}"]
+    assert steps[: len(CHECKS) + 1] == [*CHECKS, f"python -m coverage run -m pytest {FULL}{for_pytest}"]
     assert [step.split()[3] for step in steps if "-m coverage" in step] == ["run", "combine", "html", "json"]
     assert steps[-2:] == ["mypy ", "python tools/docs"]
 
@@ -186,7 +187,7 @@ def test_test_script_runs_the_other_steps_and_fails_when_one_fails(tree: Path) -
     ran = run(["tools/test", "--full"], tree)
 
     assert ran.returncode == 1
-    assert called(ran.stdout)[-2:] == [f"python -m pytest {BESIDE}", "python tools/docs"]
+    assert called(ran.stdout)[-2:] == [f"python -m pytest {FULL}", "python tools/docs"]
     assert re.search(r"mypy +\d+ s  FAILED \(exit 3\)", ran.stdout)
 
 
@@ -245,7 +246,7 @@ def test_each_newest_run_installs_without_constraints_and_lists_the_changes(tree
 
     calls = (tree / "calls").read_text().splitlines()
     assert calls.count(f"-I {tree}/tools/lib/install.py --quiet --editable {tree}[test]") == 2
-    assert f"-m pytest {BESIDE} --newest" in calls
+    assert f"-m pytest {FULL} --newest" in calls
     assert re.findall(r"\S+==\S+", ran.stdout) == ["pydantic-graph==2.10"]
     assert (tree / ".venv/.installed-test").exists()
 
@@ -489,10 +490,10 @@ def test_continuous_integration_requires_every_part(tree: Path) -> None:
     write_program(tree / "bin/dotnet", "exit 1")
     write_program(tree / ".venv/bin/python", 'echo "called with $ZMQAGENTS_REQUIRE_ALL: $*"')
 
-    ran = run([".ci/run", "--only-tests"], tree, PATH=f"{tree / 'bin'}:{os.environ['PATH']}")
+    ran = run([".ci/run", "--only-tests"], tree, PATH=f"{tree / 'bin'}:{os.environ['PATH']}", PYTHON="python3")
 
     assert ran.returncode == 0, ran.stderr
-    assert called(ran.stdout) == [f"with 1: -m pytest {BESIDE}"]
+    assert called(ran.stdout) == [f"with 1: -m pytest {FULL}"]
 
 
 def test_missing_net_sdk_is_installed_once(tmp_path: Path) -> None:
@@ -510,6 +511,28 @@ def test_missing_net_sdk_is_installed_once(tmp_path: Path) -> None:
     [installed, called_sdk] = ran.stdout.splitlines()
     assert installed == f"installing the .NET SDK from conda-forge into {tmp_path}/cache/zmqagents/dotnet-sdk-10"
     assert called_sdk == "called dotnet"
+
+
+def chosen_python(folder: Path, configured: str, before: str = "", **environ: str) -> list[str]:
+    """The output of two calls of ``choose_fast_python``, then its choice, where python3 was configured like this."""
+    write_program(folder / "python3", f"echo {configured}")
+    write_program(folder / "micromamba", 'mkdir -p "$4"')
+    program = bash(f"{before}\nchoose_fast_python\nchoose_fast_python\nprintenv PYTHON || echo python3")
+    ran = run(program, folder, PATH=f"{folder}:{os.environ['PATH']}", XDG_CACHE_HOME=str(folder), **environ)
+    return ran.stdout.splitlines()
+
+
+def test_optimized_python_is_installed_once_in_place_of_a_slow_one(tmp_path: Path) -> None:
+    assert chosen_python(tmp_path, "--enable-shared") == [
+        f"installing Python 3.11 from conda-forge into {tmp_path}/zmqagents/python-3.11",
+        f"{tmp_path}/zmqagents/python-3.11/bin/python",
+    ]
+
+
+def test_python_is_kept_if_it_is_optimized_or_named_or_there_is_no_micromamba(tmp_path: Path) -> None:
+    assert chosen_python(tmp_path, "--enable-optimizations --enable-shared") == ["python3"]
+    assert chosen_python(tmp_path, "--enable-shared", PYTHON="python3.12") == ["python3.12"]
+    assert chosen_python(tmp_path, "--enable-shared", before="have() { false; }") == ["python3"]
 
 
 def test_missing_part_skips_unless_all_is_required(monkeypatch: pytest.MonkeyPatch) -> None:

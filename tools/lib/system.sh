@@ -77,3 +77,25 @@ provide_dotnet() {
   fi
   PATH=$folder/lib/dotnet:$PATH
 }
+
+# choose_fast_python: exports PYTHON as conda-forge's Python 3.11, which micromamba installs once, unless the caller has
+# chosen one or python3 is an optimized build. The tests spend most of their time in the interpreter, and pyenv, for
+# example, builds it without profile-guided optimization. tests/installation uses the same folder.
+choose_fast_python() {
+  local folder=${XDG_CACHE_HOME:-~/.cache}/zmqagents/python-3.11
+  if [[ -n ${PYTHON:-} ]] || ! have micromamba || is_optimized python3; then
+    return 0
+  fi
+  if [[ ! -e $folder/.complete ]]; then
+    say "installing Python 3.11 from conda-forge into $folder"
+    rm -rf -- "$folder" # left by an interrupted run
+    run_quietly micromamba create --yes --prefix "$folder" --override-channels --channel conda-forge python=3.11 || return
+    touch -- "$folder/.complete"
+  fi
+  export PYTHON=$folder/bin/python
+}
+
+# is_optimized PYTHON: whether it was configured with profile-guided optimization.
+is_optimized() {
+  [[ $("$1" -c 'import sysconfig; print(sysconfig.get_config_var("CONFIG_ARGS"))') == *--enable-optimizations* ]]
+}
