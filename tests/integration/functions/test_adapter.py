@@ -8,7 +8,6 @@ import pytest
 from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.functions.clerks import Clerk, failing_once
-from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import Retry, step
 from zmqagents.conversations import (
     Conversation,
@@ -31,11 +30,6 @@ RETRY = Retry(attempts=2, backoff_s=0.01)
 @dataclass
 class Report:
     title: str
-
-
-@pytest.fixture
-async def runtime(cluster):
-    return await cluster.host(state=MemoryRecordStore(RecordData()), drain_timeout_s=0.1)
 
 
 @pytest.fixture

@@ -23,16 +23,10 @@ from tests.differential.test_agent_framework import action, agent
 from tests.integration.clusters import eventually, within
 from tests.integration.functions.clerks import outcome_of, submitted
 from tests.integration.functions.replays import SlowTool, names_of, outage, replayed, signal_when_suspended, soaks
-from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import JobCancelledError, wait_for_signal
 from zmqagents.conversations import Conversation, FunctionAdapter, TextDelta, ask, current_turn, host, recorded
 
 pytestmark = pytest.mark.integration
-
-
-@pytest.fixture
-async def runtime(cluster):
-    return await cluster.host(state=MemoryRecordStore(RecordData()), drain_timeout_s=0.1)
 
 
 @pytest.fixture

@@ -33,11 +33,6 @@ RETRY = Retry(attempts=2, on=ConnectionError, backoff_s=0.01)
 
 
 @pytest.fixture
-async def runtime(cluster):
-    return await cluster.host(state=MemoryRecordStore(RecordData()), drain_timeout_s=0.1)
-
-
-@pytest.fixture
 async def probe():
     return Probe()
 

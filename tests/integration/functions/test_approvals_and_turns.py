@@ -35,11 +35,6 @@ async def desk(request):
     await desk.close()
 
 
-@pytest.fixture
-async def runtime(cluster):
-    return await cluster.host(state=MemoryRecordStore(RecordData()), drain_timeout_s=0.1)
-
-
 def complaints_in(caplog):
     """What the host has logged, apart from retries and what a busy machine causes."""
     logged = (text for name, _, text in caplog.record_tuples if name == "zmqagents")

@@ -23,15 +23,9 @@ from tests.integration.conversations import mcp_server
 from tests.integration.functions.clerks import outcome_of, submitted
 from tests.integration.functions.replays import SlowTool, names_of, outage, replayed, soaks
 from tests.timeouts import DEADLINE_S
-from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents.conversations import current_turn, recorded
 
 pytestmark = pytest.mark.integration
-
-
-@pytest.fixture
-async def runtime(cluster):
-    return await cluster.host(state=MemoryRecordStore(RecordData()), drain_timeout_s=0.1)
 
 
 @pytest.fixture

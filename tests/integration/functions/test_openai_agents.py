@@ -21,7 +21,6 @@ from tests.integration.functions.clerks import outcome_of, submitted
 from tests.integration.functions.stories import Cart, Stories, compare_replays, replayed
 from tests.integration.functions.with_openai_agents import Desk
 from tests.integration.openai_provider import call
-from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import step
 from zmqagents.conversations import recorded
 
@@ -32,11 +31,6 @@ pytestmark = pytest.mark.integration
 async def desk():
     yield (desk := Desk())
     await desk.close()
-
-
-@pytest.fixture
-async def runtime(cluster):
-    return await cluster.host(state=MemoryRecordStore(RecordData()), drain_timeout_s=0.1)
 
 
 stories = Stories()

@@ -13,7 +13,6 @@ from pydantic_ai.usage import RunUsage
 
 from tests.integration.functions.stories import Cart, Stories, compare_replays, replayed
 from tests.integration.functions.with_pydantic_ai import Desk
-from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import step
 from zmqagents.conversations import recorded
 
@@ -23,11 +22,6 @@ pytestmark = pytest.mark.integration
 @pytest.fixture
 def desk():
     return Desk()
-
-
-@pytest.fixture
-async def runtime(cluster):
-    return await cluster.host(state=MemoryRecordStore(RecordData()), drain_timeout_s=0.1)
 
 
 stories = Stories()

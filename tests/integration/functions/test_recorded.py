@@ -6,12 +6,12 @@ import time
 
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+from autogen_core.models import UserMessage
 
 from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
 from tests.integration.functions.clerks import Clerk, failing_once, outcome_of, submitted
 from tests.integration.functions.replays import signal_when_suspended
-from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import Retry, durable_sleep, is_replaying, step, wait_for_signal
 from zmqagents.conversations import Conversation, ask, current_turn, host, recorded
 from zmqagents.conversations.functions import frameworks
@@ -19,11 +19,6 @@ from zmqagents.conversations.functions import frameworks
 pytestmark = pytest.mark.integration
 
 ONE_MAIL = {"model mail": 2, "mail mail": 1}
-
-
-@pytest.fixture
-async def runtime(cluster):
-    return await cluster.host(state=MemoryRecordStore(RecordData()), drain_timeout_s=0.1)
 
 
 @pytest.fixture
@@ -78,6 +73,19 @@ async def test_concurrent_runs_find_their_own_calls_in_any_order(run, clerk, is_
 
     assert await run(lambda: recorded("all", search_all)) == ("['mail 0 2', 'mail 1 2', 'mail 2 2']", [])
     assert [clerk.calls[f"mail {task}"] for task in tasks] == [1, 1, 1]
+
+
+async def test_concurrent_calls_are_told_apart_by_the_texts_of_their_messages(run, clerk):
+    tasks, fail = ["a", "b"], failing_once()
+
+    async def handle():
+        tasks.reverse()
+        calls = (recorded("ask", clerk.create, [UserMessage(content=task, source="user")]) for task in tasks)
+        answers = dict(zip(tasks, await asyncio.gather(*calls), strict=True))
+        fail()
+        return answers["a"].content
+
+    assert await run(handle) == ("a 1", [])
 
 
 async def test_race_has_the_same_winner_in_a_replay(run, clerk):

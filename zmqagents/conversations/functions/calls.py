@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from types import CellType, FunctionType
+from types import CellType, FunctionType, MethodType
 from typing import Any, ParamSpec, TypeVar, cast
 
 from zmqagents._awaiting import must_be_awaited
@@ -132,9 +132,12 @@ def _compared_cell(cell: CellType) -> CellType:
 
 
 def _compared_value(value: Any) -> Any:
-    """Reduce a framework's object to its name, if it has one. A history has new times and ids in each replay."""
+    """Reduce a framework's object to what tells it from others. A history has new times and ids in each replay."""
     if is_of_framework(value) or _is_history(value):
-        return getattr(value, "name", None)
+        last = value[-1] if _is_history(value) else value
+        labels = (getattr(last, member, None) for member in ("name", "content", "text"))
+        # The ``self`` of a bound method tells concurrent steps apart, but a replay doesn't compare it.
+        return MethodType(print, [label for label in labels if isinstance(label, str)])
     members = value if type(value) is dict else fields_of(value) if is_record(value) else {}
     others = {key: member for key, member in members.items() if not _is_history(member)}
     return others if len(others) < len(members) else value  # an application's state may hold a history
