@@ -39,10 +39,14 @@ export async function read(url) {
   return ok ? body : null;
 }
 
+export function eventsOf(url) {
+  const query = sessionStorage.token ? `?access_token=${encodeURIComponent(sessionStorage.token)}` : "";
+  return new EventSource(`${url}/events${query}`);
+}
+
 /** Follows a job's events. The browser resumes a broken stream, but after an error status it calls `handlers.lost`. */
 export function follow(url, { lost, ...handlers }) {
-  const query = sessionStorage.token ? `?access_token=${encodeURIComponent(sessionStorage.token)}` : "";
-  const events = new EventSource(`${url}/events${query}`);
+  const events = eventsOf(url);
   events.addEventListener("done", () => events.close());
   events.onerror = () => events.readyState === EventSource.CLOSED && lost();
   for (const [name, handle] of Object.entries(handlers)) {

@@ -33,12 +33,8 @@ function turnView(chat, turn, asked) {
   const key = `${chat.url}/${turn.id}`;
   const steps = chat.stepsOf(turn);
   const isActive = turn === chat.active;
-  const actions = html`<div class="actions">
-    ${copyButton(input.text || asText(input.data ?? ""))}
-    ${turn === chat.repeatable ? iconButton("edit", "Edit", () => chat.edit()) : null}
-  </div>`;
-  return keyed(key, html`<article>
-    ${input.answers ? answersView(input, asked) : html`<div class="sent">${actions}<div>${inputView(input, key)}</div></div>`}
+  return keyed(key, html`<article class=${chat.editedTurns.includes(turn) ? "edited" : ""}>
+    ${input.answers ? answersView(input, asked) : input.notice ? noticeView(input, key) : sentView(chat, turn, key)}
     ${partsView(chat, turn, key)}
     ${typeof response?.refusal === "string" ? refusalView(response.refusal) : null}
     ${dataView("shared state", chat.sharedStateOf(turn), key)}
@@ -49,20 +45,40 @@ function turnView(chat, turn, asked) {
   </article>`);
 }
 
+function sentView(chat, turn, key) {
+  const { input } = turn;
+  return html`<div class="sent">
+    <div class="actions">
+      ${copyButton(input.text || asText(input.data ?? ""))}
+      ${chat.canRepeat(turn) ? iconButton("edit", "Edit", () => chat.edit(turn)) : null}
+    </div>
+    <div>${inputView(input, key)}</div>
+  </div>`;
+}
+
+/** The application has sent it, not the user. */
+const noticeView = ({ text, files = [], data = null }, key) => html`<div class="notice" role="note">
+  ${text ? html`<p><b>Notice</b> ${text}</p>` : null}${filesView(files)}${dataView("data", data, key)}
+</div>`;
+
 /** The guardrail's name means something only to a developer. */
 const refusalView = guardrail => html`<div class="warning refusal">
   <b>The agent has refused this request.</b>${session.site.dev ? html` Guardrail: <code>${guardrail}</code>` : null}
 </div>`;
 
-function failureView(chat, { input, transcript, has_finished_tools: hasTools }, steps) {
+function failureView(chat, { replaces, transcript, has_finished_tools: hasTools }, steps) {
+  if (chat.conflict) return html`<p class="warning">${chat.conflict}</p>`;
   const summary = "The turn has failed.";
   const detail = transcript.error ? html`<small>${sentence(transcript.error.detail)}</small>` : null;
+  const hint = hasTools
+    ? "Tools have finished in this turn. A retry doesn't repeat them."
+    : replaces && "Nothing is replaced yet. A new message continues the conversation as it was.";
   return html`
     ${steps?.failure(summary) ?? html`<div class="failure"><b>${summary}</b>${detail}</div>`}
-    ${input.answers || chat.requests.length ? null : html`<div class="row">
-      <button class="primary" ?disabled=${!chat.canSend} @click=${() => chat.retry()}>Retry</button>
-      ${hasTools ? html`<small>Tools have finished in this turn. A retry doesn't repeat them.</small>` : null}
-    </div>`}`;
+    ${chat.isRetriable ? html`<div class="row">
+      <button class="primary" ?disabled=${chat.isSending || Boolean(chat.active)} @click=${() => chat.retry()}>Retry</button>
+      ${hint ? html`<small>${hint}</small>` : null}
+    </div>` : null}`;
 }
 
 const progress = ({ transcript }, steps) =>
@@ -71,13 +87,17 @@ const progress = ({ transcript }, steps) =>
 function outcome(chat, turn, steps) {
   const { response } = turn;
   const { input_tokens: tokensIn, output_tokens: tokensOut } = response?.usage ?? {};
-  const isRepeatable = turn === chat.turns.at(-1) && chat.repeatable;
+  const message = chat.regeneratedBy(turn);
+  const regenerate = () => {
+    const isLast = turn === chat.turns.at(-1);
+    if (isLast || confirm("Regenerate this response? The messages after it will be removed.")) chat.regenerate(message);
+  };
   return html`
     ${response?.stopped ? html`<span>${response.failed ? "Failed" : "Stopped"}</span>` : null}
     ${response?.truncated ? html`<span>Shortened in the history</span>` : null}
     ${tokensIn || tokensOut ? html`<span class="tokens">${tokensIn} tokens in, ${tokensOut} out</span>` : null}
     ${steps?.button()}
-    ${isRepeatable ? html`<button class="quiet" @click=${() => chat.regenerate()}>${response ? "Regenerate" : "Start over"}</button>` : null}`;
+    ${message ? html`<button class="quiet" @click=${regenerate}>${response ? "Regenerate" : "Start over"}</button>` : null}`;
 }
 
 const isNewSpeaker = (parts, index) => parts[index].kind !== "gap" && parts[index].source !== parts[index - 1]?.source;
@@ -177,7 +197,7 @@ function toolView(part, status) {
 }
 
 function openRequests(chat) {
-  const own = chat.requests.filter(asked => !asked.approvers && !(asked.id in chat.answers));
+  const own = chat.requests.filter(asked => !asked.approvers && !(asked.id in chat.answers) && !chat.isAnswerBinding);
   const guarded = session.site.dev ? [] : chat.requests.filter(asked => asked.approvers); // in dev, the inbox has them
   return html`
     ${own.map(asked => requestCard(`${chat.url} ${asked.id}`, asked, answer => chat.answer(asked.id, answer)))}

@@ -91,7 +91,7 @@ function send(chat, event) {
 /** The message may have been edited further since it was refused. */
 function force(chat) {
   if (chat.draft.replaces) submit(chat, document.querySelector(".composer"), { force: true });
-  else chat.regenerate({ force: true });
+  else chat.regenerateAnyway();
 }
 
 function submit(chat, element, options) {
@@ -119,8 +119,8 @@ function status(chat) {
   if (chat.note || chat.loadError) return chat.note || chat.loadError;
   if (chat.isSending) return "Sending…";
   if (chat.isDismissing) return "Dismissing…";
-  if (chat.draft.replaces) return "Editing your last message.";
-  if (chat.active || !chat.requests.length) return "";
+  if (chat.draft.replaces) return "Editing a message. Sending it replaces the faded part.";
+  if (chat.active || !chat.requests.length || chat.isAnswerBinding) return "";
   const isOwn = chat.requests.some(asked => !asked.approvers);
   return isOwn ? "Waiting for your answer." : `Waiting for one of the ${chat.requests[0].approvers}.`;
 }

@@ -1,6 +1,7 @@
 // One conversation: its turns as the server has them, and the message that is being written.
 
 import { RETRY_MS, newId, path, read, request, session } from "./api.js";
+import { Changes } from "./changes.js";
 import { Draft } from "./draft.js";
 import { History } from "./history.js";
 import { fieldOf } from "./schema.js";
@@ -9,7 +10,14 @@ import { forget } from "./storage.js";
 import { Transcript } from "./transcript.js";
 import { focusComposer, redraw, redrawFromEnd, sentence } from "./view.js";
 
-const TOOLS_HAVE_RUN = "Tools have run in this turn, and may run again.";
+const TOOLS_HAVE_RUN = "Tools have run since this message, and may run again.";
+const TOOL_WAS_CUT_OFF = "A tool was cut off since this message. It may have had its effect, and may run again.";
+/** By the problem's code. The server's own texts are for programmers. */
+const CONFLICTS = {
+  "not-replaceable": "The conversation has changed meanwhile, so nothing was replaced.",
+  "input-required": "The message was not sent, because a request needs an answer first.",
+  "invalid-answer": "The answer was not applied: the request has changed or closed, or an earlier answer stands.",
+};
 
 /** By agent and worker. */
 const forms = new Map();
@@ -31,20 +39,23 @@ export class Conversation {
   loadError = "";
   isSending = false;
   isDismissing = false;
-  /** Whether a regeneration or an edit was refused, as it is if tools have run in the turn. */
-  refused = false;
+  /** The body of a regeneration or an edit that needs `force`, about which the user is being asked. */
+  refused = null;
 
   #message;
   #edit;
   /** The active turn, or else the last one that was active on this page. */
   #followed = null;
   #refreshes = 0;
+  /** The latest refresh, unless a new turn has made it obsolete. */
+  #refreshing = null;
   #isClosed = false;
   #isStale = false;
   #unsent = null;
   #history;
-  /** The `statusOf` the latest document. */
-  #status = null;
+  #changes;
+  /** The ids of the messages before the last that can be replaced. */
+  #replaceable = [];
   /** The id of the failed turn about which `send` has asked. */
   #askedAbout = null;
   #steps = new Map();
@@ -60,29 +71,30 @@ export class Conversation {
     this.#message = new Draft(`${this.url}/draft`);
     this.#edit = new Draft(`${this.url}/edit`);
     this.refresh();
+    this.#changes = new Changes(this.url, () => Promise.all([this.catchUp(), changed()]));
   }
 
   close() {
     this.#isClosed = true;
+    this.#changes.close();
     for (const turn of [...this.turns, this.active]) turn?.transcript?.events.close();
   }
 
-  /** Called every second. An approver's decision, or a deadline, continues the conversation without this page. */
+  /** Called every second. */
   tick() {
     if (this.#isStale) this.refresh();
-    else if (this.requests.length && !this.active) this.#refreshIfChanged();
     if (this.stepsOf(this.active)?.isOpen) this.stepsOf(this.active).load();
   }
 
-  /** Another client may have taken a turn. During the first load, a refresh would fetch the same turns again. */
-  async catchUp() {
-    if (!this.loadError) await this.#loaded;
-    if (!this.active) this.refresh();
+  /** Whether the server reports its changes to this page. */
+  get isWatched() {
+    return this.#changes.isOpen;
   }
 
-  async #refreshIfChanged() {
-    const stored = await read(`${this.url}?last=0`);
-    if (!stored || statusOf(stored) !== this.#status) this.refresh();
+  /** The conversation may have changed. During the first load, a refresh would fetch the same turns again. */
+  async catchUp() {
+    if (!this.loadError) await this.#loaded;
+    this.refresh();
   }
 
   get canSend() {
@@ -104,19 +116,48 @@ export class Conversation {
     return last && !last.response ? last : null;
   }
 
+  /** Why the host has refused the failed turn, which was queued behind another. It would refuse a retry too. */
+  get conflict() {
+    const problem = this.failed?.transcript.error;
+    return problem?.needs_force ? TOOLS_HAVE_RUN : CONFLICTS[problem?.code];
+  }
+
+  /** If the failed turn has answers, they must be the user's own. An approver has to decide again instead. */
+  get isRetriable() {
+    if (!this.failed || this.conflict) return false;
+    const { answers } = this.failed.input;
+    if (!answers) return !this.requests.length;
+    return Object.keys(answers).every(id => this.requests.some(asked => asked.id === id && !asked.approvers));
+  }
+
+  /** Whether the user's answers have had an effect in the failed turn, so that the host would refuse others. */
+  get isAnswerBinding() {
+    return this.requests.length > 0 && this.isRetriable && this.failed.has_finished_tools;
+  }
+
   /** Whether the draft waits for the user to keep or discard the failed turn. */
   get asksToKeep() {
     return this.canSend && !this.#edit.replaces && this.failed?.id === this.#askedAbout;
   }
 
-  /** The latest finished turns. The active one hides what it replaces: a message, and the answers that followed it. */
+  /** The latest turns but the active one. An edit that runs or has failed hides what it replaces. */
   get shownTurns() {
-    const { id, replaces } = this.active ?? {};
+    const edit = this.active ?? (this.conflict ? null : this.failed);
+    const replaced = this.#turnsFrom(edit?.replaces);
     const lacksRequests = this.hasEarlierTurns && this.turns[0]?.input.answers; // which tell what its answers mean
-    const turns = this.turns.slice(lacksRequests ? 1 : 0).filter(turn => turn.id !== id);
-    const replaced = turns.findIndex(turn => turn.id === replaces);
-    if (replaced < 0) return turns;
-    return turns.slice(0, Math.max(turns.findLastIndex((turn, index) => index <= replaced && !turn.input.answers), 0));
+    const isShown = turn => turn.id !== this.active?.id && (turn === edit || !replaced.includes(turn));
+    return this.turns.slice(lacksRequests ? 1 : 0).filter(isShown);
+  }
+
+  /** The turns that the edit which is being written would replace. */
+  get editedTurns() {
+    return this.#turnsFrom(this.#edit.replaces);
+  }
+
+  /** The message that this turn has or answers, and all turns after it. */
+  #turnsFrom(id) {
+    const index = this.turns.findIndex(turn => turn.id === id);
+    return index < 0 ? [] : this.turns.slice(startOfExchange(this.turns, index));
   }
 
   async showEarlier() {
@@ -142,12 +183,18 @@ export class Conversation {
     return isCurrent && turn.id === this.#followed?.id ? this.#followed.transcript.sharedState : null;
   }
 
-  async refresh() {
+  /** Resolves once the page has what the server had at the time of the call, or has failed to get it. */
+  refresh() {
+    return (this.#refreshing = this.#load());
+  }
+
+  async #load() {
     const number = ++this.#refreshes;
     this.#isStale = false;
     const [{ ok, status, body: stored }, form] = await Promise.all([this.#history.fetchNewest(), formOf(this.name)]);
     const revealed = session.site.dev ? await read(path("dev", "agent", this.name, this.id)) : { agent: null };
-    if (number !== this.#refreshes || this.#isClosed) return;
+    if (number !== this.#refreshes) return this.#refreshing;
+    if (this.#isClosed) return;
     this.loadError = ok ? "" : `The conversation can't be read: ${stored.detail}.`;
     if (!ok || !revealed) {
       this.#isStale = status !== 500; // each try would log the agent's exception again
@@ -160,7 +207,7 @@ export class Conversation {
     this.#history.update(stored);
     this.#setTurns(stored.failed_turn && this.#withTranscript(stored.failed_turn));
     this.requests = stored.requests;
-    this.#status = statusOf(stored);
+    this.#replaceable = stored.replaceable ?? [];
     this.isLoaded = true;
     this.#onLoaded();
     const steps = this.stepsOf(this.failed);
@@ -199,18 +246,22 @@ export class Conversation {
     await this.refresh();
     if (this.#isClosed) return;
     const isRolledBack = state !== "succeeded" && !this.turns.some(turn => turn.id === id);
-    if (isRolledBack && state === "failed") this.note = sentence(error.detail); // a later turn follows it
+    const isConflict = state === "failed" && error.code in CONFLICTS;
+    if (isRolledBack && state === "failed") this.note = CONFLICTS[error.code] ?? sentence(error.detail); // a later turn follows it
     const draft = replaces ? this.#edit : this.#message;
-    if (isRolledBack && !input.answers && draft.isEmpty) draft.load(input, this.form, replaces);
+    if ((isRolledBack || isConflict) && !input.answers && !input.notice && draft.isEmpty) {
+      draft.load(input, this.form, replaces && { replaces, through: this.#lastId });
+      if (isConflict) this.#explain(error, { replaces });
+    }
     this.changed();
   }
 
   async #submit(body) {
-    // The server checks only finished tools, and only in the replaced turn, not in a failed attempt to replace it.
+    // The server checks only finished tools, and only in the replaced turns, not in a failed attempt to replace them.
     const hasTools = this.failed?.has_finished_tools;
-    if (body.replaces && !body.force && (hasTools || this.#hasCutOffTool)) {
-      this.refused = true;
-      this.note = hasTools ? TOOLS_HAVE_RUN : "A tool was cut off in this turn. It may have had its effect, and may run again.";
+    if (body.replaces && !body.force && (hasTools || this.#turnsFrom(body.replaces).some(hasCutOffTool))) {
+      this.refused = body;
+      this.note = hasTools ? TOOLS_HAVE_RUN : TOOL_WAS_CUT_OFF;
       redraw();
       return false;
     }
@@ -220,7 +271,7 @@ export class Conversation {
     const response = await this.#change(this.#urlOf({ id }), { method: "PUT", body }, "Not sent");
     this.#unsent = response.status === 0 ? { id, content } : null;
     if (response.ok) this.#begin({ id, input: body, replaces: body.replaces });
-    else if (response.body.code === "not-replaceable" && !body.force) await this.#offerForce(body.replaces);
+    else if (response.body.code in CONFLICTS) this.#explain(response.body, body);
     redraw();
     return response.ok;
   }
@@ -228,10 +279,11 @@ export class Conversation {
   /** A request during which nothing else can be sent. If it fails, the note begins with `failure`. */
   async #change(url, options, failure) {
     this.isSending = true;
-    this.refused = false;
+    this.refused = null;
     this.note = "";
     redraw();
     const response = await request(url, options);
+    if (response.status === 409) await this.refresh(); // this page is out of date
     this.isSending = false;
     if (!response.ok) this.note = `${failure}: ${sentence(response.body.detail)}`;
     return response;
@@ -241,6 +293,7 @@ export class Conversation {
   #begin(turn) {
     if (this.#isClosed) return;
     this.#refreshes++; // one that is under way doesn't know this turn
+    this.#refreshing = null;
     this.requests = [];
     this.failed?.transcript.events.close();
     this.#setTurns(null);
@@ -248,10 +301,18 @@ export class Conversation {
     redraw();
   }
 
-  async #offerForce(replaces) {
-    await this.refresh(); // the other reason is a turn that another client has added
-    this.refused = this.#replaceable === replaces;
-    if (this.refused) this.note = TOOLS_HAVE_RUN;
+  /** Says why the server has refused a turn, and leaves the user a way on. The page has been refreshed since. */
+  #explain({ code, needs_force: needsForce }, body) {
+    this.refused = needsForce ? body : null;
+    this.note = needsForce ? TOOLS_HAVE_RUN : CONFLICTS[code];
+    if (needsForce || code !== "not-replaceable" || !this.#edit.replaces) return;
+    if (this.#isReplaceable(this.editedTurns[0])) {
+      this.#edit.change({ through: this.#lastId });
+      this.note += " Send again to replace the new messages too.";
+    } else {
+      this.#message.take(this.#edit);
+      this.note = "That message can no longer be edited. You can send your text as a new one.";
+    }
   }
 
   /**
@@ -267,15 +328,17 @@ export class Conversation {
     }
     const { draft } = this;
     const { text, files } = this.form ? { text: "", files: [] } : draft;
-    if (this.#isClosed || !this.canSend || !(text.trim() || files.length || data !== undefined)) return;
+    if (this.#isClosed || !(text.trim() || files.length || data !== undefined)) return;
+    if (this.requests.length && !this.active) this.note = CONFLICTS["input-required"];
+    if (!this.canSend) return redraw();
     if (this.failed?.has_finished_tools && !draft.replaces) {
       this.#askedAbout = keep === undefined ? this.failed.id : null;
       if (keep === undefined) return redraw();
       if (keep && !(await this.#keepFailed())) return;
     }
     // Otherwise the host may keep the failed turn by itself.
-    const discarding = keep === false && this.failed ? { replaces: this.failed.id, force: true } : {};
-    const replacing = draft.replaces ? { replaces: draft.replaces, force } : discarding;
+    const discarding = keep === false && this.failed ? { replaces: this.failed.id, through: this.failed.id, force: true } : {};
+    const replacing = draft.replaces ? { replaces: draft.replaces, through: draft.through, force } : discarding;
     if (await this.#submit({ text, files, data, ...replacing })) draft.clear(text);
   }
 
@@ -287,11 +350,13 @@ export class Conversation {
 
   /** Continues the failed turn. Its finished tools don't run again. */
   async retry() {
-    if (!this.canSend) return;
+    if (this.isSending || this.active) return;
     const { id, input, replaces } = this.failed;
-    const { ok } = await this.#change(`${this.#urlOf({ id })}/retry`, { method: "POST" }, "Not retried");
+    if (input.answers) return this.#submit({ answers: input.answers }); // the same answers continue it
+    const { ok, status } = await this.#change(`${this.#urlOf({ id })}/retry`, { method: "POST" }, "Not retried");
     if (ok) this.#begin({ id, input, replaces });
-    else await this.refresh();
+    else if (status === 409) this.note = "Not retried: The conversation has changed meanwhile.";
+    redraw();
   }
 
   async answer(id, value) {
@@ -304,44 +369,54 @@ export class Conversation {
     await this.#submit({ answers });
   }
 
-  /** The message that can be sent again or edited: the latest one, unless the history has dropped its contents. */
-  get repeatable() {
-    const last = this.turns.at(-1);
-    if (!this.canSend || this.#edit.replaces || !last || (!last.response && last.input.answers)) return null;
-    const message = last.response ? this.turns.findLast(turn => turn.response && !turn.input.answers) : last;
-    return message?.input.truncated ? null : message;
+  /** Whether this turn has a message that can be edited or sent again now. */
+  canRepeat(turn) {
+    return this.canSend && !this.#edit.replaces && this.#isReplaceable(turn);
   }
 
-  get #replaceable() {
-    const last = this.turns.at(-1);
-    return last?.replaces ?? last?.id;
+  /** The message that this turn is the end of the response to, if that can be regenerated. */
+  regeneratedBy(turn) {
+    const index = this.turns.indexOf(turn);
+    const message = this.turns[startOfExchange(this.turns, index)];
+    return !this.turns[index + 1]?.input.answers && this.canRepeat(message) ? message : null;
   }
 
-  /** In the last message's turn, or in the answers that followed it. */
-  get #hasCutOffTool() {
-    const last = this.turns.at(-1);
-    const isDismissal = last?.input.answers && !Object.keys(last.input.answers).length; // its calls have only asked
-    if (!last?.response?.stopped || isDismissal) return false;
-    const exchange = this.turns.slice(Math.max(this.turns.findLastIndex(turn => !turn.input.answers), 0));
-    const calls = exchange.flatMap(partsOf).filter(part => part.kind === "tool");
-    return calls.some(call => !calls.some(other => other.id === call.id && other.has_result));
+  /** A notice is not the user's, and a truncated message has lost its contents. */
+  #isReplaceable(turn) {
+    if (!turn || turn.input.answers || turn.input.notice || turn.input.truncated) return false;
+    if (turn === this.failed) return !this.conflict;
+    return this.#replaceable.includes(turn.id) || turn === this.#turnsFrom(this.#history.lastId)[0];
   }
 
-  async regenerate({ force = false } = {}) {
-    if (!this.repeatable) return;
-    const { text, files, data } = this.repeatable.input;
-    await this.#submit({ text, files, data, replaces: this.#replaceable, force });
+  /** The last turn that this page knows of, also if that was rolled back. */
+  get #lastId() {
+    return this.failed?.id ?? this.#history.lastId;
   }
 
-  edit() {
-    this.refused = false;
+  /** A failed edit has changed nothing, so the next attempt replaces the same turn. */
+  #replacing(message) {
+    return { replaces: message.replaces ?? message.id, through: this.#lastId };
+  }
+
+  async regenerate(message) {
+    const { text, files, data } = message.input;
+    await this.#submit({ text, files, data, ...this.#replacing(message) });
+  }
+
+  /** It still names the last turn that the user had seen when they first asked. */
+  async regenerateAnyway() {
+    await this.#submit({ ...this.refused, force: true });
+  }
+
+  edit(message) {
+    this.refused = null;
     this.note = "";
-    this.#edit.load(this.repeatable.input, this.form, this.#replaceable);
+    this.#edit.load(message.input, this.form, this.#replacing(message));
     queueMicrotask(focusComposer);
   }
 
   cancelEdit() {
-    this.refused = false;
+    this.refused = null;
     this.note = "";
     this.#edit.reset();
   }
@@ -364,6 +439,7 @@ export class Conversation {
     const turn = this.active ?? this.turns.findLast(finished => finished.response);
     const url = this.#urlOf(turn);
     this.isDismissing = !this.active;
+    this.note = "";
     redraw();
     let response = await request(`${url}?keep=true`, { method: "DELETE" });
     if (response.body.code === "not-implemented") response = await request(url, { method: "DELETE" });
@@ -378,8 +454,16 @@ export const partsOf = turn => turn.response?.messages ?? turn.transcript.parts;
 
 const isOverdue = ({ expires }) => Date.parse(expires) <= Date.now();
 
-/** Whatever happens to a conversation that waits for answers changes this. */
-const statusOf = stored => JSON.stringify([stored.requests, stored.active_turn?.id, stored.failed_turn?.id]);
+/** The index of the message that the turn at this index has or answers. */
+const startOfExchange = (turns, index) => Math.max(turns.findLastIndex((turn, at) => at <= index && !turn.input.answers), 0);
+
+/** Whether this turn was stopped during a call, which may have begun in the turn that it answers. */
+function hasCutOffTool({ input, response }, index, turns) {
+  const isDismissal = input.answers && !Object.keys(input.answers).length; // its calls have only asked
+  if (!response?.stopped || isDismissal) return false;
+  const calls = turns.slice(startOfExchange(turns, index), index + 1).flatMap(partsOf).filter(part => part.kind === "tool");
+  return calls.some(call => !calls.some(other => other.id === call.id && other.has_result));
+}
 
 /** Null for an agent that takes text; undefined if the worker can't be asked. */
 async function formOf(name) {

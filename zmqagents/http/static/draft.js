@@ -14,6 +14,8 @@ const EMPTY = {
   hasJson: false,
   /** For an edit, the id of the turn. */
   replaces: undefined,
+  /** For an edit, the id of the last turn that its author has seen. */
+  through: undefined,
 };
 
 export class Draft {
@@ -46,10 +48,18 @@ export class Draft {
   }
 
   /** Takes an earlier message. Data that doesn't fit the `form`, if there is one, is edited as JSON. */
-  load({ text = "", files = [], data = null }, form, replaces) {
+  load({ text = "", files = [], data = null }, form, { replaces, through } = {}) {
     const fields = data === null ? {} : form?.textsOf(data);
     const asJson = { json: JSON.stringify(data, null, 2), hasJson: true };
-    this.reset({ text, files, replaces, ...(fields ? { fields } : asJson) });
+    this.reset({ text, files, replaces, through, ...(fields ? { fields } : asJson) });
+  }
+
+  /** Moves what the other draft has into this one, after its own text and files. */
+  take(other) {
+    const { fields, json, hasJson } = other.json || Object.keys(other.fields).length ? other : this;
+    const text = [this.text, other.text].filter(Boolean).join("\n\n");
+    this.reset({ text, files: [...this.files, ...other.files], fields, json, hasJson });
+    other.reset();
   }
 
   /** The server has accepted this text. What was typed while it was under way stays. */

@@ -24,16 +24,17 @@ export class History {
 
   /** Requests the conversation's document, for `update`. */
   async fetchNewest() {
-    if (this.#entries.length) {
-      const recent = await request(`${this.#url}?last=${RECENT_TURNS}`);
-      if (!recent.ok || !recent.body.earlier || this.#indexOf(recent.body.history[0]) >= 0) return recent;
+    const fetchLast = count => request(`${this.#url}?last=${count}`);
+    if (!this.#entries.length) return fetchLast(PAGE_TURNS);
+    for (const count of [RECENT_TURNS, PAGE_TURNS]) {
+      const recent = await fetchLast(count);
+      if (!recent.ok || !recent.body.earlier || this.#startOf(recent.body.history) >= 0) return recent;
     }
-    return request(`${this.#url}?last=${PAGE_TURNS}`);
+    return fetchLast(this.#entries.length / 2 + PAGE_TURNS); // an edit has gone back further than a page
   }
 
-  /** Only the end of a history is ever rolled back, so the turns before an unchanged one are unchanged too. */
   update({ history, earlier }) {
-    const start = earlier ? this.#indexOf(history[0]) : -1;
+    const start = earlier ? this.#startOf(history) : -1;
     if (start < 0) this.#set(history, earlier);
     else this.#set([...this.#entries.slice(0, start), ...history], this.hasEarlier);
   }
@@ -49,8 +50,13 @@ export class History {
     return null;
   }
 
-  #indexOf({ turn_id: id, finished, cancelled }) {
-    return this.#entries.findIndex(entry => entry.turn_id === id && entry.finished === finished && entry.cancelled === cancelled);
+  /**
+   * Where the newest entries begin among the loaded ones; -1 if those before them may have changed.
+   * Only the end of a history is ever rolled back, so the turns before one that still stands are unchanged.
+   */
+  #startOf(newest) {
+    const indexOf = ({ turn_id: id, finished }) => this.#entries.findIndex(entry => entry.turn_id === id && entry.finished === finished);
+    return newest.some(entry => !entry.cancelled && indexOf(entry) >= 0) ? indexOf(newest[0]) : -1;
   }
 
   #set(entries, hasEarlier) {

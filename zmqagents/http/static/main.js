@@ -2,22 +2,26 @@
 // The address says what is shown: #chat=NAME&id=ID, #agent=TYPE, or #approval=ID.
 
 import { AgentPanel } from "./agent.js";
-import { RETRY_MS, newId, path, read, session } from "./api.js";
+import { RETRY_MS, newId, path, read, request, session } from "./api.js";
 import { chatView } from "./chat.js";
 import { Conversation } from "./conversation.js";
 import { html } from "./lit-html.js";
 import { Inbox } from "./requests.js";
 import { forgetLegacyTranscripts } from "./storage.js";
-import { code, focusComposer, iconButton, mount, redraw } from "./view.js";
+import { code, focusComposer, iconButton, mount, redraw, reject, sentence } from "./view.js";
 
 const PAGE_SIZE = 50;
 const MAX_LISTED = 1000;
 const LIST_EVERY = 3; // ticks
+const LIST_EVERY_IF_WATCHED = 30; // then only for the other conversations
+const MAX_TITLE_CHARS = 200;
 const PHASES = { starting: "Reloading", ready: "Running", failed: "Failed", offline: "Disconnected" };
 
 let shown = null;
 let listing = { conversations: [], next: null };
 let listed = PAGE_SIZE;
+/** The id of the conversation whose title is being edited. */
+let renamed = null;
 let isOnline = true;
 let isMenuOpen = false;
 const inbox = new Inbox(() => shown?.refresh());
@@ -35,7 +39,7 @@ function navigate() {
   if (shown && shown.name === name && shown.id === id) return;
   if (shown?.name !== name) listing = { conversations: [], next: null };
   shown?.close();
-  shown = null;
+  shown = renamed = null;
   isMenuOpen = false;
   if (name !== undefined) {
     history.replaceState(null, "", link(isAgent ? { agent: name } : { chat: name, id }));
@@ -60,9 +64,32 @@ async function list() {
   const page = await read(`${path("conversations", chat.name)}?limit=${listed}`);
   if (!page || shown !== chat) return;
   const updated = ({ conversations }) => conversations.find(({ id }) => id === chat.id)?.updated;
-  if (updated(page) !== updated(listing)) chat.catchUp();
-  listing = page;
+  if (!chat.isWatched && updated(page) !== updated(listing)) chat.catchUp();
+  if (!renamed) listing = page; // another order would take the field away
   redraw();
+}
+
+function setRenamed(id) {
+  renamed = id;
+  redraw();
+  queueMicrotask(() => document.querySelector("nav input")?.select());
+}
+
+function titleForm(name, { id, title }) {
+  const submit = async event => {
+    event.preventDefault();
+    const field = event.target.elements.title;
+    const { ok, status, body } = await request(path("conversations", name, id), { method: "PATCH", body: { title: field.value.trim() } });
+    if (!ok && status !== 404) return reject(field, `Not renamed: ${sentence(body.detail)}`);
+    setRenamed(null);
+    list(); // after a 404, this removes the conversation
+  };
+  // Without `novalidate`, the message about a failure would block another attempt with the same title.
+  return html`<form class="row" novalidate @submit=${submit} @keydown=${event => event.key === "Escape" && setRenamed(null)}>
+    <input name="title" aria-label="Title" maxlength=${MAX_TITLE_CHARS} autocomplete="off" .defaultValue=${title ?? ""}>
+    <button class="quiet">Save</button>
+    <button type="button" class="quiet" @click=${() => setRenamed(null)}>Cancel</button>
+  </form>`;
 }
 
 async function readSite() {
@@ -86,7 +113,7 @@ async function poll(count) {
   const isServing = session.site && isOnline && (session.site.dev?.phase ?? "ready") === "ready";
   if (isServing && !session.needsToken && !document.hidden) {
     shown?.tick();
-    await Promise.all([inbox.refresh(), count % LIST_EVERY === 0 && list()]);
+    await Promise.all([inbox.refresh(), count % (shown?.isWatched ? LIST_EVERY_IF_WATCHED : LIST_EVERY) === 0 && list()]);
   }
   redraw();
   setTimeout(poll, RETRY_MS, count + 1);
@@ -127,6 +154,10 @@ function navigation() {
   const isChat = shown instanceof Conversation;
   const entry = (parameters, isCurrent, content) =>
     html`<a href=${link(parameters)} aria-current=${isCurrent ? "page" : "false"}>${content}</a>`;
+  const row = ({ id, title, updated }) => html`<div class="listed">
+    ${entry({ chat: shown.name, id }, id === shown.id, html`<span>${title || id}</span><small>${when(updated)}</small>`)}
+    ${iconButton("edit", `Rename ${title || id}`, () => setRenamed(id))}
+  </div>`;
   const more = () => {
     listed += PAGE_SIZE;
     list();
@@ -137,8 +168,7 @@ function navigation() {
     ${agents.map(name => entry({ agent: name }, !isChat && shown?.name === name, html`<span>${name}</span><small>Core</small>`))}
     ${isChat ? html`<h2>Conversations</h2>
       <button @click=${() => startConversation(shown.name)}>New conversation</button>
-      ${listing.conversations.map(({ id, title, updated }) =>
-        entry({ chat: shown.name, id }, id === shown.id, html`<span>${title || id}</span><small>${when(updated)}</small>`))}
+      ${listing.conversations.map(one => (one.id === renamed ? titleForm(shown.name, one) : row(one)))}
       ${listing.next && listed < MAX_LISTED ? html`<button class="quiet" @click=${more}>Show older ones</button>` : null}` : null}
   </nav>`;
 }
