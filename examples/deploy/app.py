@@ -52,7 +52,7 @@ async def setup(runtime: ZmqAgentRuntime) -> None:
         tools=[look_up, Tool(refund, requires_approval=True)],
     )
     await Refunds.register(runtime, "refunds", lambda: Refunds("Pays one customer's refunds"))
-    await host(runtime, agent, name="support", approvers={"refund": "managers"}, keep_failed=True)
+    await host(runtime, agent, name="support", approvers={"refund": "managers"}, keep_failed=True, max_replaceable=20)
 
 
 async def scripted_model(messages: list[ModelMessage], _: AgentInfo) -> AsyncIterator[str | DeltaToolCalls]:

@@ -37,4 +37,5 @@ async def setup(runtime: ZmqAgentRuntime) -> None:
     graph.add_edge(START, "assistant")
     graph.add_conditional_edges("assistant", tools_condition)
     graph.add_edge("tools", "assistant")
-    await host(runtime, graph.compile(), name="support", keep_failed=True)  # the host supplies the checkpointer
+    # The host supplies the checkpointer.
+    await host(runtime, graph.compile(), name="support", keep_failed=True, max_replaceable=20)
