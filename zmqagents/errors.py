@@ -22,7 +22,7 @@
         │   ├── NotApproverError     the user may not decide this request
         │   ├── QuestionChangedError a graph's question keeps changing, so no answer applies
         │   └── AlreadyDecidedError  another decision stands
-        ├── ReplaceRefusedError      (also ValueError) the turn is not the last, or tools have finished in it
+        ├── ReplaceRefusedError      (also ValueError) the turn is out of reach, or tools have finished in it
         ├── UnsupportedError         (also NotImplementedError) the hosted agent or its worker lacks this feature
         ├── DeliveryError            a message failed
         │   ├── PeerLost             the target process went away; whether the handler ran is unknown
@@ -180,11 +180,27 @@ class QuestionChangedError(InvalidAnswerError):
 
 
 class ReplaceRefusedError(ZmqAgentsError, ValueError):
-    """The turn named in ``replaces`` is not the conversation's last, or tools have finished in it."""
+    """The turn named in ``replaces`` is out of reach, a message follows ``through``, or tools have finished."""
+
+    needs_force: bool = False
+    """Whether ``force`` is all that is missing."""
+
+    def __init__(self, *args: object, needs_force: bool = False) -> None:
+        super().__init__(*args)
+        if needs_force:  # an instance's attributes are sent and stored with it
+            self.needs_force = True
 
 
 class UnsupportedError(ZmqAgentsError, NotImplementedError):
     """The hosted agent's framework, or the release of its worker, lacks this feature. Nothing has changed."""
+
+    needs_release: str = ""
+    """The release that the worker must have, if that is the cause."""
+
+    def __init__(self, *args: object, needs_release: str = "") -> None:
+        super().__init__(*args)
+        if needs_release:
+            self.needs_release = needs_release
 
 
 class DeliveryError(ZmqAgentsError):

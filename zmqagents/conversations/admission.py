@@ -73,6 +73,7 @@ class TurnRequest:
     context: Mapping[str, Any] = field(default_factory=dict)
     replaces: str = ""
     force: bool = False
+    through: str = ""
     send: Callable[[ToolErrors, TurnPart], Awaitable[None]] | None = None
     can_wait: bool = False
     """Whether the caller waits for an earlier turn if the response names one. Other calls overtake a retry."""
@@ -92,7 +93,9 @@ class TurnRequest:
         )
         if isinstance(message, ConversationTurn):
             return request
-        return replace(request, context=message.context, replaces=message.replaces, force=message.force)
+        return replace(
+            request, context=message.context, replaces=message.replaces, force=message.force, through=message.through
+        )
 
     @cached_property
     def given(self) -> TurnInput:
@@ -416,9 +419,10 @@ def conflict(turn_id: str) -> JobConflictError:
     return JobConflictError(f"turn {turn_id!r} exists with another message: use another turn_id")
 
 
-def needs_upgrade(feature: str, name: str) -> UnsupportedError:
+def needs_upgrade(feature: str, name: str, release: str = "0.4.0") -> UnsupportedError:
     """Return the error for a feature that the agent's worker is too old for."""
-    return UnsupportedError(f"{feature} needs zmqagents 0.4.0 or later in the workers that host {name!r}: upgrade them")
+    text = f"{feature} needs zmqagents {release} or later in the workers that host {name!r}: upgrade them"
+    return UnsupportedError(text, needs_release=release)
 
 
 def cannot_keep(name: str) -> UnsupportedError:

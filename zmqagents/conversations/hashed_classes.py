@@ -22,6 +22,7 @@ def _explicit_in_message(message: dict[str, Any]) -> tuple[str, ...]:
     return ("result",) if message["has_result"] else ()
 
 
+keep_hashes(messages.TurnInput, "decisions", "decisions")
 keep_hashes(messages.TurnResponse, "truncated", "refusal")
 keep_hashes(messages.InputRequest, "approvers", "tool_call_id")
 keep_hashes(messages.HistoryEntry, "messages", "refusal", always=_IN_EVERY_ENTRY, explicit=_explicit_in_entry)

@@ -28,6 +28,7 @@ MAX_TITLE_CHARS = 80
 
 class _ListedInput(Struct):
     text: str = ""
+    notice: bool = False
 
 
 class _ListedTurn(Struct):
@@ -73,9 +74,10 @@ def _transcript_in(state: bytes, form: type[T]) -> T:
 
 
 def summary_of(state: bytes) -> tuple[str, str]:
-    """Return the time of a conversation's last turn, and the start of its first text. Both are empty without turns."""
+    """Return the time of a conversation's last turn, and the start of its user's first text. Both may be empty."""
     turns = _transcript_in(state, _ListedTranscript).latest_turns
-    first = next((turn.input.text for turn in reversed(turns) if turn.input.text and not turn.cancelled), "")
+    texts = (turn.input.text for turn in reversed(turns) if not (turn.cancelled or turn.input.notice))
+    first = next(filter(None, texts), "")
     title = " ".join(first[: 4 * MAX_TITLE_CHARS].split())[:MAX_TITLE_CHARS]
     return turns[0].finished if turns else "", title.encode(errors="replace").decode()
 

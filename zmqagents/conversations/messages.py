@@ -138,7 +138,12 @@ class TurnInput:
     """The answers by request id; None for a message. The answer to an approval is True or False."""
     decisions: Mapping[str, Decision] = field(default_factory=dict, hash=False)
     """The decisions by request id, for approvals that came with a reason or edited arguments, or from an approver."""
+    notice: bool = field(default=False, compare=False)
+    """Whether the application has sent the message, rather than the user. The model can't tell."""
 
+
+FORCE_ADVICE = "pass force=True"
+"""How every release ends the text of a ``ReplaceRefusedError`` that ``force`` would lift."""
 
 REFUSAL_TEXT = "Sorry, I can't help with that."
 """The text of a refusal for callers that take only text. It doesn't name the guardrail."""
@@ -225,6 +230,8 @@ class HistoryEntry:
     """The response's ``refusal``; None for an input."""
     failed: bool = False
     """Whether the turn had failed when it was kept. ``stopped`` is then true as well."""
+    notice: bool = False
+    """The input's ``notice``; False for a response."""
 
 
 @dataclass(frozen=True)
@@ -416,6 +423,8 @@ class ExtendedConversationTurn:
     force: bool = False
     is_trusted: bool | None = field(default=None, compare=False)
     keep_failed: bool = field(default=False, compare=False)
+    through: str = ""
+    """Workers before release 0.8.0 skip it, and so refuse to replace any turn but the last."""
 
 
 @dataclass
@@ -495,6 +504,8 @@ class ConversationQuery:
     """The id of a deadline's first request, set only in that deadline's reminder; see ``hosting/deadlines.py``."""
     failure: bool = False
     """Asks for the view's ``failure``."""
+    through: str = ""
+    """The ``through`` that goes with ``replaces``."""
 
 
 @dataclass
@@ -522,6 +533,10 @@ class ConversationView:
     """Whether the host's ``keep_failed`` lets any failed turn be kept; None from a worker before release 0.8.0."""
     failure: dict[str, Any] | None = None
     """The last turn if it has finished tools and then failed, as ``Transcript.failure`` has it."""
+    needs_force: bool | None = None
+    """Whether ``force`` would lift the ``refusal``; None from a worker before release 0.8.0."""
+    replaceable: list[str] = field(default_factory=list)
+    """The ids of the messages that can be replaced, oldest first, if the host's ``max_replaceable`` is above 1."""
 
 
 @dataclass

@@ -54,15 +54,17 @@ class SharedKeys:
         has_approvers = not isinstance(phase, Idle) and phase.asked is not None  # who decide on the state as it is
         return {} if has_approvers else self.changes(sent)
 
-    def context_for_replacing(self, context: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the context of a turn that replaces the last exchange.
+    def context_for_replacing(self, context: Mapping[str, Any], turn_id: str) -> Mapping[str, Any]:
+        """Return the context of a turn that replaces this one.
 
-        The page's state includes what that exchange has changed, which would defeat the rollback. So only the client's
-        own values count: those that came with the replaced message, and its edits since.
+        The page's state includes what the dropped turns have changed, which would defeat the rollback. So only the
+        client's own values count: those that came with the replaced message, and its edits since.
         """
         if not self.keys:
             return context
-        earlier = self.listed((self.transcript.undo or self.transcript.phase.context or {}).get("state"))
+        undos = self.transcript.undos_back_to(turn_id)
+        replaced = undos[-1] if undos else self.transcript.undo or self.transcript.phase.context or {}
+        earlier = self.listed(replaced.get("state"))
         own = {**earlier, **self.changes(context.get("state"))}
         others = {key: value for key, value in (context.get("state") or {}).items() if key not in self.keys}
         return {**context, "state": {**others, **own}}

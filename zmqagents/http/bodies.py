@@ -18,7 +18,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from zmqagents._text import abridged
-from zmqagents.conversations import HistoryEntry, TurnResponse
+from zmqagents.conversations import HistoryEntry, TurnInput, TurnResponse
 from zmqagents.http.problems import ProblemError
 from zmqagents.runtime.api.serialization import content_types, simplified
 
@@ -183,6 +183,8 @@ def _with_all_fields(value: Any) -> Any:
             del members["refusal"]
         if isinstance(value, HistoryEntry) and not value.failed:
             del members["failed"]
+        if isinstance(value, (TurnInput, HistoryEntry)) and not value.notice:
+            del members["notice"]
         return members
     return value
 

@@ -82,8 +82,9 @@ class Attachment(Struct, forbid_unknown_fields=True):
 class TurnBody(Struct, forbid_unknown_fields=True):
     """Either a message, with any of text, files and data, or the answers to all open requests, by their ids.
 
-    A message may have a `context` for tools, and may name the last turn in `replaces`, with `force` if tools have
-    finished in it. An approval takes true, false, or an object with `approved` and a `reason` or `arguments`.
+    A message may have a `context` for tools, and may name a turn in `replaces`, with `force` if tools have finished
+    in it or since. Unless that is the last turn, `through` must name the last. An approval takes true, false, or an
+    object with `approved` and a `reason` or `arguments`.
     """
 
     text: str | UnsetType = UNSET
@@ -91,6 +92,7 @@ class TurnBody(Struct, forbid_unknown_fields=True):
     data: Any = UNSET
     context: dict[str, Any] | UnsetType = UNSET
     replaces: str | UnsetType = UNSET
+    through: str | UnsetType = UNSET
     force: bool | UnsetType = UNSET
     answers: dict[str, Any] | UnsetType = UNSET
 
@@ -98,9 +100,12 @@ class TurnBody(Struct, forbid_unknown_fields=True):
         """Return the further arguments for ``Conversation.submit``. Raises ProblemError."""
         if self.replaces is not UNSET and check_id("replaces", self.replaces) == turn_id:
             raise invalid_field("replaces", "a turn can't replace itself")
-        if self.force is not UNSET and self.replaces is UNSET:
-            raise invalid_field("force", "it needs `replaces`")
-        given = {"context": self.context, "replaces": self.replaces, "force": self.force}
+        if self.through is not UNSET:
+            check_id("through", self.through)
+        given = {"context": self.context, "replaces": self.replaces, "through": self.through, "force": self.force}
+        for name in ("through", "force"):
+            if given[name] is not UNSET and self.replaces is UNSET:
+                raise invalid_field(name, "it needs `replaces`")
         return {name: value for name, value in given.items() if value is not UNSET}
 
     def as_input(self) -> TurnInput:
@@ -122,7 +127,9 @@ class ActiveTurn(Struct):
     id: str
     input: TurnInput
     replaces: str | UnsetType = UNSET
-    """The turn that it regenerates or edits."""
+    """The turn that it regenerates or edits, and drops with all later ones."""
+    through: str | UnsetType = UNSET
+    """The last of those turns, if its sender has named it."""
 
 
 class FailedTurn(ActiveTurn, kw_only=True):
@@ -146,6 +153,8 @@ class ConversationDocument(Struct):
     failed_turn: FailedTurn | UnsetType = UNSET
     earlier: bool | UnsetType = UNSET
     """Whether the history has turns before these."""
+    replaceable: list[str] | UnsetType = UNSET
+    """The ids of the messages that `replaces` can name, if the host's `max_replaceable` is above 1."""
 
 
 class ConversationRoutes:
@@ -177,12 +186,13 @@ class ConversationRoutes:
         pending, latest = await read_pending(chat, lambda _: chat.history(count if before is None else 1), or_last=True)
         entries = latest if before is None else await _history_before(chat, count, before)
         turn = pending[0] if pending else None
-        active = None if turn is None or turn.is_over else ActiveTurn(turn.job.id, turn.given, turn.replaces or UNSET)
+        active = None if turn is None or turn.is_over else ActiveTurn(*_members_of(turn))
         failed = await _failed_document(chat, turn) if turn is not None and turn.state == "failed" else UNSET
         has_earlier = last is not None and len(entries) > ENTRIES_PER_TURN * last
         history = entries[ENTRIES_PER_TURN:] if has_earlier else entries
         earlier = UNSET if last is None and before is None else has_earlier
-        return json_response(ConversationDocument(history, list(open_requests(latest)), active, failed, earlier))
+        requests, replaceable = list(open_requests(latest)), chat.replaceable or UNSET
+        return json_response(ConversationDocument(history, requests, active, failed, earlier, replaceable))
 
     async def _delete(self, request: Request) -> Response:
         await self._open(request).delete()
@@ -260,10 +270,13 @@ async def _history_before(chat: Conversation, last: int | None, before: str) -> 
         raise invalid_field("before", "the history doesn't have this turn, or no longer") from None
 
 
+def _members_of(turn: PendingTurn) -> tuple[str, TurnInput, str | UnsetType, str | UnsetType]:
+    return turn.job.id, turn.given, turn.replaces or UNSET, turn.through or UNSET
+
+
 async def _failed_document(chat: MaskedConversation, turn: PendingTurn) -> FailedTurn:
     view = await chat.view_of_failed(turn.job)
-    facts = {"has_finished_tools": bool(view.refusal), "can_keep": bool(view.can_keep)}
-    return FailedTurn(turn.job.id, turn.given, turn.replaces or UNSET, **facts)
+    return FailedTurn(*_members_of(turn), has_finished_tools=bool(view.refusal), can_keep=bool(view.can_keep))
 
 
 def _part_event(message: UnknownPayload) -> tuple[str, Any] | None:

@@ -98,9 +98,9 @@ class OpenApiDocument:
         closed = {"type": "object", "minProperties": 1, "additionalProperties": False}
         message = {
             **closed,
-            "properties": fields | {"replaces": _ID},
+            "properties": fields | {"replaces": _ID, "through": _ID},
             "anyOf": [{"required": [name]} for name in ("text", "files", "data")],
-            "dependentRequired": {"force": ["replaces"]},
+            "dependentRequired": {"force": ["replaces"], "through": ["replaces"]},
         }
         forms = [message, {**closed, "properties": answers}]
         self._schemas["TurnBody"] = {"description": TurnBody.__doc__, "anyOf": forms}

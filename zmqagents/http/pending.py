@@ -14,6 +14,7 @@ from http import HTTPStatus
 from typing import Any, TypeAlias
 
 from zmqagents.conversations import HistoryEntry, TurnInput, TurnResponse
+from zmqagents.conversations.messages import ExtendedConversationTurn
 from zmqagents.errors import JobNotFoundError, ReplaceRefusedError
 from zmqagents.http.jobs import UNFINISHED, document_of
 from zmqagents.http.turns import MaskedConversation, input_in, open_requests, response_of
@@ -31,6 +32,7 @@ class PendingTurn:
     given: TurnInput
     replaces: str = ""
     force: bool = False
+    through: str = ""
     state: str = "queued"
     updated: datetime = field(default_factory=lambda: datetime.now(timezone.utc))
     response: TurnResponse | None = None
@@ -41,7 +43,9 @@ class PendingTurn:
     async def of(cls, job: Job) -> PendingTurn:
         """Read a job's turn, in the state in which it was listed. Raises JobNotFoundError."""
         message = await job.message()
-        turn = cls(job, input_in(message), getattr(message, "replaces", ""), getattr(message, "force", False))
+        turn = cls(job, input_in(message))
+        if isinstance(message, ExtendedConversationTurn):
+            turn = replace(turn, replaces=message.replaces, force=message.force, through=message.through)
         status = job.listed_status
         return turn if status is None else replace(turn, state=status.state, updated=status.updated or status.submitted)
 

@@ -66,7 +66,11 @@ _ANSWER_RULES = (
     " an object with `approved`; not every request takes edited arguments. If a turn has failed after an answer, repeat"
     " that answer or dismiss the requests"
 )
-_REPLACE_RULES = "only the last turn can be replaced. If tools have run in it, that needs `force`, and may repeat them"
+_REPLACE_RULES = (
+    "only the last turn can be replaced, or an earlier message within the host's `max_replaceable`. That needs the last"
+    " message's id in `through`, so read the conversation again if it has changed"
+)
+_FORCE_RULE = "tools have run in the turns to be replaced, so this needs `force`, and may repeat them"
 _MEANINGS: tuple[tuple[Any, str, str], ...] = (
     (errors.JobNotFoundError, "not-found", "there is no such job or turn; it may have expired"),
     (errors.JobConflictError, "id-reused", "this id was used for another message"),
@@ -84,7 +88,6 @@ _MEANINGS: tuple[tuple[Any, str, str], ...] = (
         ),
     ),
     (errors.InvalidAnswerError, "invalid-answer", _ANSWER_RULES),
-    (errors.ReplaceRefusedError, "not-replaceable", _REPLACE_RULES),
     (errors.UnsupportedError, "not-implemented", "this agent, or the release of its worker, lacks this feature"),
     (errors.MessageTooLargeError, "too-large", "the message is over the cluster's size limit"),
     (errors.BackpressureError, "queue-full", "the agent's queue is full"),
@@ -143,6 +146,12 @@ def problem_of(error: BaseException) -> ProblemError:
         return error
     if isinstance(error, errors.SharedStateError):  # its text is about the client's own value
         return ProblemError("invalid-request", str(error), field="state")
+    if isinstance(error, errors.ReplaceRefusedError):
+        detail = _FORCE_RULE if error.needs_force else _REPLACE_RULES
+        return ProblemError("not-replaceable", detail, needs_force=error.needs_force)
+    if isinstance(error, errors.UnsupportedError) and error.needs_release:
+        logger.warning("%s", error)
+        return ProblemError("not-implemented", f"this needs workers of zmqagents {error.needs_release} or later")
     if lacks_jobs(error):
         logger.error("%s", error)
         return ProblemError("not-implemented", "this needs a state store, and hosts of zmqagents 0.3.0 or later")

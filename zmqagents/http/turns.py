@@ -68,9 +68,12 @@ class MaskedConversation(Conversation):
     def __init__(self, runtime: ZmqAgentRuntime, name: str, key: str, *, keep_failed: bool = False) -> None:
         super().__init__(runtime, name, key)
         self._keep_failed = keep_failed
+        self.replaceable: list[str] = []
+        """The ``replaceable`` of the latest view."""
 
     async def _query(self, asked: ConversationQuery) -> ConversationView:
         view = await super()._query(asked)
+        self.replaceable = view.replaceable
         failure = None if view.failure is None else _masked_turn(view.failure)
         return replace(view, turns=list(map(_masked_turn, view.turns)), failure=failure)
 
@@ -90,6 +93,10 @@ class MaskedConversation(Conversation):
     async def view_of_failed(self, job: Job) -> ConversationView:
         """Ask about the last turn, which is over. The view has a ``refusal`` if tools have finished in it."""
         return await self._query(ConversationQuery(replaces=job.id, failure=True))
+
+    async def can_force(self, replaces: str, through: str) -> bool:
+        """Return whether the host would replace this turn with ``force``."""
+        return not (await self._query(ConversationQuery(replaces=replaces, through=through, force=True))).refusal
 
     async def give_up(self, job: Job | None = None) -> bool:
         """Cancel a turn, or else dismiss the open requests. What has finished a tool is kept, if possible."""
@@ -193,6 +200,7 @@ class ConversationService:
                 files=given.files,
                 data=given.data,
                 answers=given.answers,
+                notice=given.notice,
                 turn_id=turn_id,
                 retry=self.settings.retry,
                 retention_s=self.settings.retention_s,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Any, ClassVar, TypeAlias, overload
 
@@ -16,6 +16,7 @@ from zmqagents.conversations.admission import TurnRequest, checked_input, confli
 from zmqagents.conversations.client.handles import TurnHandle, answering_job, check_can_keep, is_hosted, query
 from zmqagents.conversations.history.stored_turns import entries_of, is_same_request
 from zmqagents.conversations.messages import (
+    FORCE_ADVICE,
     RESPONSE_SERIALIZERS,
     ConversationDismissal,
     ConversationPart,
@@ -99,7 +100,9 @@ class Conversation:
         answers: Mapping[str, Any] | None = None,
         context: Mapping[str, Any] | None = None,
         replaces: str | None = None,
+        through: str | None = None,
         force: bool = False,
+        notice: bool = False,
         turn_id: str | None = None,
         timeout_s: float | None = None,
         user: User | str | None = None,
@@ -112,8 +115,12 @@ class Conversation:
             data: JSON data that belongs to it.
             answers: Instead of a message: the answers to all open requests, by their ids.
             context: JSON data for tools, as ``current_turn().context``. It is in neither the prompt nor the history.
-            replaces: The id of the last turn, which is rolled back if this one succeeds.
-            force: Replace it although tools have finished in it.
+            replaces: The id of the last turn, or of an earlier message within the host's ``max_replaceable``. It and
+                all later turns are rolled back if this one succeeds.
+            through: The id of the last turn that you know. Replacing an earlier message needs it, and is refused if
+                another message follows it.
+            force: Replace those turns although tools have finished in them.
+            notice: Mark the message as the application's, such as a job's report. The model can't tell.
             turn_id: Sending the same id again returns the first response.
             timeout_s: The call's deadline; by default the setting ``call_timeout_s``.
             user: Whom the turn works for, or who answers; by default ``current_user()``.
@@ -122,14 +129,15 @@ class Conversation:
             InputRequiredError: The conversation waits for answers.
             InvalidAnswerError: The answers don't match the open requests.
             JobConflictError: The conversation has a turn with this id and another input.
-            ReplaceRefusedError: ``replaces`` is not the last turn, or needs ``force``.
-            UnsupportedError: The agent's worker is too old for ``context`` or ``replaces``.
+            ReplaceRefusedError: ``replaces`` is out of reach, ``through`` is outdated, or ``force`` is missing.
+            UnsupportedError: The agent's worker is too old for ``context``, ``replaces`` or ``through``.
             Exception: What the agent raised, or a delivery error.
         """
-        message = self._message(_input(text, files, data, answers), turn_id, context, replaces, force=force)
+        given = _input(text, files, data, answers, notice=notice)
+        message = self._message(given, turn_id, context, replaces, through, force=force)
         agent = await self.agent_id()
         while True:
-            with self._explaining_refusal(message):
+            async with self._explaining_refusal(message):
                 response = await self._runtime.send_message(message, agent, timeout_s=timeout_s, user=user)
             if not response.behind:
                 return _read(response)
@@ -144,15 +152,18 @@ class Conversation:
         answers: Mapping[str, Any] | None = None,
         context: Mapping[str, Any] | None = None,
         replaces: str | None = None,
+        through: str | None = None,
         force: bool = False,
+        notice: bool = False,
         turn_id: str | None = None,
         timeout_s: float | None = None,
         user: User | str | None = None,
     ) -> AsyncIterator[TurnPart | TurnResponse]:
         """Take a turn like ``send``, yielding its parts and then its response. Closing the iterator cancels it."""
-        message = self._message(_input(text, files, data, answers), turn_id, context, replaces, force=force)
+        given = _input(text, files, data, answers, notice=notice)
+        message = self._message(given, turn_id, context, replaces, through, force=force)
         while True:
-            with self._explaining_refusal(message):
+            async with self._explaining_refusal(message):
                 agent = await self.agent_id()
                 async with self._runtime.stream(message, agent, timeout_s=timeout_s, user=user) as parts:
                     async for sent in parts:
@@ -164,15 +175,23 @@ class Conversation:
                 return
             await self._wait_for(response.behind, timeout_s)
 
-    def _message(self, given: TurnInput, turn_id: str | None, context: Any, replaces: Any, *, force: bool) -> Message:
-        message = _turn(given, turn_id, context, replaces, force=force)
+    def _message(
+        self, given: TurnInput, turn_id: str | None, context: Any, replaces: Any, through: Any, *, force: bool
+    ) -> Message:
+        message = _turn(given, turn_id, context, replaces, through, force=force)
         return replace(message, is_trusted=self._is_trusted, keep_failed=self._keep_failed)
 
-    @contextmanager
-    def _explaining_refusal(self, message: Message) -> Iterator[None]:
-        """Raise UnsupportedError instead of the unknown-class error from a worker of release 0.3.0."""
+    @asynccontextmanager
+    async def _explaining_refusal(self, message: Message) -> AsyncIterator[None]:
+        """Raise what ``submit`` would, if a worker of an earlier release has refused a turn."""
         try:
             yield
+        except ReplaceRefusedError as error:
+            if not error.needs_force and (request := TurnRequest.of(message)).replaces:
+                view = await self._query(_query_for(request))
+                if view.refusal and view.needs_force is None:
+                    raise _refusal_in(view, request, self.name) from None
+            raise
         except SerializationError as error:
             if isinstance(message, ExtendedConversationTurn) and type(message).__name__ in str(error):
                 raise needs_upgrade("context= or replaces=", self.name) from error
@@ -197,7 +216,9 @@ class Conversation:
         answers: Mapping[str, Any] | None = None,
         context: Mapping[str, Any] | None = None,
         replaces: str | None = None,
+        through: str | None = None,
         force: bool = False,
+        notice: bool = False,
         turn_id: str | None = None,
         user: User | str | None = None,
         **options: Unpack[SubmitOptions],
@@ -212,8 +233,12 @@ class Conversation:
             data: JSON data that belongs to it.
             answers: Instead of a message: the answers to all open requests, by their ids.
             context: JSON data for tools, as ``current_turn().context``. It is in neither the prompt nor the history.
-            replaces: The id of the last turn, which is rolled back if this one succeeds.
-            force: Replace it although tools have finished in it.
+            replaces: The id of the last turn, or of an earlier message within the host's ``max_replaceable``. It and
+                all later turns are rolled back if this one succeeds.
+            through: The id of the last turn that you know. Replacing an earlier message needs it, and is refused if
+                another message follows it.
+            force: Replace those turns although tools have finished in them.
+            notice: Mark the message as the application's, such as a job's report. The model can't tell.
             turn_id: The job's id. Submitting the same turn again returns the existing job.
             user: Whom the turn works for, or who answers; by default ``current_user()``.
             **options: The options of every job, such as ``retry``; see ``SubmitOptions``.
@@ -226,25 +251,27 @@ class Conversation:
                 agent has no host, the turn is stored, and fails with this error if it has to.
             InvalidAnswerError: The answers don't match the open requests; as above.
             JobConflictError: The conversation has a turn with this id and another input.
-            ReplaceRefusedError: ``replaces`` is not the last turn, or needs ``force``; as above.
-            UnsupportedError: The agent's worker is too old for ``context`` or ``replaces``.
+            ReplaceRefusedError: ``replaces`` is out of reach, ``through`` is outdated, or ``force`` is missing; as
+                above.
+            UnsupportedError: The agent's worker is too old for ``context``, ``replaces`` or ``through``.
             StateError: The agent's hosts have no store, or the store failed.
         """
         if turn_id is None:
             warn_if_repeated(f"a turn of {self.name!r} without a turn_id")
             turn_id = environment.current.token_hex(16)
-        message = self._message(_input(text, files, data, answers), turn_id, context, replaces, force=force)
+        given = _input(text, files, data, answers, notice=notice)
+        message = self._message(given, turn_id, context, replaces, through, force=force)
         agent = await self.agent_id()
         if await is_hosted(self._runtime, agent.type):
             with only_reading(), suppress(StateError, *UNREACHABLE):  # the turn checks again when it runs
                 await self._check(TurnRequest.of(message), as_user(user))
-        with self._explaining_refusal(message):
+        async with self._explaining_refusal(message):
             job = await self._runtime.submit(message, agent, job_id=turn_id, user=user, **options)
         return SubmittedTurn(self, turn_id, job)
 
     async def _check(self, request: TurnRequest, user: User | None) -> None:
         """Raise now what the host would certainly raise in the job."""
-        asked = ConversationQuery(turn_id=request.id, replaces=request.replaces, force=request.force)
+        asked = _query_for(request)
         asked.client_state = request.context.get("state")
         # A message is about to create the conversation anyway, whereas answers to an unknown one must leave no row.
         is_answer = request.input.get("answers") is not None
@@ -497,9 +524,25 @@ def _part_of(message: Any) -> Any:
     return TextDelta(message) if isinstance(message, str) else message
 
 
+def _query_for(request: TurnRequest) -> ConversationQuery:
+    return ConversationQuery(
+        turn_id=request.id, replaces=request.replaces, force=request.force, through=request.through
+    )
+
+
+def _refusal_in(view: ConversationView, request: TurnRequest, name: str) -> Exception:
+    if view.needs_force is not None:
+        return ReplaceRefusedError(view.refusal, needs_force=view.needs_force)
+    # The worker is of a release before 0.8.0, and has skipped `through`.
+    needs_force = view.refusal.endswith(FORCE_ADVICE)
+    if not needs_force and request.through not in ("", request.replaces):
+        return needs_upgrade("replacing an earlier message", name, "0.8.0")
+    return ReplaceRefusedError(view.refusal, needs_force=needs_force)
+
+
 def _check_against(view: ConversationView, request: TurnRequest, name: str, agent: AgentId, user: User | None) -> None:
     if view.refusal:
-        raise ReplaceRefusedError(view.refusal)
+        raise _refusal_in(view, request, name)
     if request.replaces:  # which drops the open requests
         return
     given = load(TurnInput, request.input)
@@ -515,7 +558,8 @@ def _check_against(view: ConversationView, request: TurnRequest, name: str, agen
         raise needs_upgrade("an approval with a reason", name)
 
 
-def _input(text: str, files: Any, data: Any, answers: Mapping[str, Any] | None) -> TurnInput:
+def _input(text: str, files: Any, data: Any, answers: Mapping[str, Any] | None, *, notice: bool) -> TurnInput:
+    validation.check("notice", notice, bool, "True or False")
     validation.check("text", text, str, "a string; pass JSON as data=, and attachments as files=")
     attached = tuple(files) if isinstance(files, Iterable) else (None,)
     if not all(isinstance(file, File) for file in attached):
@@ -525,16 +569,16 @@ def _input(text: str, files: Any, data: Any, answers: Mapping[str, Any] | None) 
         raise ValueError("the message is empty: pass a text, files or data")
     if answers is not None:
         validation.check("answers", answers, Mapping, "a dictionary, such as {request.id: True}")
-        if is_message:
+        if is_message or notice:
             raise ValueError("a turn has either a message or answers, not both")
     try:
         data, answers = to_jsonable_python([data, None if answers is None else dict(answers)])
     except ValueError as error:
         raise TypeError(f"data and answers have to be JSON: {error}") from None
-    return TurnInput(text, attached, data, answers)
+    return TurnInput(text, attached, data, answers, notice=notice)
 
 
-def _turn(given: TurnInput, turn_id: str | None, context: Any, replaces: Any, *, force: bool) -> Message:
+def _turn(given: TurnInput, turn_id: str | None, context: Any, replaces: Any, through: Any, *, force: bool) -> Message:
     written = dump(given)
     load(TurnInput, written)  # a File with a field of the wrong type
     turn_id = "" if turn_id is None else check_turn_id(turn_id)
@@ -545,19 +589,21 @@ def _turn(given: TurnInput, turn_id: str | None, context: Any, replaces: Any, *,
         raise ValueError(
             "answers take neither context nor replaces, except a shared state: they continue the turn that has asked"
         )
-    if replaces is None and force:
-        raise ValueError("force=True needs replaces=")
+    if replaces is None and (force or through is not None):
+        raise ValueError(f"{'force=True' if force else 'through='} needs replaces=")
     if not context and replaces is None:  # workers of release 0.3.0 can take this one
         return ConversationTurn(written, turn_id)
     if replaces is not None:
         validation.check("replaces", replaces, str, "the id of the last turn")
         if replaces in ("", turn_id):
             raise ValueError(f"replaces={replaces!r}: write the id of the last turn, and give the new one another id")
+    if through is not None:
+        validation.check("through", through, str, "the id of the last turn")
     try:
         context = to_jsonable_python(dict(context or {}))
     except ValueError as error:
         raise TypeError(f"context has to be JSON: {error}") from None
-    return ExtendedConversationTurn(written, turn_id, context, replaces or "", force)
+    return ExtendedConversationTurn(written, turn_id, context, replaces or "", force, through=through or "")
 
 
 def _read(response: object) -> TurnResponse:

@@ -1,10 +1,14 @@
 """What the host persists of a conversation beside the agent's state: finished turns, and open requests.
 
 An *exchange* is a turn with a message, and the turns that answer its requests. It is rolled back as a whole.
+
+The exchanges that can be rolled back form a stack. The last has its ``undo``, or its open phase, and those before it
+have ``earlier_undos``. Each applies to the state that the one above it restores.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
@@ -29,6 +33,7 @@ from zmqagents.runtime.api.serialization import FrozenState, JsonList, encode_st
 
 TRANSCRIPT_KEY = "conversation"
 MAX_RECENT = 16  # their responses are part of the conversation's state
+MAX_EARLIER_UNDO_BYTES = 1 << 20  # in total, since every turn encodes them again
 
 
 @dataclass(frozen=True)
@@ -54,13 +59,19 @@ class Transcript:
     It has only its text and its finished tool calls. ``stopped`` says that the next message keeps it, and ``is_job``
     that it was submitted. ``adds_suspicion`` says that the exchange before it may have made it fail, and ``outages``
     counts the messages that have met an outage since that exchange. See ``hosting/keeper.py``."""
+    earlier_undos: tuple[dict[str, Any], ...] = ()
+    """What rolls back the exchanges before ``exchange``, newest first.
+
+    Each has the ``before`` and ``state`` of its ``undo``, the ``id`` of its message, and its size in ``bytes``. Release
+    0.7.0 drops this member, so it is never out of date. In a stored turn it would be: that release preserves those."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Transcript:
         """Return a transcript from its stored form. It skips what a later release has added."""
         turns = stored.get("latest_turns", [])[::-1]
         phase = load_phase(stored.get("waiting"))
-        return cls(stored.get("revision", 0), turns, phase, stored.get("undo"), stored.get("failure"))
+        earlier_undos = tuple(stored.get("earlier_undos", ()))
+        return cls(stored.get("revision", 0), turns, phase, stored.get("undo"), stored.get("failure"), earlier_undos)
 
     def stored(self) -> dict[str, Any]:
         """Return the stored form.
@@ -70,6 +81,8 @@ class Transcript:
         members = {"revision": self.revision, "waiting": self.phase.stored(), "undo": self.undo}
         if self.failure is not None:
             members["failure"] = self.failure
+        if self.earlier_undos:
+            members["earlier_undos"] = list(self.earlier_undos)
         return {**members, "latest_turns": JsonList(reversed(self.turns))}
 
     @property
@@ -128,14 +141,25 @@ class Transcript:
         """The turns at the end that were rolled back."""
         return list(takewhile(lambda turn: turn.get("cancelled"), reversed(self.turns)))
 
-    def state_before(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the agent's state before ``exchange``. Raises ReplaceRefusedError."""
-        if self.undo is None:
-            return self.phase.before or state
+    def state_before(self, state: Mapping[str, Any], turn_id: str = "") -> Mapping[str, Any]:
+        """Return the agent's state before ``exchange``, or before an earlier message. Raises ReplaceRefusedError."""
+        state = self.phase.before or state
         try:
-            return dict(restore(state, self.undo["before"]))
+            for undo in filter(None, (self.undo, *self.undos_back_to(turn_id))):
+                state = dict(restore(state, undo["before"]))
         except (LookupError, TypeError):
-            raise ReplaceRefusedError("the last turn can't be replaced: the state was edited since") from None
+            raise ReplaceRefusedError("the turn can't be replaced: the state was edited since") from None
+        return state
+
+    def undos_back_to(self, turn_id: str) -> tuple[dict[str, Any], ...]:
+        """Return the ``earlier_undos`` that lead to before this message; empty if none does."""
+        ids = [undo["id"] for undo in self.earlier_undos]
+        return self.earlier_undos[: ids.index(turn_id) + 1] if turn_id in ids else ()
+
+    @property
+    def replaceable(self) -> list[str]:
+        """The ids of the messages that can be rolled back, oldest first."""
+        return [turn["id"] for turn in (*reversed(self.earlier_undos), *self.exchange[:1])]
 
     @property
     def request_ids(self) -> list[str]:
@@ -148,7 +172,7 @@ class Transcript:
 
     # -- moves ---------------------------------------------------------------------------------------------------------
 
-    def appended(self, turn: StoredTurn, max_turns: int, *, may_share: bool) -> Transcript:
+    def appended(self, turn: StoredTurn, max_turns: int, max_replaceable: int = 1, *, may_share: bool) -> Transcript:
         """Return the transcript with another finished turn in its history. A move has to follow."""
         turns = self.turns
         if may_share and "output" in turn["response"]:
@@ -156,18 +180,43 @@ class Transcript:
         turns = [*turns, turn]
         if len(turns) > max_turns + max_turns // 10:  # in batches, since this changes another chunk
             del turns[:-max_turns]
-        return replace(self, turns=turns)
+        earlier_undos = self._undos_to_retain(max_replaceable - 1, turns[-max_turns:]) if max_replaceable > 1 else ()
+        return replace(self, turns=turns, earlier_undos=earlier_undos)
+
+    def _undos_to_retain(self, count: int, shown: list[StoredTurn]) -> tuple[dict[str, Any], ...]:
+        """Return the ``earlier_undos`` after a turn. If that begins an exchange, ``undo`` becomes the first of them."""
+        undos = self.earlier_undos
+        if self.undo is not None:
+            if len(self.exchange) < self.undo["turns"]:  # its message has left the history
+                return ()
+            newest = {name: value for name, value in self.undo.items() if name in ("before", "state")}
+            size_bytes = len(json.dumps(newest, default=repr, skipkeys=True))  # without a store, it needn't be JSON
+            undos = ({"id": self.exchange[0]["id"], "bytes": size_bytes, **newest}, *undos)
+        shown_ids = {turn["id"] for turn in shown}
+        total_bytes = 0
+        for index, undo in enumerate(undos[:count]):
+            total_bytes += undo["bytes"]
+            if total_bytes > MAX_EARLIER_UNDO_BYTES or undo["id"] not in shown_ids:
+                return undos[:index]
+        return undos[:count]
 
     def moved(self, move: Move, *, undo: dict[str, Any] | None = None, **members: Any) -> Transcript:
         """Return the transcript after a move. ``members`` are the fields of the next phase."""
         # While the same requests are open the revision stays, so that a failed answer finds its steps again.
         revision = self.revision if move.leaves_requests_open else self.revision + 1
-        return Transcript(revision, self.turns, next_phase(self.phase, move, **members), undo)
+        return Transcript(revision, self.turns, next_phase(self.phase, move, **members), undo, None, self.earlier_undos)
 
-    def rolled_back(self) -> Transcript:
-        """Return the transcript after ``exchange`` was dismissed or replaced."""
-        cancelled = [{**turn, "cancelled": True} for turn in self.exchange]
-        return replace(self, turns=self.turns[: -len(cancelled)] + cancelled).moved(Move.ROLL_BACK)
+    def rolled_back(self, turn_id: str = "") -> Transcript:
+        """Return the transcript after ``exchange``, or all since an earlier message, was dismissed or replaced."""
+        undos = self.undos_back_to(turn_id)
+        start = self.index_of(turn_id) if undos else len(self.turns) - len(self.exchange)
+        turns = self.turns[:start] + [{**turn, "cancelled": True} for turn in self.turns[start:]]
+        return replace(self, turns=turns, earlier_undos=self.earlier_undos[len(undos) :]).moved(Move.ROLL_BACK)
+
+    def shortened(self, undo: dict[str, Any]) -> Transcript:
+        """Return the transcript after the turns of this ``undo`` were replaced with one short form."""
+        merged = self.undos_back_to(self.turns[-undo["turns"] :][0]["id"])
+        return replace(self, earlier_undos=self.earlier_undos[len(merged) :]).moved(Move.KEEP, undo=undo)
 
     def after_failed_answer(self, failed: FailedCall) -> Transcript:
         """Return the transcript after a call has answered, finished tools, and failed. See ``answering``."""
@@ -207,7 +256,7 @@ class Transcript:
 
     def emptied(self) -> Transcript:
         """Return the transcript after the agent was reset."""
-        return replace(self, turns=[]).moved(Move.RESET)
+        return replace(self, turns=[], earlier_undos=()).moved(Move.RESET)
 
     # -- size ----------------------------------------------------------------------------------------------------------
 
@@ -234,6 +283,8 @@ class Transcript:
 
     def reduced(self, excess_bytes: int, state: StateFiles) -> Transcript | None:
         """Return a smaller transcript, for a state that is over the size limit; None if nothing is left to drop."""
+        if self.earlier_undos:
+            return replace(self, earlier_undos=())
         turns = stored_turns.truncated(self.turns, excess_bytes, state, is_forced=True)
         if turns != self.turns:
             return replace(self, turns=turns)

@@ -120,9 +120,11 @@ class ConversationAgent(TurnKeeper):
         view.requester = None if requester is None else requester.id
         if message.replaces:
             try:
-                await self._check_replaceable(message.replaces, message.turn_id, force=message.force)
+                await self._check_replaceable(message, message.turn_id)
             except ReplaceRefusedError as error:
-                view.refusal = str(error)
+                view.refusal, view.needs_force = str(error), error.needs_force
+        if self._options.max_replaceable > 1:
+            view.replaceable = transcript.replaceable
         view.keeps_failed = self._options.keep_failed is not False
         if message.failure and (failure := await self._standing_failure()) is not None and failure.get("tools"):
             view.failure = failure
@@ -232,7 +234,7 @@ class ConversationAgent(TurnKeeper):
         response = dump(TurnResponse(requests=tally.missing))
         turn = stored_turn(request, request.id or ctx.message_id, dump(tally.given), response, {})
         old = self._transcript
-        appended = old.appended(turn, self._max_history, may_share=False)
+        appended = self._appended(old, turn)
         new = appended.moved(Move.COLLECT, turns=old.phase.turns + 1, asked=old.asked, collected=tally.collected)
         self._replace_snapshot(self._state, new)
         self._publish(turn["id"], old.phase.requester)

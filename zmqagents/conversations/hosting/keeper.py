@@ -149,7 +149,7 @@ class TurnKeeper(TurnTaker):
         if not response["messages"] and noted.get("id") == turn_id and noted.get("tools"):
             return  # an earlier attempt has got further
         is_kept = is_wanted and is_job(ctx) and self._source.first.can_keep and isinstance(transcript.phase, Idle)
-        given = dump(TurnInput(start.given.text, answers=start.given.answers))
+        given = dump(TurnInput(start.given.text, answers=start.given.answers, notice=start.given.notice))
         flags = {"failed": True, "stopped": is_kept, "tools": has_tools, "is_job": is_job(ctx)}
         failure = stored_turn(request, turn_id, given, response, {**flags, "adds_suspicion": bool(adds_suspicion)})
         failure["outages"] = outages
@@ -197,7 +197,7 @@ class TurnKeeper(TurnTaker):
             # `options` or the adapter may have raised anything, or the results may not fit into the state.
             logger.warning("%s keeps only the names of the tools of turn %r: %r", self.id, failure["id"], error)
         turn = {name: value for name, value in failure.items() if name not in ("is_job", "adds_suspicion", "outages")}
-        await self._shorten(transcript.appended(turn, self._max_history, may_share=False), [turn], state, request)
+        await self._shorten(self._appended(transcript, turn), [turn], state, request)
 
     async def _run_after_kept_turn(self, run: Run, request: TurnRequest, start: TurnStart) -> TurnOutcome:
         """Run a turn. If it fails at once after a suspect exchange, run it once more on that one's short form."""
@@ -260,7 +260,7 @@ class TurnKeeper(TurnTaker):
             except Exception as error:  # noqa: BLE001 - a graph may take no text
                 logger.warning("%s forgets the tools of turn %r: %r", self.id, exchange[0]["id"], error)
             await self._after_abort(adapter, turn.token)
-        shortened = transcript.moved(Move.KEEP, undo=self._undo(start, state, len(exchange)))
+        shortened = transcript.shortened(self._undo(start, state, len(exchange)))
         self._replace_snapshot(state, replace(shortened, failure=failure))
         await self._commit_changes_since(*committed)
 

@@ -11,6 +11,7 @@ import asyncio
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, ClassVar
 
 from autogen_core import AgentInstantiationContext, MessageContext
@@ -176,7 +177,9 @@ class LoadedConversation(HostedAgent, Evictable):
     async def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a saved state."""
         self._state = self._unpack(state)
-        self._transcript = Transcript.of(state.get(TRANSCRIPT_KEY, {}))
+        transcript = Transcript.of(state.get(TRANSCRIPT_KEY, {}))
+        is_overwritten = self._transcript.revision > 0  # by the application, which may have edited the agent's state
+        self._transcript = replace(transcript, earlier_undos=()) if is_overwritten else transcript
         self._recent = RecentTurns(state)
 
     # -- unloading -----------------------------------------------------------------------------------------------------

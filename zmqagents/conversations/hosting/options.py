@@ -36,6 +36,7 @@ class HostOptions:
     version: int | None = None
     migrate: Migrate | None = None
     max_history: int = DEFAULT_MAX_HISTORY
+    max_replaceable: int = 1
     stream: bool = True
     options: OptionsOf | None = None
     approvers: Mapping[str, str] = field(default_factory=dict)
@@ -75,8 +76,8 @@ class HostOptions:
                 raise ConfigError(f"{name}={keys!r:.80}: write a list, such as ['language']")
         if self.publish_to is not None and not _is_topic_type(self.publish_to):
             raise ConfigError(f"publish_to={self.publish_to!r:.80}: write a topic type, such as 'turns'")
-        if type(self.max_history) is not int or self.max_history < 1:
-            raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
+        _check_count("max_history", self.max_history, "turns")
+        _check_count("max_replaceable", self.max_replaceable, "messages")
         for name in ("stream", "frontend_tools", "reasoning", "approvers_see_message"):
             if not isinstance(getattr(self, name), bool):
                 raise ConfigError(f"{name}={getattr(self, name)!r:.80}: write True or False")
@@ -89,6 +90,11 @@ class HostOptions:
 
 def _fields_among(cls: type[Any], arguments: Mapping[str, Any]) -> dict[str, Any]:
     return {option.name: arguments[option.name] for option in fields(cls) if option.name in arguments}
+
+
+def _check_count(name: str, count: object, unit: str) -> None:
+    if type(count) is not int or count < 1:
+        raise ConfigError(f"{name}={count!r}: write a number of {unit}, 1 or more")
 
 
 def _check_seconds(name: str, given_s: float | None, most_s: float) -> None:

@@ -78,6 +78,7 @@ async def host(
     version: int | None = None,
     migrate: Migrate | None = None,
     max_history: int = DEFAULT_MAX_HISTORY,
+    max_replaceable: int = 1,
     media_types: Sequence[str] | None = None,
     stream: bool = True,
     options: OptionsOf | None = None,
@@ -114,6 +115,9 @@ async def host(
         version: The version of the agent's state, as in ``@persistent``.
         migrate: Takes the agent's state from an earlier version, and that version; returns the present shape.
         max_history: How many finished turns ``Conversation.history`` retains. It doesn't limit the model's context.
+        max_replaceable: How many of the latest messages ``replaces`` can name. For each, the conversation stores what
+            its turn has changed in the agent's state or removed from it, up to 1 MiB for all but the last. A
+            ``migrate``, a loaded state and a worker before release 0.8.0 put the earlier messages out of reach.
         media_types: The types of the files that the agent's model takes, for its A2A card; by default the adapter's.
         stream: If False, ``stream`` and ``submit`` don't make the model stream, as ``send`` never does.
         options: A sync or async function that takes the ``TurnContext``, and returns further arguments for the
@@ -386,8 +390,8 @@ def _migration(adapter: Adapter[Any], state_key: str, migrate: Migrate) -> Migra
         phase = transcript.phase
         if not isinstance(phase, Idle) and phase.before is not None:
             phase = phase.amended(before=await convert(phase.before, version))
-        # `undo` is a difference from the state in its old shape.
-        transcript = replace(transcript, phase=phase, undo=None)
+        # The undos are differences from the state in its old shape.
+        transcript = replace(transcript, phase=phase, undo=None, earlier_undos=())
         return {**await convert(members, version), TRANSCRIPT_KEY: transcript.stored()}
 
     return convert_conversation

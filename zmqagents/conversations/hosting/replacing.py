@@ -1,70 +1,115 @@
-"""Checks that ``replaces=`` undoes only the last turn, and only with ``force`` if tools have finished in it."""
+"""Checks that ``replaces=`` drops no turn that its sender hasn't seen, and finished tools only with ``force``.
+
+What ``force`` can't mend is checked first, so that ``needs_force`` never makes a page ask its user in vain.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import datetime
 
+from zmqagents.conversations.history.stored_turns import StoredTurn
 from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.approvers import Approvers
+from zmqagents.conversations.messages import FORCE_ADVICE
 from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.errors import JobNotFoundError, ReplaceRefusedError
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 
 
-async def check_replaceable(
-    runtime: ZmqAgentRuntime, approvers: Approvers, transcript: Transcript, turn_id: str, *, force: bool
-) -> bool:
-    """Return whether replacing this turn rolls the conversation back. Raises ReplaceRefusedError."""
-    agent = approvers.agent
-    turns = transcript.turns
-    if any(turn["id"] == turn_id for turn in turns):
-        rolls_back = _check_finished_turn(transcript, turn_id, force=force)
-        if not force and (
+@dataclass(frozen=True)
+class ReplaceCheck:
+    """The check of a request against one transcript."""
+
+    runtime: ZmqAgentRuntime
+    approvers: Approvers
+    transcript: Transcript
+
+    async def run(self, turn_id: str, through: str, *, force: bool) -> bool:
+        """Return whether replacing this turn rolls the conversation back. Raises ReplaceRefusedError.
+
+        ``through`` is the last turn that the sender knows, if it has named one.
+        """
+        if through and await self._is_followed(through):
+            raise ReplaceRefusedError(
+                f"through={through!r} is not the last message, so turns would be dropped unseen: read the history again"
+            )
+        dropped = await self._dropped_turns(turn_id, may_be_earlier=bool(through))
+        if not force:
+            if await self._have_finished_tools(dropped):
+                raise needs_force(turn_id)
+            for named in dict.fromkeys(filter(None, (turn_id, through))):
+                if self.transcript.index_of(named) is None and await self._job_has_finished_tools(named):
+                    raise needs_force(named)
+        return any(not turn.get("cancelled") for turn in dropped)
+
+    async def _is_followed(self, turn_id: str) -> bool:
+        """Return whether a message that the model remembers follows this turn, or the turn is unknown."""
+        index = self.transcript.index_of(turn_id)
+        if index is None:
+            return not await self._is_last_and_over(turn_id)
+        return any(
+            not (turn.get("cancelled") or "answers" in turn["input"]) for turn in self.transcript.turns[index + 1 :]
+        )
+
+    async def _is_last_and_over(self, turn_id: str) -> bool:
+        """Return whether a turn's job has failed or was cancelled, after the last turn of the history had finished."""
+        if self.runtime.config.state is None:
+            return False
+        try:
+            status = await self.runtime.job(self.approvers.agent, turn_id).status()
+        except JobNotFoundError:
+            return False
+        turns = self.transcript.turns
+        is_passed = turns and status.updated and datetime.fromisoformat(turns[-1]["finished"]) > status.updated
+        return status.state in answering.FAILED and not is_passed
+
+    async def _dropped_turns(self, turn_id: str, *, may_be_earlier: bool) -> Sequence[StoredTurn]:
+        """Return the finished turns that go with this one. Raises ReplaceRefusedError if it is out of reach."""
+        transcript = self.transcript
+        index = transcript.index_of(turn_id)
+        if index is None and await self._is_last_and_over(turn_id):  # it has changed nothing
+            return []
+        for turns in (transcript.exchange, transcript.dismissed_turns):
+            if any(turn["id"] == turn_id for turn in turns):
+                return turns
+        if may_be_earlier and transcript.undos_back_to(turn_id):
+            return [turn for turn in transcript.turns[index:] if not turn.get("cancelled")]
+        if index == len(transcript.turns) - 1:
+            raise ReplaceRefusedError(
+                f"turn {turn_id!r} can't be replaced, because the state before it is not stored: it ran on zmqagents"
+                " 0.3.0, or the state was migrated since, or is near its size limit"
+            )
+        if transcript.undos_back_to(turn_id):
+            raise ReplaceRefusedError(f"turn {turn_id!r} is not the last: name the last turn that you know in through=")
+        if len(transcript.replaceable) > 1:
+            reach = f"only the last {len(transcript.replaceable)} messages can be replaced, and {turn_id!r} is none"
+            raise ReplaceRefusedError(f"{reach} of them: see max_replaceable= of host()")
+        raise ReplaceRefusedError(
+            f"only the last turn can be replaced, and that is not {turn_id!r}: for earlier messages, pass"
+            " max_replaceable= to host()"
+        )
+
+    async def _have_finished_tools(self, turns: Sequence[StoredTurn]) -> bool:
+        """Return whether tools have finished in these last turns, or under a failed answer to their requests."""
+        runtime, agent, transcript = self.runtime, self.approvers.agent, self.transcript
+        # Release 0.3.0 noted neither a turn's size nor its tools.
+        if any(turn.get("tools") or "bytes" not in turn for turn in turns):
+            return True
+        return bool(turns) and bool(
             await answering.failed_job(runtime, agent, transcript.request_ids)
             or await answering.expired_job(runtime, agent, transcript.phase)
-            or await approvers.used_decisions(transcript)
-        ):
-            raise needs_force(turn_id)
-        return rolls_back
-    # It may be a job that has failed or was cancelled, and so has changed nothing.
-    job = runtime.job(agent, turn_id)
-    try:
-        status = await job.status() if runtime.config.state is not None else None
-    except JobNotFoundError:
-        status = None
-    if status is None or status.state not in ("failed", "cancelled"):
-        raise _not_the_last(turn_id)
-    if turns and status.updated is not None and datetime.fromisoformat(turns[-1]["finished"]) > status.updated:
-        raise _not_the_last(turn_id)
-    if not force and StoredSteps(await internals_of(runtime).journal_of(job)).has_finished_tools:
-        raise needs_force(turn_id)
-    return False
-
-
-def _check_finished_turn(transcript: Transcript, turn_id: str, *, force: bool) -> bool:
-    """Return whether replacing this finished turn rolls back ``transcript.exchange``. Raises ReplaceRefusedError."""
-    for turns in (transcript.exchange, transcript.dismissed_turns):
-        if any(turn["id"] == turn_id for turn in turns):
-            # Release 0.3.0 noted neither a turn's size nor its tools.
-            if not force and any(turn.get("tools") or "bytes" not in turn for turn in turns):
-                raise needs_force(turn_id)
-            return not turns[-1].get("cancelled")
-    if transcript.turns and transcript.turns[-1]["id"] == turn_id:
-        raise ReplaceRefusedError(
-            f"turn {turn_id!r} can't be replaced, because the state before it is not stored: it ran on zmqagents 0.3.0,"
-            " or the state was migrated since, or is near its size limit"
+            or await self.approvers.used_decisions(transcript)
         )
-    raise _not_the_last(turn_id)
+
+    async def _job_has_finished_tools(self, turn_id: str) -> bool:
+        journal = await internals_of(self.runtime).journal_of(self.runtime.job(self.approvers.agent, turn_id))
+        return StoredSteps(journal).has_finished_tools
 
 
 def needs_force(turn_id: str) -> ReplaceRefusedError:
-    """Return the error for replacing a turn in which tools have finished."""
-    return ReplaceRefusedError(
-        f"tools have finished in turn {turn_id!r}, and the model would forget and might repeat them: pass force=True"
-    )
-
-
-def _not_the_last(turn_id: str) -> ReplaceRefusedError:
-    """Return the error for replacing an earlier or unknown turn."""
-    return ReplaceRefusedError(f"only the last turn can be replaced, and that is not {turn_id!r}")
+    """Return the error for replacing a turn in or after which tools have finished."""
+    text = f"tools have finished in turn {turn_id!r} or since, and the model would forget and might repeat them"
+    return ReplaceRefusedError(f"{text}: {FORCE_ADVICE}", needs_force=True)

@@ -31,10 +31,11 @@ from zmqagents.conversations.hosting.deadlines import Deadlines, is_expiry
 from zmqagents.conversations.hosting.loaded import LoadedConversation
 from zmqagents.conversations.hosting.options import HostOptions
 from zmqagents.conversations.hosting.repeats import WatchedTurn
-from zmqagents.conversations.hosting.replacing import check_replaceable, needs_force
+from zmqagents.conversations.hosting.replacing import ReplaceCheck, needs_force
 from zmqagents.conversations.hosting.source import AgentSource
 from zmqagents.conversations.messages import (
     FRONTEND_TOOLS,
+    ConversationQuery,
     ConversationStop,
     FrontendTool,
     Usage,
@@ -94,18 +95,20 @@ class TurnTaker(LoadedConversation):
         """Decide on a request with a new id. Raises ReplaceRefusedError, and what ``Approvers.bind`` does."""
         state = self._state
         transcript = self._transcript
-        if request.replaces and await self._check_replaceable(request.replaces, job_id, force=request.force):
-            request = replace(request, context=self._shared(state, transcript).context_for_replacing(request.context))
-            state = self._state_before()
-            transcript = transcript.rolled_back()
+        if request.replaces and await self._check_replaceable(request, job_id):
+            context = self._shared(state, transcript).context_for_replacing(request.context, request.replaces)
+            request = replace(request, context=context)
+            state = self._state_before(turn_id=request.replaces)
+            transcript = transcript.rolled_back(request.replaces)
         earlier = await self._earlier_work(request, transcript, job_id, is_stopped=is_stopped)
         can_edit_arguments = self._source.first.can_edit_arguments
         return admission.admit(transcript, request, earlier, state=state, can_edit_arguments=can_edit_arguments)
 
-    async def _check_replaceable(self, turn_id: str, own_id: str, *, force: bool) -> bool:
+    async def _check_replaceable(self, request: TurnRequest | ConversationQuery, own_id: str) -> bool:
         """Return whether the turn ``own_id`` rolls the conversation back. Raises ReplaceRefusedError."""
-        rolls_back = await check_replaceable(self._cluster, self._approvers, self._transcript, turn_id, force=force)
-        failure = None if force else await self._standing_failure()
+        check = ReplaceCheck(self._cluster, self._approvers, self._transcript)
+        rolls_back = await check.run(request.replaces, request.through, force=request.force)
+        failure = None if request.force else await self._standing_failure()
         # That failed turn came after the replaced one, or has tried to replace it too.
         if failure is not None and failure["id"] != own_id and is_to_be_kept(failure):
             raise needs_force(failure["id"])
@@ -154,10 +157,10 @@ class TurnTaker(LoadedConversation):
         expired = await answering.expired_job(self.runtime, self.id, phase)
         return EarlierWork(tally=tally, failed=failed, expired=expired)
 
-    def _state_before(self, transcript: Transcript | None = None) -> Any:
-        """Return the adapter's state before the last exchange, by default that of the present transcript."""
+    def _state_before(self, transcript: Transcript | None = None, turn_id: str = "") -> Any:
+        """Return the adapter's state before the last exchange or an earlier message, by default of this transcript."""
         state = self._pack(self._state)
-        before = (transcript or self._transcript).state_before(state)
+        before = (transcript or self._transcript).state_before(state, turn_id)
         if before is state:  # the exchange is paused, and has changed nothing yet
             return self._state
         self._was_aborted = True  # an adapter in memory is at another point
@@ -239,12 +242,17 @@ class TurnTaker(LoadedConversation):
             members["asked"] = response["requests"]
         may_share = turn["bytes"] >= stored_turns.LARGE_BYTES and self._all_hosts_are_current()
         undo = None if requests else self._undo(start, result.state, start.phase.turns + 1)
-        appended = start.transcript.appended(turn, self._max_history, may_share=may_share)
+        appended = self._appended(start.transcript, turn, may_share=may_share)
         transcript = appended.moved(move, undo=undo, **members)
         # A turn that answers may be the one that puts the files of a paused message into the state.
         may_share = may_share or (isinstance(start.phase, Paused) and self._all_hosts_are_current())
         self._replace_snapshot(result.state, transcript, start.decided, may_share=may_share)
         return {name: value for name, value in response.items() if name != "messages"}
+
+    def _appended(
+        self, transcript: Transcript, turn: stored_turns.StoredTurn, *, may_share: bool = False
+    ) -> Transcript:
+        return transcript.appended(turn, self._max_history, self._options.max_replaceable, may_share=may_share)
 
     def _undo(self, start: TurnStart, state: Any, turns: int) -> dict[str, Any]:
         before = start.phase.before or self._pack(start.state)

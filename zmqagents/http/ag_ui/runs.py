@@ -20,7 +20,7 @@ from zmqagents.http.ag_ui.messages import as_text
 from zmqagents.http.bodies import invalid_field
 from zmqagents.http.pending import failed_turn, make_way_if_failed
 from zmqagents.http.threads.files import FileLinks
-from zmqagents.http.threads.starter import TurnStarter, message_id_of
+from zmqagents.http.threads.starter import Intent, TurnStarter, message_id_of
 from zmqagents.http.threads.thread import Thread, is_frontend_call
 from zmqagents.runtime.api.jobs import Job
 
@@ -79,15 +79,21 @@ class RunInput(Struct, rename="camel"):
         given = {"context": self.context, "state": self.state, "forwardedProps": self.forwarded_props}
         return {name: value for name, value in {**given, FRONTEND_TOOLS: self.tools}.items() if value}
 
-    def replacement(self) -> tuple[str, bool]:
-        """Return the message that ``forwardedProps`` names in ``replaces``, or "", and its ``force``."""
+    def intent(self) -> Intent:
+        """Return what ``forwardedProps`` asks for. Raises ProblemError."""
         props = self.forwarded_props if isinstance(self.forwarded_props, dict) else {}
-        named = props.get("replaces")
-        if named is None:
-            return "", False
-        if not isinstance(named, str):
-            raise invalid_field("forwardedProps.replaces", "write the id of the user's last message")
-        return message_id_of(check_id("forwardedProps.replaces", named)), props.get("force") is True
+        replaces = _message_named(props, "replaces")
+        if not replaces:  # the other two may be the application's own
+            return Intent(dismiss=props.get("dismiss") is True)
+        return Intent(replaces, _message_named(props, "through"), props.get("force") is True)
+
+
+def _message_named(props: dict[str, Any], name: str) -> str:
+    if (named := props.get(name)) is None:
+        return ""
+    if not isinstance(named, str):
+        raise invalid_field(f"forwardedProps.{name}", "write the id of a user's message")
+    return message_id_of(check_id(f"forwardedProps.{name}", named))
 
 
 class RunStarter(TurnStarter):
@@ -108,12 +114,9 @@ class RunStarter(TurnStarter):
             return await self._retry_of(last)
         given = await self._input_of(last, links)
         message_id = message_id_of(check_id("messages[-1].id", last.id))
-        replaces, force = run.replacement()
         previous = next((message for message in reversed(run.messages[:-1]) if message.role == "user"), None)
         self._has_unrecorded_message = previous is not None and self._recorded(previous.id) is None
-        return await self.send(
-            message_id, given, run.turn_context(), replaces=replaces, force=force, version=run.run_id
-        )
+        return await self.send(message_id, given, run.turn_context(), run.intent(), run.run_id)
 
     async def _retry_of(self, last: ThreadMessage) -> Job | None:
         """Retry the failed message whose finished tool ends the page. Any other such run only reads the thread."""

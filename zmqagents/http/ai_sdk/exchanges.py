@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import NamedTuple
 
 from zmqagents.conversations import HistoryEntry, TurnInput
@@ -77,10 +79,12 @@ async def read_exchanges(chat: MaskedConversation, count: int | None, until: str
     async def read_history(turns: list[PendingTurn]) -> list[HistoryEntry]:
         if any(turn.state == "cancelled" for turn in turns):
             await chat.wait_for_stops()
+        # An edit of an earlier message hides all the exchanges since.
+        wanted = {message_id_of(turn.replaces) for turn in turns if turn.through not in ("", turn.replaces)}
         if count is not None and until in [message_id_of(turn.job.id) for turn in turns]:
             # The history lacks that message, or ends with the exchange that it replaces.
-            return await _history_with(chat, count + 1, None)
-        return await _history_with(chat, count, until)
+            return await _history_with(chat, count + 1, wanted)
+        return await _history_with(chat, count, wanted if until is None else {*wanted, until})
 
     listed, history = await read_pending(chat, read_history, or_last=True)
     turns = [turn for turn in listed if not await turn.was_refused()]  # that one has never been part of the chat
@@ -91,21 +95,25 @@ async def read_exchanges(chat: MaskedConversation, count: int | None, until: str
             if open_ids & turn.given.answers.keys():  # else they were answered or dismissed since
                 next(asking for asking in reversed(exchanges) if asking.entries).pending.append(turn)
         elif turn.replaces or not open_ids:  # else it can't run, and must not hide the open requests
-            exchanges = [exchange for exchange in exchanges if exchange.turn_id != turn.replaces]
-            exchanges.append(Exchange(turn.job.id, turn.given, pending=[turn]))
+            exchanges = [*_left_by(turn, exchanges), Exchange(turn.job.id, turn.given, pending=[turn])]
             open_ids = set()
     return RecentExchanges(exchanges, history, turns)
 
 
-async def _history_with(chat: MaskedConversation, count: int | None, until: str | None) -> list[HistoryEntry]:
-    """Read ever more of the history's end, until it has the exchanges that ``read_exchanges`` is asked for."""
+def _left_by(turn: PendingTurn, exchanges: list[Exchange]) -> Iterable[Exchange]:
+    """Return the exchanges that a pending message doesn't drop. Without ``through``, it can drop only one."""
+    return (takewhile if turn.through else filter)(lambda exchange: exchange.turn_id != turn.replaces, exchanges)
+
+
+async def _history_with(chat: MaskedConversation, count: int | None, wanted: set[str]) -> list[HistoryEntry]:
+    """Read ever more of the history's end, until it has the ``wanted`` messages and ``count`` exchanges before."""
     if count is None:
         return await chat.history()
     turns = max(count, 1)
     while True:
         history = await chat.history(turns)
         ids = [exchange.message_id for exchange in _exchanges_of(history) if exchange.given.answers is None]
-        has_enough = len(ids) >= max(count, 1) if until is None else until in ids[count:]
+        has_enough = len(ids) >= max(count, 1) and wanted.issubset(ids[count:])
         if has_enough or len(history) < 2 * turns:
             return history
         turns *= FIRST_SEARCHED_TURNS

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import secrets
+from itertools import dropwhile
 from typing import Any, Literal
 from urllib.parse import unquote_to_bytes
 
@@ -20,7 +21,7 @@ from zmqagents.http.bodies import invalid_field
 from zmqagents.http.pending import PendingTurn, is_own, make_way
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.threads.files import FileLinks
-from zmqagents.http.threads.starter import TurnStarter, message_id_of
+from zmqagents.http.threads.starter import Intent, TurnStarter, message_id_of
 from zmqagents.http.turns import ConversationService, MaskedConversation
 
 _PARTS = "messages[-1].parts"
@@ -68,8 +69,9 @@ class UIMessage(Struct):
 class ChatRequest(Struct, rename="camel"):
     """The AI SDK's request. One message is read: `message`, or the one that `messageId` names, or the last.
 
-    A page may add a `context` for tools, and `force` to replace a turn in which tools have finished. If it gives an
-    edited message a new id, it names the old one in `replaces`.
+    A page may add a `context` for tools, and `dismiss` to let a new message dismiss its user's open requests. With an
+    edit or a regeneration, it names in `through` the last user's message that it had, and adds `force` to drop turns in
+    which tools have finished. If it gives an edited message a new id, it names the old one in `replaces`.
     """
 
     id: str
@@ -79,7 +81,9 @@ class ChatRequest(Struct, rename="camel"):
     message_id: str | None = None
     context: dict[str, Any] | None = None
     replaces: str | None = None
+    through: str | None = None
     force: bool = False
+    dismiss: bool = False
 
     def __post_init__(self) -> None:
         if self.only_message is not None:  # as in the SDK's own recipe for a stored chat
@@ -91,6 +95,13 @@ class ChatRequest(Struct, rename="camel"):
     def message(self) -> UIMessage:
         """The message that is read."""
         return next((message for message in self.messages if message.id == self.message_id), self.messages[-1])
+
+    @property
+    def earliest_id(self) -> str | None:
+        """The id of the earliest user's message that it refers to; None for a plain new one. Raises ProblemError."""
+        if self.is_new_message:
+            return _message_named("replaces", self.replaces) if self.replaces and self.through else None
+        return self.message.exchange_id
 
     @property
     def is_regeneration(self) -> bool:
@@ -142,23 +153,23 @@ class ChatStarter(TurnStarter):
 
     async def _take_message(self, body: ChatRequest, given: TurnInput) -> Exchange:
         message_id = body.message.exchange_id
-        replaces = message_id_of(check_id("replaces", body.replaces)) if body.replaces else ""
+        replaces = _message_named("replaces", body.replaces)
         # `regenerate` also retries a message that has never arrived.
         if not body.is_new_message and await self._was_used(message_id):
             replaces = message_id
             attempt = await self._attempt_at(message_id)
             if attempt is not None and attempt.is_superseded(self._history):
                 raise ReplaceRefusedError(message_id)  # a retry would follow the messages that the page has dropped
-        if not body.force and (replaced := self._recent.find(replaces)) and replaced.has_cut_off_call:
-            raise ReplaceRefusedError(replaces)  # the host counts only finished tools
-        job = await self.send(
-            message_id, given, body.context or {}, replaces=replaces, force=body.force, version=secrets.token_hex(8)
-        )
+        intent = Intent(replaces, _message_named("through", body.through), body.force, body.dismiss)
+        job = await self.send(message_id, given, body.context or {}, intent, secrets.token_hex(8))
         if job is None:
             raise ProblemError("id-reused", "this id was used for another message")
         return Exchange(job.id, given, pending=[PendingTurn(job, given)])
 
     async def _make_way(self, replaces: str, *, force: bool) -> None:
+        dropped = dropwhile(lambda exchange: exchange.message_id != replaces, self._recent.exchanges)
+        if not force and any(exchange.has_cut_off_call for exchange in dropped):
+            raise ReplaceRefusedError(replaces)  # the host counts only finished tools
         if self._recent.exchanges and (turn := self._own_retriable(self._recent.exchanges[-1])) is not None:
             await make_way(self._chat, turn, replaces, force=force)
 
@@ -175,6 +186,10 @@ class ChatStarter(TurnStarter):
         job = await self.answer(digest_of(json.dumps(answers, sort_keys=True)), answers)
         exchange.pending = running if job is None else [*running, PendingTurn(job, TurnInput(answers=answers))]
         return exchange
+
+
+def _message_named(field_name: str, named: str | None) -> str:
+    return message_id_of(check_id(field_name, named)) if named else ""
 
 
 def _answers_in(message: UIMessage) -> dict[str, Any]:

@@ -53,7 +53,7 @@ class AiSdkRoutes:
         body = await read_struct(request, ChatRequest)
         chat, message = self._service.open(request, body.id, "id"), body.message
         # Searching for a new message would read the whole history. If it is a repeat after all, the host knows.
-        recent = await read_exchanges(chat, 0, None if body.is_new_message else message.exchange_id)
+        recent = await read_exchanges(chat, 0, body.earliest_id)
         links = FileLinks(request, chat, "ai-sdk", name, body.id)
         exchange = await ChatStarter(self._service, chat, recent).start(body, links)
         is_continued = message.role == "assistant" and not body.is_regeneration
@@ -84,14 +84,17 @@ class AiSdkRoutes:
             raise invalid_field("before", "the history has no user's message with this id, or no longer")
         newest_first = recent.exchanges[: ids.index(before)][::-1][:last]
         links = FileLinks(request, chat, "ai-sdk", chat.name, request.path_params["id"])
-        messages = _messages_of(newest_first, links, self._service.settings.max_body_bytes // EMBEDDED_SHARE)
+        left_bytes = self._service.settings.max_body_bytes // EMBEDDED_SHARE
+        messages = _messages_of(newest_first, chat.replaceable, links, left_bytes)
         return json_response(list(messages)[::-1])
 
     async def _file(self, request: Request) -> Response:
         return await file_response(request, self._open(request))
 
 
-def _messages_of(newest_first: list[Exchange], links: FileLinks, left_bytes: int) -> Iterator[dict[str, Any]]:
+def _messages_of(
+    newest_first: list[Exchange], replaceable: list[str], links: FileLinks, left_bytes: int
+) -> Iterator[dict[str, Any]]:
     """Yield the exchanges' messages, newest first. They embed files up to ``left_bytes``, and link to the others."""
 
     def show_file(file: File, turn_id: str, number: int) -> Part:
@@ -109,7 +112,10 @@ def _messages_of(newest_first: list[Exchange], links: FileLinks, left_bytes: int
         if (given := exchange.given).answers is None:
             files = [show_file(file, exchange.turn_id, number) for number, file in enumerate(given.files)]
             text = [{"type": "text", "text": given.text}] if given.text or not files else []
-            yield {"id": exchange.message_id, "role": "user", "parts": [*files, *text]}
+            marks = {"notice": given.notice, "replaceable": exchange.turn_id in replaceable}
+            metadata = {name: True for name, is_set in marks.items() if is_set}
+            message = {"id": exchange.message_id, "role": "user", "parts": [*files, *text]}
+            yield {**message, "metadata": metadata} if metadata else message
 
 
 def _stream_response(request: Request, stream: AnswerStream) -> Response:

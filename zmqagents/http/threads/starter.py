@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
-from typing import Any, cast
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NamedTuple, cast
 
 from zmqagents.conversations import HistoryEntry, TurnInput
 from zmqagents.conversations.turn import digest_of
-from zmqagents.errors import JobConflictError, UnsupportedError
+from zmqagents.errors import InputRequiredError, JobConflictError, ReplaceRefusedError, UnsupportedError
 from zmqagents.http.access import check_id
 from zmqagents.http.jobs import UNFINISHED, state_of
 from zmqagents.http.pending import RETRIABLE, PendingTurn
@@ -27,6 +29,19 @@ _VERSION = re.compile(r"~v[0-9a-f]{12}$")
 def message_id_of(turn_id: str) -> str:
     """Return the id of the message that this turn is a version of."""
     return _VERSION.sub("", turn_id)
+
+
+class Intent(NamedTuple):
+    """What a page wants its message to do to the earlier ones."""
+
+    replaces: str = ""
+    """The id of the message that it regenerates or edits."""
+    through: str = ""
+    """The id of the last message that the page had before that."""
+    force: bool = False
+    """Whether to replace although tools have finished."""
+    dismiss: bool = False
+    """Whether a message that replaces nothing dismisses the user's open requests."""
 
 
 class TurnStarter(ABC):
@@ -44,6 +59,7 @@ class TurnStarter(ABC):
         self._history = history
         self._finished = {entry.turn_id for entry in history}
         self._jobs = [turn.job for turn in pending if not turn.is_over]
+        self._queued_ids = [turn.job.id for turn in pending if not turn.is_over and turn.given.answers is None]
         self._has_recalled = False
         self._requests = open_requests(history)
 
@@ -101,7 +117,7 @@ class TurnStarter(ABC):
     # -- messages ----------------------------------------------------------------------------------------------
 
     async def send(
-        self, message_id: str, given: TurnInput, context: dict[str, Any], *, replaces: str, force: bool, version: str
+        self, message_id: str, given: TurnInput, context: dict[str, Any], intent: Intent, version: str
     ) -> Job | None:
         """Return the turn of a user's message, or None if it has succeeded.
 
@@ -109,17 +125,18 @@ class TurnStarter(ABC):
             message_id: The page's id for the message.
             given: Its contents.
             context: The context of a new turn.
-            replaces: The id of the message that it regenerates or edits, or an empty text.
-            force: Whether to replace that although tools have finished.
+            intent: What it does to the earlier messages.
             version: Tells a second click on Regenerate from a request that was sent twice.
         """
-        is_new_version = replaces == message_id
+        is_new_version = intent.replaces == message_id
         attempt = await self._attempt_at(message_id)
+        through = await self._last_known_turn(intent.through) if intent.replaces and intent.through else ""
         if attempt is not None and attempt.given == given:  # a retry, or a request that was sent twice
-            lacked_force = attempt.is_over and force and not attempt.force
-            if not lacked_force:
+            lacked_force = intent.force and not attempt.force
+            knew_less = bool(attempt.replaces) and through not in ("", attempt.through)
+            if not (attempt.is_over and (lacked_force or (knew_less and await attempt.was_refused()))):
                 return await self._continue(attempt.job)
-            is_new_version = True  # its job was refused, and can't be given `force` afterwards
+            is_new_version = True  # its job was refused, and can't be given other options afterwards
         recorded = self._recorded(message_id)
         if not is_new_version and (attempt is not None or recorded is not None):
             if attempt is None and recorded is not None and (recorded.truncated or recorded.text == given.text):
@@ -130,13 +147,28 @@ class TurnStarter(ABC):
             turn_id = check_id("messages[-1].id", f"{message_id}~v{digest_of(version)[:12]}")
             if turn_id in self._finished:  # the same click was sent twice
                 return None
-        await self._make_way(replaces, force=force)
-        if replaces:
-            options = {"replaces": await self._turn_to_replace(replaces), "force": force}
-            return await self._service.submit(self._chat, turn_id, given, context=context, **options)
-        # AG-UI lets a page go on without the results of its tools.
-        if self._requests and all(map(is_frontend_call, self._requests)) and not self.unfinished:
-            await self._chat.dismiss(keep=True)
+        if not intent.replaces:
+            await self._make_way("", force=intent.force)
+            return await self._append(turn_id, given, context, dismiss=intent.dismiss)
+        if (old := self._recorded(intent.replaces)) is not None and (old.text, old.files) == (given.text, given.files):
+            given = replace(given, notice=old.notice)
+        return await self._replace(turn_id, given, context, intent, through)
+
+    async def _replace(
+        self, turn_id: str, given: TurnInput, context: dict[str, Any], intent: Intent, through: str
+    ) -> Job:
+        if through and self._queued_ids and message_id_of(self._queued_ids[-1]) != intent.through:
+            raise ReplaceRefusedError(intent.replaces)  # the host would say so only once that message has run
+        replaces = await self._turn_to_replace(intent.replaces)
+        try:
+            await self._make_way(intent.replaces, force=intent.force)
+        except ReplaceRefusedError as error:
+            error.needs_force = await self._chat.can_force(replaces, through)
+            raise
+        options = {"replaces": replaces, "through": through or None, "force": intent.force}
+        return await self._service.submit(self._chat, turn_id, given, context=context, **options)
+
+    async def _append(self, turn_id: str, given: TurnInput, context: dict[str, Any], *, dismiss: bool) -> Job:
         if self.unfinished and isinstance(context.get("state"), dict):  # unedited values would undo the turns ahead
             stored = await self._chat.shared_state()
             context["state"] = dict(item for item in context["state"].items() if item not in stored.items())
@@ -144,10 +176,31 @@ class TurnStarter(ABC):
             return await self._service.submit(self._chat, turn_id, given, context=context)
         except UnsupportedError:  # workers of release 0.3.0 take no context, and many pages always send one
             return await self._service.submit(self._chat, turn_id, given)
+        except InputRequiredError:  # so the message is new and valid, and no unfinished turn is acting on an answer
+            if not await self._dismiss_own_requests(is_asked_for=dismiss):
+                raise
+        return await self._service.submit(self._chat, turn_id, given, context=context)
+
+    async def _dismiss_own_requests(self, *, is_asked_for: bool) -> bool:
+        """Dismiss the requests that this request has found open, and keep their turn. Returns False if it must not."""
+        if not self._requests:
+            return False
+        # The last turn doesn't list those that an approver has decided already.
+        asked = next(entry.requests for entry in self._history if self._requests[0] in entry.requests)
+        is_own = all(request.approvers is None for request in asked)
+        # AG-UI lets a page go on without the results of its tools.
+        if (is_asked_for and is_own) or all(map(is_frontend_call, self._requests)):
+            with suppress(UnsupportedError):
+                await self._chat.dismiss(keep=True, turn_id=self._history[-1].turn_id)
+                return True
+        return False
 
     @abstractmethod
     async def _make_way(self, replaces: str, *, force: bool) -> None:
-        """Give up the last turn if it is over, since a new message comes instead of its retry."""
+        """Give up the last turn if it is over, since a new message comes instead of its retry.
+
+        Raises ReplaceRefusedError if ``force`` is missing for a reason that the host doesn't know.
+        """
 
     def _recorded(self, message_id: str) -> HistoryEntry | None:
         """Return the message's newest version in the history."""
@@ -162,8 +215,17 @@ class TurnStarter(ABC):
             return None
         attempt = await PendingTurn.of(job)
         recorded = self._recorded(message_id)
-        is_superseded = attempt.is_over and recorded is not None and attempt.replaces != recorded.turn_id
-        return None if is_superseded else attempt
+        if recorded is None or not attempt.is_over:
+            return attempt
+        return None if attempt.replaces != recorded.turn_id or attempt.is_superseded(self._history) else attempt
+
+    async def _last_known_turn(self, message_id: str) -> str:
+        """Return the host's ``through`` for a page that ends with this message."""
+        attempt = await self._attempt_at(message_id)
+        # A page hides the turns that a failed edit was to drop, but shows them again after a refusal.
+        if attempt is not None and attempt.is_over and attempt.through and not await attempt.was_refused():
+            return attempt.through
+        return await self._turn_to_replace(message_id)
 
     async def _turn_to_replace(self, message_id: str) -> str:
         if (attempt := await self._attempt_at(message_id)) is not None:
