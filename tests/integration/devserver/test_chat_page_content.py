@@ -152,7 +152,7 @@ async def test_answer_before_a_tool_call_is_there_after_a_restart_in_another_pro
         await expect(page.locator(".reasoning p")).to_have_text("Let me see. When?")
         await expect(page.locator(".reasoning p")).to_be_hidden()
         await check_appearance(page)
-    assert [url for url in urls if url.endswith("/events")] == []
+    assert [url for url in urls if "/turns/" in url] == []
 
 
 async def test_reasoning_streams_as_plain_text_into_a_folded_block_that_the_keyboard_opens(reader):

@@ -1,5 +1,6 @@
 """The chat page on a bad day and in a long conversation, as an end user's browser shows it."""
 
+import asyncio
 import re
 from datetime import timedelta
 
@@ -10,7 +11,7 @@ from starlette.routing import Mount
 
 from tests.integration.accessibility import contrast_violations
 from tests.integration.clusters import eventually
-from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
 from tests.integration.http.cashier import Cashier
 from tests.requirements import require_tool
 from tests.timeouts import DEADLINE_S, NEVER_S
@@ -82,7 +83,7 @@ async def fail(page, cashier, text):
 
 async def ends_with(page, text):
     await expect(page.locator("article").last.locator(".message.agent")).to_have_text(text)
-    await expect(button(page, "Regenerate")).to_be_visible()
+    await expect(button(page.locator("article").last, "Regenerate")).to_be_visible()
 
 
 async def test_failed_turn_is_retried_after_a_reload_and_from_another_browser(worker, cashier, visit):
@@ -137,11 +138,11 @@ async def test_page_warns_of_finished_tools_without_their_events_and_offers_no_k
     await ends_with(page, "one")
     await button(page, "Edit").click()
     await fail(page, cashier, "pay")
-    await page.route("**/events", lambda route: route.fulfill(status=204))  # as if their worker had been replaced
+    await page.route("**/turns/*/events", lambda route: route.fulfill(status=204))  # as if their worker were gone
     await page.reload()
     await button(page, "Start over").click()
     await expect(button(page, "Start over anyway")).to_be_visible()
-    await page.unroute("**/events")
+    await page.unroute("**/turns/*/events")
     await say(page, "two")
     await expect(page.get_by_role("alert").get_by_role("button")).to_have_text(["Discard and send"])
     await button(page, "Discard and send").click()
@@ -149,7 +150,7 @@ async def test_page_warns_of_finished_tools_without_their_events_and_offers_no_k
 
 
 async def test_page_fetches_the_newest_turns_and_earlier_ones_on_demand(worker, cashier, chat, visit):
-    await cashier.host(worker)
+    await cashier.host(worker, max_replaceable=40)
     texts = [f"m{number}" for number in range(65)]
     for text in texts:
         await chat.send(text, turn_id=text)
@@ -168,10 +169,178 @@ async def test_page_fetches_the_newest_turns_and_earlier_ones_on_demand(worker, 
     queries = []
     page.on("request", lambda request: queries.extend(re.findall(r"/cashier/c(?:\?|$)(.*)", request.url)))
     await say(page, "ask")
-    await eventually(lambda: queries.count("last=0") >= 2)
-    assert set(queries) == {"last=2", "last=0"}
+    await page.get_by_label("Reason").fill("half a thou")
+    await sent.first.scroll_into_view_if_needed()
+    position = await sent.first.bounding_box()
+    async with page.expect_response("**/cashier/c?last=2"):
+        await chat.update(title="Long")
+    await expect(page.get_by_role("link", name="Long")).to_be_visible()
+    await expect(page.get_by_label("Reason")).to_have_value("half a thou")
+    assert set(queries) == {"last=2"}
     await chat.send("other", replaces=(await chat.history(1))[0].turn_id)
     await expect(sent).to_have_text([*texts, "other"])
+    await chat.send("back", replaces="m30", through=(await chat.history(1))[0].turn_id)
+    await expect(sent).to_have_text([*texts[:30], "back"])
+    assert await sent.first.bounding_box() == pytest.approx(position, abs=1)
+
+
+async def set_hidden(page, *, is_hidden):
+    """A headless browser shows all its tabs."""
+    script = """value => {
+        Object.defineProperty(document, "hidden", { value, configurable: true });
+        document.dispatchEvent(new Event("visibilitychange"));
+    }"""
+    await page.evaluate(script, is_hidden)
+
+
+async def edit(page, old, new):
+    await button(page.locator(".sent", has_text=old), "Edit").click()
+    await say(page, new)
+
+
+async def shows(page, *texts):
+    """The user's messages, once the last turn has ended."""
+    await expect(page.locator(".message.user")).to_have_text(list(texts))
+    await expect(page.get_by_role("log")).to_have_attribute("aria-busy", "false")
+
+
+async def test_earlier_message_is_replaced_but_no_turn_that_the_user_has_not_seen(worker, cashier, chat, visit):
+    await cashier.host(worker, max_replaceable=4)
+    for text in ("old", "one", "two", "pay", "four"):
+        await chat.send(text)
+    page = await visit()
+    note, box = page.locator(".composer output"), page.get_by_label("Message", exact=True)
+    await expect(page.locator(".sent:has(.edit) .message")).to_have_text(["one", "two", "pay", "four"])
+
+    async with page.expect_event("requestfailed", lambda request: request.url.endswith("/c/events")):
+        await set_hidden(page, is_hidden=True)
+    await chat.send("five")
+    await edit(page, "two", "2")
+    await expect(note).to_contain_text("has changed meanwhile")
+    await shows(page, "old", "one", "two", "pay", "four", "five")
+    await button(page, "Send").click()
+    await expect(note).to_contain_text("Tools have run")
+    await button(page, "Send anyway").click()
+    await shows(page, "old", "one", "2")
+    await ends_with(page, "old, one, 2")
+
+    cashier.is_down = True
+    await edit(page, "one", "1")
+    await expect(button(page, "Retry")).to_be_enabled()
+    cashier.is_down = False
+    await page.reload()
+    await shows(page, "old", "1")
+    await button(page, "Retry").click()
+    await ends_with(page, "old, 1")
+
+    await say(page, "more")
+    await ends_with(page, "old, 1, more")
+    page.once("dialog", lambda dialog: dialog.accept())
+    await button(page.locator("article").nth(1), "Regenerate").click()
+    await shows(page, "old", "1")
+
+    await box.fill("draft")
+    await button(page.locator("article").last, "Edit").click()
+    await box.fill("edit")
+    await chat.delete()
+    await shows(page)
+    await button(page, "Send").click()
+    await expect(note).to_contain_text("can no longer be edited")
+    await expect(box).to_have_value("draft\n\nedit")
+
+
+async def test_page_shows_a_notice_when_it_is_visible_and_renames_its_conversation(worker, cashier, chat, visit):
+    await cashier.host(worker, max_replaceable=20)
+    page = await visit()
+    await expect(page.locator(".log .empty")).to_be_visible()
+    await chat.send("one")
+    await shows(page, "one")
+    await set_hidden(page, is_hidden=True)
+    await chat.send("The parcel has left", notice=True)
+    await set_hidden(page, is_hidden=False)
+    await expect(page.get_by_role("note")).to_have_text("Notice The parcel has left")
+    await shows(page, "one")
+    await expect(page.locator("article").last.get_by_role("button", name=re.compile("Edit|Regenerate"))).to_have_count(
+        0
+    )
+
+    await button(page, "Rename one").click()
+    await page.keyboard.type("<b>Tea</b>")
+    await page.keyboard.press("Enter")
+    await expect(page.get_by_role("link", name="<b>Tea</b>")).to_be_visible()
+
+
+async def test_failed_answer_is_retried_and_a_message_waits_for_it(worker, cashier, visit):
+    await cashier.host(worker)
+    page = await visit()
+    await say(page, "ask")
+    cashier.is_down = True
+    await button(page, "Approve").click()
+    await expect(button(page, "Retry")).to_be_enabled()
+    cashier.is_down = False
+    await button(page, "Decline").click()  # no tool has finished
+    await ends_with(page, "Not paid.")
+
+    await say(page, "ask pay")
+    await expect(button(page, "Approve")).to_be_visible()
+    await page.get_by_label("Message", exact=True).fill("thanks")
+    await page.keyboard.press("Enter")
+    await expect(page.locator(".composer output")).to_contain_text("needs an answer first")
+    cashier.is_down = True
+    await button(page, "Approve").click()
+    await expect(button(page, "Retry")).to_be_enabled()
+    cashier.is_down = False
+    await expect(button(page, "Decline")).to_have_count(0)
+    await button(page, "Retry").click()
+    await ends_with(page, "ask, ask pay")
+    await button(page, "Send").click()
+    await ends_with(page, "ask, ask pay, thanks")
+    assert cashier.payments == 1
+
+
+@pytest.mark.soak
+async def test_edit_that_is_refused_behind_an_unseen_turn_comes_back_as_a_draft(worker, chat, visit):
+    may_end = asyncio.Event()
+
+    async def respond(turn):
+        if turn.input.text == "slow":
+            await may_end.wait()
+        return await echo(turn)
+
+    await host(worker, PlainAgent(respond, "cashier"), adapter=PlainAdapter, max_replaceable=20)
+    await chat.send("one")
+    page = await visit()
+    await shows(page, "one")
+    await set_hidden(page, is_hidden=True)
+    await chat.submit("slow")
+    await edit(page, "one", "1")
+    await expect(page.locator(".message.user")).to_have_text(["1"])
+    may_end.set()
+    await expect(page.locator(".composer output")).to_contain_text("has changed meanwhile")
+    await shows(page, "one", "slow", "1")
+    await expect(button(page, "Retry")).to_have_count(0)
+    await button(page, "Send").click()
+    await shows(page, "1")
+
+
+@pytest.mark.soak
+async def test_page_backs_off_and_stays_current_if_the_server_has_no_stream_of_changes(worker, cashier, chat, visit):
+    await cashier.host(worker)
+    page = await visit()
+    attempts = []
+
+    async def refuse(route):
+        attempts.append(await page.evaluate("performance.now()"))
+        await route.fulfill(status=501)
+
+    await page.route("**/c/events", refuse)
+    await page.reload()
+    await say(page, "one")
+    await ends_with(page, "one")
+    await chat.send("two")
+    await ends_with(page, "one, two")
+    await eventually(lambda: len(attempts) >= 4)
+    assert attempts[3] - attempts[2] >= 4_000
 
 
 async def test_open_page_shows_that_an_approval_has_expired(worker, cashier, visit):

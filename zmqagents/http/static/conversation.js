@@ -54,7 +54,7 @@ export class Conversation {
   #unsent = null;
   #history;
   #changes;
-  /** The ids of the messages before the last that can be replaced. */
+  /** The ids of the messages that can be replaced. The server omits them if that is only the last. */
   #replaceable = [];
   /** The id of the failed turn about which `send` has asked. */
   #askedAbout = null;
@@ -305,8 +305,12 @@ export class Conversation {
   #explain({ code, needs_force: needsForce }, body) {
     this.refused = needsForce ? body : null;
     this.note = needsForce ? TOOLS_HAVE_RUN : CONFLICTS[code];
-    if (needsForce || code !== "not-replaceable" || !this.#edit.replaces) return;
-    if (this.#isReplaceable(this.editedTurns[0])) {
+    if (needsForce || code !== "not-replaceable") return;
+    // Without a new turn, the reason is that the host no longer has the state before the message.
+    const mayWorkNow = body.through !== this.#lastId;
+    if (!this.#edit.replaces) {
+      if (!mayWorkNow) this.note = "That response can no longer be regenerated.";
+    } else if (mayWorkNow && this.#isReplaceable(this.editedTurns[0])) {
       this.#edit.change({ through: this.#lastId });
       this.note += " Send again to replace the new messages too.";
     } else {
