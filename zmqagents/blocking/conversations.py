@@ -10,6 +10,7 @@ from typing_extensions import Unpack
 from zmqagents.blocking.handles import iterate
 from zmqagents.blocking.runtime_thread import RuntimeThread
 from zmqagents.conversations.client.conversation import Conversation, SubmittedTurn
+from zmqagents.conversations.client.labels import Labels
 from zmqagents.conversations.messages import File, HistoryEntry, InputRequest, TurnResponse
 from zmqagents.runtime.api.jobs import JobPart, JobStatus, SubmitOptions, takes_submit_options
 from zmqagents.runtime.api.users import User
@@ -127,6 +128,19 @@ class BlockingConversation:
         """Return the oldest submitted turn that is unfinished, if there is one."""
         turn = self._run(Conversation.active_turn)
         return None if turn is None else BlockingTurn(self._connect, turn)
+
+    def update(self, *, title: str | None = None, metadata: Mapping[str, Any] | None = None) -> bool:
+        """Set the title or the metadata, as ``Conversation.update`` does. Returns False if it doesn't exist."""
+        return self._run(lambda chat: chat.update(title=title, metadata=metadata))
+
+    def labels(self) -> Labels:
+        """Return the title and the metadata that ``update`` has set."""
+        return self._run(Conversation.labels)
+
+    def changes(self) -> Generator[None, None, None]:
+        """Yield at once, and then after each stored change, as ``Conversation.changes`` does."""
+        thread = self._connect()
+        yield from iterate(thread, Conversation(thread.runtime, self.name, self.id).changes())
 
     def delete(self) -> None:
         """Delete the conversation, with its history and its turns."""

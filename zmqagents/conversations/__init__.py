@@ -40,6 +40,7 @@ one, and a custom serializer gets the whole list.
 from zmqagents.conversations import hashed_classes  # noqa: F401 - it registers them
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.client.conversation import Conversation, SubmittedTurn
+from zmqagents.conversations.client.labels import Labels
 from zmqagents.conversations.context import OpenStep, TurnContext, ask, current_context
 from zmqagents.conversations.functions.adapter import FunctionAdapter
 from zmqagents.conversations.functions.calls import recorded
@@ -80,6 +81,7 @@ __all__ = [
     "InputRequest",
     "InputRequiredError",
     "InvalidAnswerError",
+    "Labels",
     "OpenStep",
     "ReasoningDelta",
     "ReplaceRefusedError",

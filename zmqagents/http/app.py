@@ -66,6 +66,7 @@ def create_app(
         allowed_origins: The origins of other sites' pages that may send requests (CORS).
         max_body_bytes: The largest request body.
         max_requests: How many requests and streams may be open at once. Beyond it, only users who have few get in.
+            The streams of conversations' changes are counted apart, up to the same limit and the next.
         max_requests_per_user: How many of them one user may have.
         max_turns_per_user: How many unfinished turns and jobs one user may have.
         max_bytes_per_user: How much one user may have in the store: conversations, states and retained jobs.
@@ -145,7 +146,7 @@ def _cors(allowed_origins: Collection[str]) -> Middleware:
     return Middleware(
         CORSMiddleware,
         allow_origins=list(allowed_origins),
-        allow_methods=["GET", "POST", "PUT", "DELETE"],
+        allow_methods=["GET", "POST", "PUT", "PATCH", "DELETE"],
         allow_headers=["*"],
         allow_credentials="*" not in allowed_origins,
         expose_headers=["Location", "Content-Location", "Preference-Applied", "Retry-After", TYPE_HEADER],

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, contextmanager, suppress
 from typing import Any, get_args
 
 from autogen_core import UnknownPayload
@@ -26,11 +27,13 @@ from zmqagents.conversations import (
     TurnInput,
     TurnResponse,
 )
+from zmqagents.conversations.client.labels import checked_metadata, checked_title
 from zmqagents.conversations.messages import TurnPart
-from zmqagents.errors import JobNotFoundError
+from zmqagents.errors import JobNotFoundError, UnsupportedError
 from zmqagents.http.access import check_id
 from zmqagents.http.bodies import invalid_field, json_response, read_struct
-from zmqagents.http.jobs import JobDocument, document_of, job_events
+from zmqagents.http.event_stream import EventStream
+from zmqagents.http.jobs import JobDocument, document_of, event, job_events
 from zmqagents.http.pending import KEPT_FAILURE, PendingTurn, failed_turn, read_pending
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import app_path, route
@@ -116,6 +119,27 @@ class TurnBody(Struct, forbid_unknown_fields=True):
         return TurnInput(answers=self.answers)
 
 
+class LabelsBody(Struct, forbid_unknown_fields=True):
+    """A title of up to 200 characters, and up to 4 KiB of metadata, which replaces the earlier metadata.
+
+    A member that is left out doesn't change. An empty title restores the default.
+    """
+
+    title: str | UnsetType = UNSET
+    metadata: dict[str, Any] | UnsetType = UNSET
+
+    def options(self) -> dict[str, Any]:
+        """Return the arguments for ``Conversation.update``. Raises ProblemError."""
+        options = {}
+        for name, checked in (("title", checked_title), ("metadata", checked_metadata)):
+            try:
+                if (value := getattr(self, name)) is not UNSET:
+                    options[name] = checked(value)
+            except ValueError as error:
+                raise invalid_field(name, str(error)) from None
+        return options
+
+
 class ActiveTurn(Struct):
     """The oldest unfinished turn."""
 
@@ -146,6 +170,9 @@ class ConversationDocument(Struct):
     failed_turn: FailedTurn | UnsetType = UNSET
     earlier: bool | UnsetType = UNSET
     """Whether the history has turns before these."""
+    title: str | UnsetType = UNSET
+    """Like `metadata`, it is present only if it has been set."""
+    metadata: dict[str, Any] | UnsetType = UNSET
 
 
 class ConversationRoutes:
@@ -158,7 +185,8 @@ class ConversationRoutes:
         """Return the routes of one conversation and its turns."""
         chat = "/conversations/{name}/{id}"
         return [
-            route(chat, GET=self._read, DELETE=self._delete),
+            route(chat, GET=self._read, PATCH=self._update, DELETE=self._delete),
+            route(chat + "/events", GET=self._changes),
             route(chat + "/turns/{turn}", PUT=self._submit, GET=self._status, DELETE=self._cancel),
             route(chat + "/turns/{turn}/events", GET=self._events),
             route(chat + "/turns/{turn}/retry", POST=self._retry),
@@ -182,7 +210,31 @@ class ConversationRoutes:
         has_earlier = last is not None and len(entries) > ENTRIES_PER_TURN * last
         history = entries[ENTRIES_PER_TURN:] if has_earlier else entries
         earlier = UNSET if last is None and before is None else has_earlier
-        return json_response(ConversationDocument(history, list(open_requests(latest)), active, failed, earlier))
+        document = ConversationDocument(history, list(open_requests(latest)), active, failed, earlier)
+        labels = await chat.labels()
+        document.title, document.metadata = labels.title or UNSET, labels.metadata or UNSET
+        return json_response(document)
+
+    async def _update(self, request: Request) -> Response:
+        chat, body = self._open(request), await read_struct(request, LabelsBody)
+        with _saying_what_is_lacking():
+            if not await chat.update(**body.options()):
+                raise ProblemError("not-found", "there is no such conversation")
+        return Response(status_code=204)
+
+    async def _changes(self, request: Request) -> Response:
+        chat = self._open(request)
+
+        async def events() -> AsyncGenerator[bytes, None]:
+            with _saying_what_is_lacking():
+                async with aclosing(chat.changes()) as changes:
+                    async for _ in changes:
+                        yield event("changed", {})
+
+        # This gives an error its status. The stream starts anew, since a response may never read or close its events.
+        async with aclosing(events()) as trial:
+            await anext(trial)
+        return EventStream(events())
 
     async def _delete(self, request: Request) -> Response:
         await self._open(request).delete()
@@ -237,6 +289,15 @@ class ConversationRoutes:
         chat, turn_id = self._open_turn(request)
         job = await chat.turn(turn_id).job()
         return await job_events(request, job, _part_event, lambda: _turn_document(chat, turn_id))
+
+
+@contextmanager
+def _saying_what_is_lacking() -> Iterator[None]:
+    """Show the client the text of an UnsupportedError. Those of labels and changes name only the agent's type."""
+    try:
+        yield
+    except UnsupportedError as error:
+        raise ProblemError("not-implemented", str(error)) from None
 
 
 def _accepted(request: Request, turn: JobDocument) -> Response:

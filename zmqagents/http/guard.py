@@ -42,6 +42,7 @@ _JSON = re.compile(r"application/([\w.-]+\+)?json\s*(;.*)?", re.IGNORECASE)
 _PUBLIC = re.compile(f"{HEALTH_PATH}|{READY_PATH}|(/a2a/[^/]+)?{re.escape(CARD_PATH)}")
 """The paths without authentication. Probes have no credentials, and an agent card says which ones a client needs."""
 _CALL = re.compile("/agents/[^/]+/[^/]+/calls/")
+_CHANGES = re.compile("/conversations/[^/]+/[^/]+/events")
 _TOKEN_FIELD = b"access_token="
 _READING = ("GET", "HEAD")
 _HEADERS = [(b"x-content-type-options", b"nosniff"), (b"cache-control", b"no-store")]
@@ -60,6 +61,8 @@ class RequestGuard:
         self._open_requests = 0
         """The number of open requests, including those whose user is not known yet."""
         self._shares = shares
+        self._pages = UserShares(settings)
+        """The streams of changes, counted apart: idle pages must neither lock a user out nor make a user seem busy."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve a request, or refuse it."""
@@ -101,27 +104,31 @@ class RequestGuard:
         elif _PUBLIC.fullmatch(own_path(request)):
             await self._app(scope, request.receive, send)
             return
-        if self._open_requests > self._shares.capacity:
+        shares = self._pages if is_reading and _CHANGES.fullmatch(own_path(request)) else self._shares
+        others = self._shares if shares is self._pages else self._pages
+        if self._open_requests - others.open_requests > shares.capacity:
             raise ProblemError("unavailable", "the server has too many open requests")
         user = await self._user_of(scope)
         user_id = scope[USER] = None if user is None else user.id
         if IS_REVOKED in scope:
             send = _until_revoked(scope, send)
-        self._shares.open(user_id)
+        shares.open(user_id)
         try:
             with acting_as(user):  # every call, job and signal is that user's
                 has_body = b"content-length" in headers or not is_reading
-                body, values_s = await self._read_body(request, headers) if has_body else (b"", 0.0)
-                await self._serve_in_turn(request, body, values_s, send)
+                body, values_s = await self._read_body(request, headers, shares) if has_body else (b"", 0.0)
+                await self._serve_in_turn(request, shares, body, values_s, send)
         finally:
-            self._shares.close(user_id)
+            shares.close(user_id)
 
-    async def _serve_in_turn(self, request: Request, body: bytes, values_s: float, send: Send) -> None:
+    async def _serve_in_turn(
+        self, request: Request, shares: UserShares, body: bytes, values_s: float, send: Send
+    ) -> None:
         user_id = request.scope[USER]
-        self._shares.check_values(user_id, values_s)
+        shares.check_values(user_id, values_s)
         cost_s = max(values_s, len(body) * BYTE_COST_S)
         hold_s = CALL_HOLD_S if _CALL.match(own_path(request)) else HOLD_S
-        release = await self._shares.start(user_id, cost_s=cost_s, hold_s=hold_s)
+        release = await shares.start(user_id, cost_s=cost_s, hold_s=hold_s)
         request.scope[BODY] = body
         pending: list[Message] = [{"type": "http.request", "body": body}]
 
@@ -130,7 +137,7 @@ class RequestGuard:
 
         async def send_and_charge(message: Message) -> None:
             release()
-            self._shares.charge(user_id, len(message.get("body", b"")) * BYTE_COST_S)
+            shares.charge(user_id, len(message.get("body", b"")) * BYTE_COST_S)
             await send(message)
 
         try:
@@ -190,7 +197,7 @@ class RequestGuard:
             raise TypeError(f"authenticate returned a {kind}: return a zmqagents.User, the user's id, or None")
         return User(user) if isinstance(user, str) else user
 
-    async def _read_body(self, request: Request, headers: _Headers) -> tuple[bytes, float]:
+    async def _read_body(self, request: Request, headers: _Headers, shares: UserShares) -> tuple[bytes, float]:
         """Return the decoded body, and its cost according to ``measure``."""
         limit = self._settings.max_body_bytes
         declared = headers.get(b"content-length", b"")
@@ -213,7 +220,7 @@ class RequestGuard:
 
         if len(body) <= INLINE_BYTES and not encoding:
             return prepare()
-        async with self._shares.preparing(request.scope[USER]):
+        async with shares.preparing(request.scope[USER]):
             return await asyncio.to_thread(prepare)
 
 

@@ -15,13 +15,14 @@ from starlette.routing import Route
 
 from zmqagents._version import __version__
 from zmqagents.conversations import TurnResponse
+from zmqagents.conversations.client.labels import MAX_TITLE_CHARS, TITLE_PATTERN
 from zmqagents.http.access import ID_PATTERN, MAX_ID_CHARS
 from zmqagents.http.agents import CURSOR_PATTERN, DEFAULT_PAGE, MAX_PAGE, TYPE_HEADER
 from zmqagents.http.ai_sdk.requests import ChatRequest
 from zmqagents.http.approvals import DEFAULT_APPROVALS, MAX_APPROVALS, ApprovalPage, DecisionBody
 from zmqagents.http.bodies import json_response
 from zmqagents.http.catalog import MessageCatalog, ServedMessage
-from zmqagents.http.conversations import MAX_LAST, PART_EVENTS, ConversationDocument, TurnBody
+from zmqagents.http.conversations import MAX_LAST, PART_EVENTS, ConversationDocument, LabelsBody, TurnBody
 from zmqagents.http.jobs import EVENT_ID_PATTERN, JobDocument
 from zmqagents.http.problems import MEDIA_TYPE, STATUSES
 from zmqagents.http.routing import app_path, route
@@ -37,6 +38,9 @@ _ID = {**_TEXT, "minLength": 1, "maxLength": MAX_ID_CHARS, "pattern": ID_PATTERN
 _RETRY = """Continue a failed turn, without repeating its finished tools.
 
 A turn in any other state doesn't change. One with answers, or one that a later turn follows, gets a 409."""
+_CHANGES = """Follow a conversation's changes.
+
+The event `changed` comes at once, and within about a second of each stored change. The conversation needn't exist."""
 _PROBLEM = {
     "description": "An RFC 9457 problem document.",
     "type": "object",
@@ -83,6 +87,7 @@ class OpenApiDocument:
             ChatRequest,
             DecisionBody,
             JobDocument,
+            LabelsBody,
             TurnBody,
             ConversationDocument,
             ConversationPage,
@@ -93,6 +98,7 @@ class OpenApiDocument:
         self._schemas["Problem"] = _PROBLEM
         self._schemas["JobDocument"]["properties"]["error"] = _ref("Problem")
         self._schemas["Attachment"]["oneOf"] = [_object(content=_TEXT), _object(url={**_TEXT, "pattern": "^https?://"})]
+        self._schemas["LabelsBody"]["properties"]["title"] |= {"maxLength": MAX_TITLE_CHARS, "pattern": TITLE_PATTERN}
         fields = self._schemas["TurnBody"].pop("properties")
         answers = {"answers": fields.pop("answers")}
         closed = {"type": "object", "minProperties": 1, "additionalProperties": False}
@@ -175,6 +181,11 @@ class OpenApiDocument:
         read = {"200": _json("The conversation; empty if it is new.", _ref("ConversationDocument"))}
         window = _window("turns")
         self._operation(f"GET {base}", f"{name}.conversation.get", "Read a conversation.", read, parameters=window)
+        updated = {"204": {"description": "They are stored."}}
+        summary = "Set a conversation's title or metadata."
+        self._operation(f"PATCH {base}", f"{name}.conversation.update", summary, updated, body=_ref("LabelsBody"))
+        changed = {"200": _events({"changed": _object()})}
+        self._operation(f"GET {base}/events", f"{name}.conversation.events", _CHANGES, changed)
         deleted = {"204": {"description": "It no longer exists."}}
         self._operation(f"DELETE {base}", f"{name}.conversation.delete", "Delete a conversation.", deleted)
         path = f"{base}/turns/{{turn}}"
@@ -240,21 +251,11 @@ class OpenApiDocument:
         self._operation(f"GET {path}", f"{name}.get", f"Read a {noun}.", found)
         self._operation(f"DELETE {path}", f"{name}.cancel", f"Cancel a {noun}.", found)
         own = {"restart": _object(), "gap": _object(missed={"type": "integer"}), "status": job, "done": job}
-        events = [
-            _object(
-                event={"const": kind}, data={**_TEXT, "contentMediaType": "application/json", "contentSchema": data}
-            )
-            for kind, data in {**parts, **own}.items()
-        ]
-        stream = {
-            "description": "The schema is that of one event.",
-            "content": {"text/event-stream": {"schema": _any_of(events)}},
-        }
         self._operation(
             f"GET {path}/events",
             f"{name}.events",
             f"Follow a {noun} until the event `done`.",
-            {"200": stream, "204": {"description": "The client has the last event."}},
+            {"200": _events({**parts, **own}), "204": {"description": "The client has the last event."}},
             parameters=[
                 _parameter("header", "Last-Event-ID", {**_TEXT, "pattern": EVENT_ID_PATTERN}, "Resumes after it.")
             ],
@@ -333,6 +334,16 @@ def _job(response: Schema) -> Schema:
 
 def _json(description: str, schema: Schema) -> dict[str, Any]:
     return {"description": description, "content": {"application/json": {"schema": schema}}}
+
+
+def _events(data_by_name: Mapping[str, Schema]) -> dict[str, Any]:
+    """Describe a response of server-sent events."""
+    events = [
+        _object(event={"const": name}, data={**_TEXT, "contentMediaType": "application/json", "contentSchema": data})
+        for name, data in data_by_name.items()
+    ]
+    content = {"text/event-stream": {"schema": _any_of(events)}}
+    return {"description": "The schema is that of one event.", "content": content}
 
 
 def _accepted(job: Schema, operations: str, owner: str, noun: str) -> dict[str, Any]:

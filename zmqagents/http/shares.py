@@ -50,7 +50,7 @@ class UserShares:
     def __init__(self, settings: AppSettings) -> None:
         self._settings = settings
         self._shares: dict[str | None, Share] = {}
-        self._open_requests = 0
+        self.open_requests = 0
         self._latest: dict[str | None, float] = {}
         """When the two latest users have sent a request."""
 
@@ -67,16 +67,16 @@ class UserShares:
         if own_limit is not None and share.open_requests >= own_limit:
             raise ProblemError("over-quota", f"you have {share.open_requests:,} open requests and streams")
         may_use_reserve = share.open_requests < min(RESERVE_PER_USER, self._settings.max_requests)
-        if self._open_requests >= self._settings.max_requests and not may_use_reserve:
+        if self.open_requests >= self._settings.max_requests and not may_use_reserve:
             raise ProblemError("over-quota", "the server is busy, and you have your share of open requests")
         self._note_activity(user)
         self._shares[user] = share
         share.open_requests += 1
-        self._open_requests += 1
+        self.open_requests += 1
 
     def close(self, user: str | None) -> None:
         """Count the end of one of the user's open requests."""
-        self._open_requests -= 1
+        self.open_requests -= 1
         self._shares[user].open_requests -= 1
         self._drop_if_unused(user)
 
@@ -100,7 +100,7 @@ class UserShares:
         for other, at_s in self._latest.items():
             if other != user and at_s > _now_s() - ACTIVE_S:
                 return False
-        return self._open_requests == self._shares[user].open_requests
+        return self.open_requests == self._shares[user].open_requests
 
     def preparing(self, user: str | None) -> asyncio.Lock:
         """Return the lock to hold while a thread works on a body of this user.

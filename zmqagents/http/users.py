@@ -5,8 +5,9 @@ from __future__ import annotations
 import base64
 import re
 from contextlib import suppress
+from typing import Any
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
@@ -25,11 +26,15 @@ _TIME = re.compile(rb"[0-9-]{10}T[0-9:.]{12}\+00:00")  # as a turn stores it
 
 
 class ListedConversation(Struct):
-    """A conversation's id, the start of its first message, and the time of its last turn."""
+    """A conversation's id, its title, the time of its last turn, and its metadata if it has any.
+
+    The default title is the start of its first message.
+    """
 
     id: str
     title: str
     updated: str
+    metadata: dict[str, Any] | UnsetType = UNSET
 
     @property
     def position(self) -> bytes:
@@ -58,10 +63,13 @@ class UserRoutes:
     async def _list(self, request: Request) -> Response:
         name = self._service.name_of(request)
         limit, after = read_paging(request, DEFAULT_PAGE, MAX_PAGE, LIST_CURSOR_PATTERN)
-        agent_type = (await Conversation(self._service.runtime, name, "any").agent_id()).type
-        prefix = f"{agent_type}/{user_key(request.scope[USER], '')}"
+        key = await Conversation(self._service.runtime, name, "any")._hosted_key()  # noqa: SLF001
+        prefix = key.removesuffix("any") + user_key(request.scope[USER], "")
         found = await self._latest(prefix, None if after is None else base64.b16decode(after), limit + 1)
         page = found[:limit]
+        summaries = await internals_of(self._service.runtime).summaries()
+        for listed, labels in zip(page, await summaries.labels([prefix + listed.id for listed in page]), strict=True):
+            listed.title, listed.metadata = labels.get("title", listed.title), labels.get("metadata", UNSET)
         cursor = base64.b16encode(page[-1].position).decode() if len(found) > len(page) else None
         return json_response(ConversationPage(page, cursor))
 

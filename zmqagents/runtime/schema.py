@@ -87,6 +87,7 @@ COLLECTED = RecordQueue("collected", Expiry.WITH_AGENT)
 DECIDED = RecordQueue("decided", Expiry.WHEN_DUE, DECIDED_MS, by_sweep=False)
 CHANGED_SUMMARIES = RecordQueue("summaries/changed/", Expiry.WITH_AGENT)
 COUNTED_SUMMARIES = RecordQueue("summaries/counted/", Expiry.WITH_AGENT)
+LABELLED = RecordQueue("labels", Expiry.WITH_AGENT)
 BACKFILLS = RecordQueue("backfills", Expiry.NEVER)
 TOTALS = RECEIPTS  # which every release purges
 
@@ -202,8 +203,11 @@ TURN_APPROVAL = RecordKind("approval/turn/", (TURN_INBOXES, COLLECTED, DECIDED),
 WAIT_APPROVAL = RecordKind("approval/wait/", (WAIT_INBOXES, DECIDED), Owner.AGENT, AgentInKey.ESCAPED)
 """Records that hold the approval request of a job's ``wait_for_signal``; see ``approvals_of``."""
 APPROVALS = (TURN_APPROVAL, WAIT_APPROVAL)
-RECEIPT = RecordKind("receipt/", (RECEIPTS,), Owner.AGENT, AgentInKey.COUNTED)
-"""Records that deduplicate an agent's events and requests to set a reminder. A key ends with their token."""
+RECEIPT = RecordKind("receipt/", (RECEIPTS, LABELLED), Owner.AGENT, AgentInKey.COUNTED)
+"""Records that deduplicate an agent's events and requests to set a reminder. A key ends with their token.
+
+One record with this prefix instead holds a conversation's title and metadata; see ``labels_of``.
+"""
 USAGE = RecordKind("@expire/", (LAST_USES,), Owner.AGENT, AgentInKey.ALONE)
 """Records that hold the time at which an agent with ``expire_s`` was last used."""
 PIN = RecordKind("pin/", (OWNED,), Owner.JOB)
@@ -345,6 +349,15 @@ def summary_keys_of(agent: AgentKey) -> dict[str, str]:
     if (scope := user_scope_of(agent)) is not None:
         keys[scope] = f"{prefix}summary/user"
     return keys
+
+
+def labels_of(agent: AgentKey) -> str:
+    """Return the key of the record with a conversation's title and metadata.
+
+    It has the prefix of receipts, so that earlier releases export it, and delete it with its agent or its user. It has
+    a queue of its own, so that they don't purge it.
+    """
+    return RECEIPT.of(agent) + "labels"
 
 
 def journal_of(key: str) -> str:

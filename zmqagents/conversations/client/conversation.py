@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Iterator, Mapping
+from contextlib import aclosing, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, ClassVar, TypeAlias, overload
 
@@ -14,6 +14,7 @@ from typing_extensions import Unpack
 from zmqagents._platform import environment
 from zmqagents.conversations.admission import TurnRequest, checked_input, conflict, needs_upgrade
 from zmqagents.conversations.client.handles import TurnHandle, answering_job, check_can_keep, is_hosted, query
+from zmqagents.conversations.client.labels import Labels, checked_metadata, checked_title
 from zmqagents.conversations.history.stored_turns import entries_of, is_same_request
 from zmqagents.conversations.messages import (
     RESPONSE_SERIALIZERS,
@@ -384,6 +385,54 @@ class Conversation:
         async for job in self._runtime.jobs(await self.agent_id(), state=state, after=after):
             if is_turn(job):
                 yield SubmittedTurn(self, job.id, job)
+
+    async def update(self, *, title: str | None = None, metadata: Mapping[str, Any] | None = None) -> bool:
+        """Set the title or the metadata that a list shows. This neither loads the conversation nor waits for a turn.
+
+        Args:
+            title: Up to 200 characters. An empty title restores the default, which is the start of the first message.
+            metadata: Up to 4 KiB of JSON data. It replaces all earlier metadata.
+
+        Returns:
+            False if the conversation doesn't exist: it has had no message yet, or was deleted.
+
+        Raises:
+            ValueError: The title or the metadata is too long or invalid.
+            UnsupportedError: The agent's hosts have no store, or one runs a release before 0.8.0.
+            StateError: The store failed.
+        """
+        labels = {} if title is None else {"title": checked_title(title)}
+        if metadata is not None:
+            labels["metadata"] = checked_metadata(metadata)
+        warn_if_repeated(f"an update of a conversation with {self.name!r}")
+        return await (await internals_of(self._runtime).summaries()).set_labels(await self._hosted_key(), labels)
+
+    async def labels(self) -> Labels:
+        """Return the title and the metadata that ``update`` has set, without loading the conversation."""
+        [labels] = await (await internals_of(self._runtime).summaries()).labels([await self._hosted_key()])
+        return Labels(labels.get("title", ""), labels.get("metadata", {}))
+
+    async def changes(self) -> AsyncGenerator[None, None]:
+        """Yield at once, and then within about a second of each stored change. This doesn't load the conversation.
+
+        Changes include a turn that has succeeded or was kept, closed requests, an ``update`` and a deletion. The
+        conversation needn't exist yet. Changes during an outage are reported after it.
+
+        Raises:
+            UnsupportedError: The agent's hosts have no built-in store, or one runs a release before 0.8.0.
+            StateError: The store failed before the first item.
+        """
+        summaries = await internals_of(self._runtime).summaries()
+        async with aclosing(summaries.watcher.changes(await self._hosted_key())) as changes:
+            async for _ in changes:
+                yield
+
+    async def _hosted_key(self) -> str:
+        """Return the agent's id as text. Waits for a host, since ``agent_id`` is only a guess until one is known."""
+        agent = await self.agent_id()
+        if self._agent is None:
+            await (await internals_of(self._runtime).summaries()).wait_for_host(str(agent))
+        return str(await self.agent_id())
 
     async def delete(self) -> None:
         """Delete the conversation, with its history and its turns. A running turn is cancelled."""

@@ -144,6 +144,9 @@ class Operation(IntEnum):
     STORED_BYTES = 73
     PARTS_FEED = 76
     SUBSCRIBE_PARTS = 77
+    STATE_VERSIONS = 78
+    READ_LABELS = 79
+    SET_LABELS = 80
 
 
 class WireStruct(Struct, frozen=True, array_like=True, gc=False):

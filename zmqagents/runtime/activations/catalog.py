@@ -31,6 +31,7 @@ from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.interleaving import OtherHandler
 from zmqagents.runtime.activations.persistence import LastUses, expire_s_of, present_state, snapshot_interval_s
 from zmqagents.runtime.activations.state_manager import StateManager
+from zmqagents.runtime.activations.summaries import summarizer_of
 from zmqagents.runtime.autogen_compat import warn_of_unhandled_calls
 from zmqagents.runtime.context import until
 from zmqagents.runtime.identities import agent_id as parse_agent_id
@@ -517,7 +518,7 @@ class Catalog:
     async def _delete(self, key: AgentKey) -> None:
         agent = self.remove(key)
         self.usage.erase(key)
-        await self.states.delete(key)
+        await self.states.delete(key, is_conversation=summarizer_of(self.class_of(key)) is not None)
         if agent is not None:
             await close_agent(key, agent)
 

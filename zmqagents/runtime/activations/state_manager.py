@@ -37,6 +37,7 @@ from zmqagents.runtime.activations.activation import Activation, SnapshotRequest
 from zmqagents.runtime.activations.interleaving import OtherChanges
 from zmqagents.runtime.activations.persistence import present_state, state_of
 from zmqagents.runtime.activations.summaries import summarizer_of, summary_writes
+from zmqagents.runtime.schema import labels_of
 from zmqagents.runtime.serialization.exceptions import THE_STORE, mark_unavailable
 from zmqagents.state.engine import RejectedError
 from zmqagents.state.group_commit import GroupCommit
@@ -223,12 +224,15 @@ class StateManager:
         if activation is not None:
             self._end(activation, "the agent has left this process")
 
-    async def delete(self, key: AgentKey) -> None:
+    async def delete(self, key: AgentKey, *, is_conversation: bool = False) -> None:
         """Delete the agent's state from the store. Raises StateError if the store fails."""
         if not self.has_store:
             return
         try:
             await self.store.forget([key])
+            # Its records were deleted earlier, but labels can be set for as long as the row exists.
+            if is_conversation and self.has_records:
+                await self.store.transact([Transaction([Write(labels_of(key), None, None)])])
         except StoreError as error:
             raise StateError(f"deleting the state of {key} failed: {error}", committed=error.committed) from error
 

@@ -37,6 +37,7 @@ from zmqagents.runtime.schema import (
     NOTICE,
     PIN,
     POSITION,
+    RECEIPT,
     REMINDER_ROWS,
     TALLY,
     USAGE,
@@ -48,6 +49,7 @@ from zmqagents.runtime.schema import (
     approvals_of,
     backlog_of,
     journal_of,
+    labels_of,
     owned_by_agents,
     position_of,
     reminder_row_of,
@@ -110,6 +112,8 @@ async def delete_agent(
             await _delete_marker(records, marker, is_home=is_home)
     if with_state:
         await store.forget([agent])
+        if records is not None:  # again, since labels can be set for as long as the row exists
+            await records.delete([labels_of(agent)])
     return names
 
 
@@ -174,13 +178,15 @@ async def owns_anything(store: GroupCommit, agent: AgentKey) -> bool:
 
 
 async def delete_unused_agent(store: GroupCommit, usage: StoredRecord) -> None:
-    """Delete an expired agent's state, summaries and approval requests, unless its ``usage`` record has changed.
+    """Delete an expired agent's state, summaries, labels and approval requests, unless ``usage`` has changed.
 
     Other records, such as jobs, stay until their own retention ends.
     """
     agent = USAGE.agent_in(usage.key)
     kinds = [kind for kind in owned_by_agents() if any(queue.expiry is Expiry.WITH_AGENT for queue in kind.queues)]
+    kinds.remove(RECEIPT)  # of these only the labels: a receipt must outlast the duplicates of its event
     keys = [key for found in await gather_all(_keys_of(store, kind, agent) for kind in kinds) for key in found]
+    keys.append(labels_of(agent))
     if store.engine is not None:
         keys += summary_keys_of(agent).values()
     writes = [_deletion(usage), *(Write(key, None, None) for key in keys if key != usage.key)]

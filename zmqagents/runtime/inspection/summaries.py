@@ -2,37 +2,48 @@
 
 Conversations in a built-in store have an index. Everything else takes a scan of the rows with the user's key prefix:
 other agents, a custom store, and conversations whose index is incomplete.
+
+A list also shows a conversation's *labels*: the title and metadata that the application has set. They are a record
+beside the state, so that setting them neither loads the conversation nor waits for its turn.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
-from typing import Literal, TypeVar
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 
 from msgspec import Struct
 
 from zmqagents.errors import StateError, StoreError, UnsupportedError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.protocol.wire.records import USER_INDEXES
+from zmqagents.protocol.wire.records import LABELS, USER_INDEXES
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.summaries import StateSummary, summarizer_of
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.housekeeping import Chore, Housekeeper
 from zmqagents.runtime.durable.jobs.tally import JobTally
+from zmqagents.runtime.durable.store.storage import new_version
 from zmqagents.runtime.inspection.summary_index import SummaryIndex
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.operations.rerouting import Rerouting
-from zmqagents.runtime.schema import summary_keys_of
+from zmqagents.runtime.schema import LABELLED, labels_of, summary_keys_of
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.chunks import digests_in
-from zmqagents.state.store import Row, read_value
+from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
+from zmqagents.state.store import Change, Row, read_value
+
+if TYPE_CHECKING:
+    from zmqagents.runtime.inspection.changes import ChangeWatcher
 
 RequestT = TypeVar("RequestT")
 T = TypeVar("T")
+StoredLabels: TypeAlias = dict[str, Any]
+"""The ``title`` and the ``metadata`` of a conversation, as far as they are set."""
 
 SUMMARIES_PAGE = 64  # rows read at a time; one in chunks has only its manifest
 RETRY_S = 0.1
@@ -80,10 +91,17 @@ LATEST_STATES = OperationSpec[LatestRequest, SummaryPage | None](
 STORED_BYTES = OperationSpec[BytesRequest, int | None](
     Operation.STORED_BYTES, BytesRequest, int | None, background=True
 )
+STATE_VERSIONS = OperationSpec[list[AgentKey], list[int]](
+    Operation.STATE_VERSIONS, list[str], list[int], background=True, detached=True
+)
+READ_LABELS = OperationSpec[list[AgentKey], list[StoredLabels]](
+    Operation.READ_LABELS, list[str], list[StoredLabels], background=True
+)
+SET_LABELS = OperationSpec[tuple[AgentKey, StoredLabels], bool](Operation.SET_LABELS, tuple[str, StoredLabels], bool)
 
 
 class StateSummaries:
-    """Lists and measures persisted states.
+    """Lists, measures and labels persisted states.
 
     A ``prefix`` is the start of the ids of agents of one type. Coroutines raise UnsupportedError or StateError.
     """
@@ -92,6 +110,7 @@ class StateSummaries:
         self._view = view
         self._operations = operations
         self._catalog = catalog
+        self._tasks = tasks
         states = catalog.states
         self._index = SummaryIndex(view, states.store, tasks) if states.has_index else None
         self._tally = JobTally(view, states.store, tasks) if states.has_index else None
@@ -104,6 +123,9 @@ class StateSummaries:
             SUMMARIZE_STATES.served_by(self._page),
             LATEST_STATES.served_by(self._latest),
             STORED_BYTES.served_by(self._stored_bytes),
+            STATE_VERSIONS.served_by(self._versions),
+            READ_LABELS.served_by(self._labels),
+            SET_LABELS.served_by(self._set_labels),
         ]
 
     def start(self, housekeeper: Housekeeper) -> None:
@@ -135,6 +157,47 @@ class StateSummaries:
     async def stored_bytes(self, request: BytesRequest) -> int | None:
         """Return the size of the requested states or jobs, or None without a complete index."""
         return await self._ask_index(request.prefix, STORED_BYTES, request)
+
+    async def labels(self, agents: list[AgentKey]) -> list[StoredLabels]:
+        """Return the labels of conversations of one type. They are empty if all hosts run 0.7.0 or earlier."""
+
+        async def ask(home: NodeId) -> list[StoredLabels]:
+            for host in (home, *self._view.hosts(agent_type_of(agents[0]))):
+                if not self._view.lacks(host, LABELS):
+                    return await self._operations.ask(host, READ_LABELS, agents)
+            return [{} for _ in agents]
+
+        return await self._read_at(self._view.home_of, agents[0], ask) if agents else []
+
+    async def set_labels(self, agent: AgentKey, labels: StoredLabels) -> bool:
+        """Replace these labels of a conversation, and leave its others. Returns False if it doesn't exist."""
+        return await self._ask_upgraded("setting a title or metadata", agent, SET_LABELS, (agent, labels))
+
+    @cached_property
+    def watcher(self) -> ChangeWatcher:
+        """The watcher of conversations' changes."""
+        from zmqagents.runtime.inspection.changes import ChangeWatcher  # noqa: PLC0415 - few processes need it
+
+        return ChangeWatcher(
+            lambda agents: self._ask_upgraded("following changes", agents[0], STATE_VERSIONS, agents), self._tasks
+        )
+
+    async def wait_for_host(self, agent: AgentKey) -> None:
+        """Wait for a host of the agent's type, as a call does."""
+        await self._view.home_of(agent)
+
+    async def _ask_upgraded(
+        self, feature: str, agent: AgentKey, spec: OperationSpec[RequestT, T], request: RequestT
+    ) -> T:
+        """Ask the agent's home, unless any host is too old: it would leave labels behind, or write no summaries."""
+        agent_type = agent_type_of(agent)
+
+        async def ask(home: NodeId) -> T:
+            if any(self._view.lacks(host, LABELS) for host in (home, *self._view.hosts(agent_type))):
+                raise UnsupportedError(f"{feature} needs zmqagents 0.8.0 or later in all hosts of {agent_type!r}")
+            return await self._operations.ask(home, spec, request)
+
+        return await self._read_at(self._view.home_of, agent, ask)
 
     async def _ask_index(self, prefix: str, spec: OperationSpec[RequestT, T | None], request: RequestT) -> T | None:
         async def ask(home: NodeId) -> T | None:
@@ -186,6 +249,50 @@ class StateSummaries:
             if self._view.leader(agent_type) == self._view.own:
                 await self._epoch(f"{agent_type}/")
 
+    # -- labels and versions -----------------------------------------------------------------------------------
+
+    async def _versions(self, agents: list[AgentKey]) -> list[int]:
+        self._check_conversation(agents[0])
+        if self._index is None:
+            raise UnsupportedError("following changes needs hosts with a built-in store: set `state` (ZMQAGENTS_STATE)")
+        scope = f"{agent_type_of(agents[0])}/"
+        keys = [key for agent in agents for key in (summary_keys_of(agent)[scope], labels_of(agent))]
+        with _as_state_errors("the versions could not be read"):
+            records = await self._catalog.states.store.get_records(keys)
+        versions = [ABSENT if record is None else record.version for record in records]
+        return [summary ^ labels for summary, labels in zip(versions[::2], versions[1::2], strict=True)]
+
+    async def _labels(self, agents: list[AgentKey]) -> list[StoredLabels]:
+        if not self._catalog.states.has_records:  # so none can have been set
+            return [{} for _ in agents]
+        with _as_state_errors("the titles could not be read"):
+            return list(map(_labels_in, await self._catalog.states.store.get_records(list(map(labels_of, agents)))))
+
+    async def _set_labels(self, request: tuple[AgentKey, StoredLabels]) -> bool:
+        agent, given = request
+        self._check_conversation(agent)
+        if not self._catalog.states.has_records:
+            raise UnsupportedError(
+                "titles and metadata need hosts with a store for jobs: set `state` (ZMQAGENTS_STATE)"
+            )
+        store, key = self._catalog.states.store, labels_of(agent)
+        with _as_state_errors("the title and metadata could not be written"):
+            # This repeats if another update, a new activation or a deletion has come in between.
+            while rows := [row for row in await store.raw_rows(agent, "", 1) if row.key == agent]:
+                [old] = await store.get_records([key])
+                body = json.dumps({name: value for name, value in (_labels_in(old) | given).items() if value}).encode()
+                if body == (b"{}" if old is None else old.body):  # a page that repeats an update must not wake itself
+                    return True
+                new = StoredRecord(key, new_version(), LABELLED.name, 0, b"", body)
+                write = Write(key, ABSENT if old is None else old.version, new)
+                if all(await store.transact([Transaction([write], [Change(agent, rows[0].version, None)])])):
+                    return True
+        return False
+
+    def _check_conversation(self, agent: AgentKey) -> None:
+        if summarizer_of(self._catalog.class_of(agent)) is None:
+            raise UnsupportedError(f"the agents of type {agent_type_of(agent)!r} are not conversations")
+
     # -- the scan ----------------------------------------------------------------------------------------------
 
     async def _page(self, request: SummaryRequest) -> SummaryPage:
@@ -211,9 +318,13 @@ class StateSummaries:
         return known[1]
 
 
+def _labels_in(record: StoredRecord | None) -> StoredLabels:
+    return {} if record is None else dict(json.loads(record.body or b"{}"))
+
+
 @contextmanager
-def _as_state_errors() -> Iterator[None]:
+def _as_state_errors(failure: str = "the states could not be listed") -> Iterator[None]:
     try:
         yield
     except StoreError as error:
-        raise StateError(f"the states could not be listed: {error}") from error
+        raise StateError(f"{failure}: {error}") from error
