@@ -244,6 +244,30 @@ async def test_page_shows_a_syntax_error_and_continues_at_phone_width_once_it_is
     await expect((await opened.value).locator("body")).to_contain_text("support")
 
 
+@pytest.mark.soak
+async def test_edit_of_an_earlier_message_outlasts_its_worker_and_reaches_another_tab(project, developer):
+    page, paused = developer.page, project.folder / "paused"
+    project.edit("app.py", "host(runtime, agent)", "host(runtime, agent, max_replaceable=20)")
+    for text in ("one", "two", "three"):
+        await developer.say(text)
+        await developer.reads(f"old: {text}")
+    other = Developer(await page.context.browser.new_page(viewport={"width": 390, "height": 700}))
+    await other.page.goto(page.url)
+    await other.reads("old: three")
+
+    paused.touch()
+    await page.locator(".sent", has_text="two").get_by_role("button", name="Edit").click()
+    await developer.say("2")
+    await expect(developer.messages).to_have_text(["one", "old: one", "2", "old:"])
+    for worker in project.workers():
+        worker.kill()
+    await page.reload()
+    await expect(page.locator(".message.user")).to_have_text(["one", "2"])
+    paused.unlink()
+    for tab in (developer, other):
+        await expect(tab.messages).to_have_text(["one", "old: one", "2", "old: 2"])
+
+
 async def test_warning_of_a_turn_is_on_the_page(project, developer):
     project.edit(
         "app.py", '    return f"Shipped {order}"', '    warn("the parcel is lost")\n    return f"Shipped {order}"'

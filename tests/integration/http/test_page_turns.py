@@ -10,7 +10,6 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from tests.integration.accessibility import contrast_violations
-from tests.integration.clusters import eventually
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
 from tests.integration.http.cashier import Cashier
 from tests.requirements import require_tool
@@ -205,12 +204,12 @@ async def shows(page, *texts):
 
 
 async def test_earlier_message_is_replaced_but_no_turn_that_the_user_has_not_seen(worker, cashier, chat, visit):
-    await cashier.host(worker, max_replaceable=4)
+    await cashier.host(worker, max_replaceable=5)
     for text in ("old", "one", "two", "pay", "four"):
         await chat.send(text)
     page = await visit()
     note, box = page.locator(".composer output"), page.get_by_label("Message", exact=True)
-    await expect(page.locator(".sent:has(.edit) .message")).to_have_text(["one", "two", "pay", "four"])
+    await shows(page, "old", "one", "two", "pay", "four")
 
     async with page.expect_event("requestfailed", lambda request: request.url.endswith("/c/events")):
         await set_hidden(page, is_hidden=True)
@@ -223,6 +222,7 @@ async def test_earlier_message_is_replaced_but_no_turn_that_the_user_has_not_see
     await button(page, "Send anyway").click()
     await shows(page, "old", "one", "2")
     await ends_with(page, "old, one, 2")
+    await expect(page.locator(".sent:has(.edit) .message")).to_have_text(["one", "2"])
 
     cashier.is_down = True
     await edit(page, "one", "1")
@@ -327,20 +327,21 @@ async def test_edit_that_is_refused_behind_an_unseen_turn_comes_back_as_a_draft(
 async def test_page_backs_off_and_stays_current_if_the_server_has_no_stream_of_changes(worker, cashier, chat, visit):
     await cashier.host(worker)
     page = await visit()
-    attempts = []
-
-    async def refuse(route):
-        attempts.append(await page.evaluate("performance.now()"))
-        await route.fulfill(status=501)
-
-    await page.route("**/c/events", refuse)
+    await page.route("**/c/events", lambda route: route.fulfill(status=501))
+    await page.add_init_script("""
+        const set = setTimeout;
+        window.delays = [];
+        window.setTimeout = (call, ms, ...rest) => (ms > 1000 && delays.push(ms), set(call, ms, ...rest));
+    """)
     await page.reload()
     await say(page, "one")
     await ends_with(page, "one")
     await chat.send("two")
     await ends_with(page, "one, two")
-    await eventually(lambda: len(attempts) >= 4)
-    assert attempts[3] - attempts[2] >= 4_000
+    while len(delays := await page.evaluate("delays")) < 3:
+        await page.wait_for_event("request")
+    first, second, third, *_ = delays
+    assert first < 2_000 <= second < 4_000 <= third
 
 
 async def test_open_page_shows_that_an_approval_has_expired(worker, cashier, visit):
