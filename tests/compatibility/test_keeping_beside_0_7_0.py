@@ -33,7 +33,7 @@ class Deployment:
         self._store = f"sqlite:///{folder}/state.db"
         self.server = self._end_worker = None
 
-    async def run_worker(self, framework, *, is_old):
+    async def run_worker(self, framework, *, is_old, **options):
         self.server = self.server or await self._cluster.host()
         if self._end_worker is not None:
             await self._end_worker()
@@ -48,7 +48,7 @@ class Deployment:
             self._end_worker = old.end
         else:
             worker = await self._cluster.host(state=self._store)
-            await host(worker, CLERKS[framework](), name="clerk")
+            await host(worker, CLERKS[framework](), name="clerk", **options)
             self._end_worker = worker.close
         await within(self.server.wait_for_agents("clerk"))
 

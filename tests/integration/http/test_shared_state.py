@@ -178,6 +178,15 @@ async def test_regenerating_undoes_the_agents_changes_but_not_the_pages(worker, 
     assert (await regenerate(state={"items": ["tea"]}))["state"] == {"items": ["tea", "salt"]}
 
 
+@pytest.mark.parametrize("make", [cook, graph])
+async def test_editing_an_earlier_message_restores_the_state_that_came_with_it(worker, run, make):
+    await host(worker, make(), name="cook", shared_state=["items"], max_replaceable=3)
+    await run(open="c", state={"items": ["rice"]}, add=say("mutate"))
+    await run(state={"items": ["tea"]}, add={"id": "later", "content": "mutate"})
+    edited = await run(until="mutate", forwardedProps={"replaces": "mutate", "through": "later", "force": True})
+    assert edited["state"] == {"items": ["rice", "salt"]}
+
+
 @needs_3_11
 async def test_dismissing_the_first_turn_rolls_the_page_back(worker, run):
     await host(worker, graph(), name="cook", shared_state=["items"])

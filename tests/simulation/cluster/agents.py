@@ -517,4 +517,4 @@ async def register(runtime, world, release):
         await cls.register(runtime, name, partial(cls, world))
     for topic, name in (("orders", "billing"), ("bills", "archive")):
         await runtime.add_subscription(TypeSubscription(topic, name))
-    await host(runtime, Parrot(world), name="parrot", adapter=ParrotAdapter, keep_failed=True)
+    await host(runtime, Parrot(world), name="parrot", adapter=ParrotAdapter, keep_failed=True, max_replaceable=8)

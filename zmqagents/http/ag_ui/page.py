@@ -184,7 +184,8 @@ class _Snapshot:
                 parts.append(_file_part(file))
             else:
                 parts.append(_file_part(File(file.media_type, url=self._page.url_of(turn_id, number))))
-        return {"id": message_id_of(turn_id), "role": "user", "content": parts if given.files else given.text}
+        user = {"id": message_id_of(turn_id), "role": "user", "content": parts if given.files else given.text}
+        return {**user, "metadata": {"notice": True}} if given.notice else user
 
     def _end_of(self, messages: list[Message]) -> list[Message]:
         """Return the last messages of a turn that fills a page by itself; at least one."""

@@ -83,12 +83,11 @@ class RunStream(ThreadStream[Thread]):
             elif document.state == "cancelled":
                 yield encode_event("RUN_FINISHED", **self._ids, outcome={"type": "cancelled"})
             elif document.error is not msgspec.UNSET:
-                yield encode_event("RUN_ERROR", message=document.error["detail"], code=document.error["code"])
+                yield _error_event(document.error)
             else:
                 yield self._finish(document.response)
         except Exception as error:  # noqa: BLE001 - the protocol's way to report it
-            problem = problem_of(error)
-            yield encode_event("RUN_ERROR", message=problem.detail, code=problem.code)
+            yield _error_event(problem_of(error).document())
 
     def _finish(self, response: TurnResponse) -> bytes:
         requests = self._thread.requests
@@ -244,6 +243,11 @@ def encode_event(kind: str, **members: Any) -> bytes:
     """Return a server-sent event. Optional members must be omitted, not null."""
     present = {name: value for name, value in members.items() if value is not None}
     return b"data: %b\n\n" % encode_json({"type": kind, **present})
+
+
+def _error_event(problem: dict[str, Any]) -> bytes:
+    metadata = {"needs_force": True} if problem.get("needs_force") else None
+    return encode_event("RUN_ERROR", message=problem["detail"], code=problem["code"], metadata=metadata)
 
 
 def _message_event(text: Text, stage: str, **members: Any) -> bytes:

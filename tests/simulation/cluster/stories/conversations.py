@@ -39,8 +39,8 @@ class Chat:
         self._unchecked = []
         """Turns, each with the words of its response."""
         self._failing = []
-        self._last_exchange = None
-        """The id of its last turn, and the words before it."""
+        self._exchanges = []
+        """The latest ones, each with the id of its last turn, and the words before it."""
 
     def _conversation_in(self, runtime):
         return Conversation(runtime, "parrot", self._user.story.id)
@@ -50,7 +50,7 @@ class Chat:
         return {"move": move, "work_s": story.work_s, "flaky": story.flaky and move != "send"}
 
     def _remember(self, turn_id, *words):
-        self._last_exchange = turn_id, self._words
+        self._exchanges.append((turn_id, self._words))
         self._words = [*self._words, *words]
 
     async def _submit(self, text, move, **options):
@@ -89,12 +89,17 @@ class Chat:
         self._check(await self._user.persevere(send, text, data=self._data("send"), turn_id=text), self._words)
 
     async def replace(self, text):
-        if self._last_exchange is None:
+        if not self._exchanges:
             await self.submit(text)
             return
         await self.check_responses()
-        replaced_id, self._words = self._last_exchange
-        await self.submit(text, replaces=replaced_id, force=True)
+        replaced_id, self._words = self._exchanges.pop()
+        options = {}
+        if self._exchanges and int(text[-1]) % 2 == 0:  # it edits the message before
+            options = {"through": replaced_id}
+            last_id, self._words = self._exchanges.pop()
+            replaced_id = last_id.removesuffix("!")
+        await self.submit(text, replaces=replaced_id, force=True, **options)
 
     async def ask(self, text, move="ask", decider=ANN, *, approves=True, outsiders=()):
         user = self._user
@@ -141,7 +146,7 @@ class Chat:
         user.note(f"stops {text}")
         user.oracle.check(await user.persevere(turn.cancel, keep=keep), "running turn is not stopped", text)
         if not keep:
-            self._last_exchange = None
+            self._exchanges = []
         elif had_paid:
             self._remember(text, text, "paid")
         else:
@@ -151,7 +156,7 @@ class Chat:
         """The turn pays, and then fails for good. The next message is queued behind it."""
         self._failing.append(await self._submit(text, move))
         self._remember(text, text, "paid")
-        self._last_exchange = None
+        self._exchanges = []
 
     async def overflow(self, text):
         await self.fail(text, "overflow")
