@@ -4,16 +4,18 @@ import asyncio
 import json
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import PIL.Image
 import pytest
-from autogen_core import CancellationToken, Image
+from autogen_core import AgentId, CancellationToken, Image
 from autogen_core.models import (
     AssistantMessage,
     FunctionExecutionResult,
     FunctionExecutionResultMessage,
 )
+from autogen_core.tool_agent import ToolAgent, tool_agent_caller_loop
 from autogen_core.tools import FunctionTool, ImageResultContent, StaticStreamWorkbench, StaticWorkbench, ToolResult
 from autogen_ext.models.cache import ChatCompletionCache
 
@@ -94,6 +96,22 @@ async def test_retry_asks_only_the_model_that_has_failed(runtime, probe, caller_
     client = Model(probe, {"pay": {}}, outage("Paid"))
     job = await submitted(runtime, lambda: recorded("order", tool_loop, client, caller_of(tool(probe, "pay"))))
     assert (await outcome_of(job), names_of(probe)) == (("Paid", []), ["model", "pay", "model", "model"])
+
+
+async def test_calls_of_a_tool_agent_are_steps(runtime, probe):
+    tools = [tool(probe, "pay"), tool(probe, "card", ValueError("declined"))]
+    await ToolAgent.register(runtime, "tools", lambda: ToolAgent("Pays", tools))
+
+    def order(last_reply):
+        client = Model(probe, {"card": {}, "unknown": {}}, {"pay": {}}, last_reply)
+        return partial(tool_agent_caller_loop, runtime, AgentId("tools", "ann"), client, said("Tea"), [])
+
+    job = await submitted(runtime, partial(recorded, "order", order(outage("Paid"))))
+    assert (await outcome_of(job))[1] == []
+    assert names_of(probe) == ["model", "card", "model", "pay", "model", "model"]
+    messages, warnings = await replayed(runtime, partial(recorded, "order", order("Paid")))
+    assert ([result.is_error for result in messages[1].content], warnings) == ([True, True], [])
+    assert names_of(probe)[6:] == ["model", "card", "model", "pay", "model"]
 
 
 @callers

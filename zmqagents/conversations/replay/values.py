@@ -227,7 +227,8 @@ def _unpack_object(data: dict[str, Any]) -> Any:
         return cls(unpack(data["value"]))
     if not is_class(cls) or _field_names(cls) != data.get("fields"):
         raise LookupError(f"the class {data['class']} is not loaded, or its fields have changed")
-    value, state = object.__new__(cls), unpack(data["state"])
+    base = BaseException if issubclass(cls, BaseException) else object  # AutoGen's tool errors are dataclasses
+    value, state = base.__new__(cls), unpack(data["state"])
     if isinstance(value, BaseModel):
         value.__setstate__(state)
     else:
