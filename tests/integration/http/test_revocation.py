@@ -66,6 +66,15 @@ async def test_deleting_a_token_ends_its_stream_and_no_other(serve, tokens, gate
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
+async def test_deleting_a_token_ends_its_stream_of_changes(serve, tokens):
+    client = await serve(authenticate=TokenFile(tokens))
+    del client.headers["authorization"]
+    async with stream(client, f"/conversations/support/c/events?access_token={ANN}") as events:
+        await anext(events)
+        tokens.write_text(f"bob {BOB}\n")
+        assert await within(rest_of(events)) == []
+
+
 async def test_ended_stream_gives_up_its_place(serve, tokens, gate):
     client = await serve(authenticate=TokenFile(tokens), max_requests_per_user=1)
     old, new = ({"authorization": f"Bearer {token}"} for token in (ANN, BOB))
