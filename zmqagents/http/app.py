@@ -66,8 +66,8 @@ def create_app(
         allowed_origins: The origins of other sites' pages that may send requests (CORS).
         max_body_bytes: The largest request body.
         max_requests: How many requests and streams may be open at once. Beyond it, only users who have few get in.
-            The streams of conversations' changes are counted apart, up to the same limit and the next.
-        max_requests_per_user: How many of them one user may have.
+        max_requests_per_user: How many of them one user may have. Streams of a conversation's changes are counted
+            separately, both here and for ``max_requests``.
         max_turns_per_user: How many unfinished turns and jobs one user may have.
         max_bytes_per_user: How much one user may have in the store: conversations, states and retained jobs.
         timeout_s: How long a request waits for an agent's response.
@@ -80,8 +80,8 @@ def create_app(
 
     Note:
         Bodies may nest up to 64 levels, and unknown fields are an error. Idle streams send a keep-alive every 3
-        seconds. ``zmqagents serve`` closes a connection that takes 15 seconds for its headers or a minute for its body,
-        or that reads nothing for a minute.
+        seconds, and those of a conversation's changes every 15. ``zmqagents serve`` closes a connection that takes 15
+        seconds for its headers or a minute for its body, or that reads nothing for a minute.
 
         A lone user may use the whole server. A full server admits 25% more than ``max_requests``, reserved for users
         with fewer than 8 open requests. For 30 seconds after another user's request, a user's requests start four at a

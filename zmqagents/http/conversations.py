@@ -244,7 +244,7 @@ class ConversationRoutes:
         # This gives an error its status. The stream starts anew, since a response may never read or close its events.
         async with aclosing(events()) as trial:
             await anext(trial)
-        return EventStream(events())
+        return EventStream(events(), is_mostly_idle=True)
 
     async def _delete(self, request: Request) -> Response:
         await self._open(request).delete()

@@ -27,6 +27,7 @@ from zmqagents.runtime.api.jobs import until
 logger = get_logger("zmqagents.http")
 
 PING_S = 3  # below the read timeouts of common clients, the shortest of which is 5 s
+IDLE_PING_S = 15  # below the timeouts of proxies. At PING_S, keep-alives would be most of what an open page costs
 SEND_TIMEOUT_S = 60.0  # a reader who takes nothing for so long is disconnected, and may resume
 STOP_GRACE_S = 15.0  # below the time that `zmqagents serve` gives its requests
 STOP_WRITE_S = 3.0  # after that, for a write that is under way; a stalled reader delays the stop no longer
@@ -42,18 +43,26 @@ class EventStream(Response):
 
     If ``events`` raises or the server stops, the stream ends without its last event, and the client reconnects. For a
     client that doesn't, pass ``cut_off``: then the stream outlasts a stop by ``STOP_GRACE_S``, and ends with that
-    event. ``line_end`` is that of the keep-alives.
+    event. ``line_end`` is that of the keep-alives, which are rarer if the stream ``is_mostly_idle``.
     """
 
     media_type = "text/event-stream"
 
-    def __init__(self, events: AsyncGenerator[bytes, None], cut_off: bytes = b"", line_end: bytes = b"\n") -> None:
+    def __init__(
+        self,
+        events: AsyncGenerator[bytes, None],
+        cut_off: bytes = b"",
+        line_end: bytes = b"\n",
+        *,
+        is_mostly_idle: bool = False,
+    ) -> None:
         self.status_code = 200
         self.background = None
         self.init_headers(_HEADERS)
         self._events = events
         self._cut_off = cut_off
         self._ping = b": ping" + 2 * line_end
+        self._ping_s = IDLE_PING_S if is_mostly_idle else PING_S
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the response. Raises ``asyncio.TimeoutError`` if its reader stalls."""
@@ -62,7 +71,7 @@ class EventStream(Response):
         await until(now_s() + SEND_TIMEOUT_S, send(head))
         last: bytes | None = b""
         if scope["method"] != "HEAD":
-            last = await _Transmission(send, self._ping, self._cut_off).run(self._events, receive)
+            last = await _Transmission(send, self._ping, self._ping_s, self._cut_off).run(self._events, receive)
         if last is not None:
             with suppress(OSError):  # some servers report in this way that the client has left
                 await until(now_s() + SEND_TIMEOUT_S, send({"type": "http.response.body", "body": last}))
@@ -71,9 +80,10 @@ class EventStream(Response):
 class _Transmission:
     """The body of one response. Its work is in tasks, so that it can be stopped without cancelling the request."""
 
-    def __init__(self, send: Send, ping: bytes, cut_off: bytes) -> None:
+    def __init__(self, send: Send, ping: bytes, ping_s: float, cut_off: bytes) -> None:
         self._send = send
         self._ping = ping
+        self._ping_s = ping_s
         self._cut_off = cut_off
         self._loop = asyncio.get_running_loop()
         self._outcome: asyncio.Future[bytes | None] = self._loop.create_future()
@@ -82,7 +92,7 @@ class _Transmission:
         """The number of writes under way: an event, a keep-alive, or both."""
         self._written_s = self._loop.time()
         """The time at which the latest write began."""
-        self._watchdog = self._loop.call_later(PING_S, self._check_silence)
+        self._watchdog = self._loop.call_later(ping_s, self._check_silence)
         self._grace: asyncio.TimerHandle | None = None
         self._ends_after_write = False
 
@@ -157,12 +167,12 @@ class _Transmission:
         self._end(None)
 
     def _check_silence(self) -> None:
-        silent_s = self._loop.time() - self._written_s
+        silent_s, ping_s = self._loop.time() - self._written_s, self._ping_s
         if self._writes and silent_s >= SEND_TIMEOUT_S:
             self._fail(asyncio.TimeoutError(f"the client has read nothing for {SEND_TIMEOUT_S:g} s"))
-        elif not self._writes and silent_s >= PING_S:
+        elif not self._writes and silent_s >= ping_s:
             self._start(self._write(self._ping))
-        self._watchdog = self._loop.call_later(PING_S - silent_s if silent_s < PING_S else PING_S, self._check_silence)
+        self._watchdog = self._loop.call_later(ping_s - silent_s if silent_s < ping_s else ping_s, self._check_silence)
 
     def stop(self) -> None:
         """Schedule the end of the stream, because the server is stopping."""

@@ -17,6 +17,7 @@ def tokens(tmp_path, monkeypatch):
     monkeypatch.setattr(token_file, "POLL_S", 0.01)
     monkeypatch.setattr(token_file, "SETTLE_S", 0.05)
     monkeypatch.setattr(event_stream, "PING_S", 0.02)
+    monkeypatch.setattr(event_stream, "IDLE_PING_S", 0.02)
     (tmp_path / "tokens").write_text(f"ann {ANN}\nbob {BOB}\n")
     return tmp_path / "tokens"
 
