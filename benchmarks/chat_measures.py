@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import statistics
 import tempfile
+import time
 
 from .contenders import MODEL_LIMIT, Contender
 from .measures import TEXT_SIZE, Bench, Sample
@@ -24,6 +25,9 @@ HTTP_PARTS_PER_S = 1_000  # likewise
 A2A_TURNS_AT_ONCE = 4
 FLOOD_CONNECTIONS = 200
 SHORT_THREAD_TURNS = 10
+IDLE_PAGES = 1_000
+LOADS_CHECK_S = 0.25  # less than a conversation would stay in memory
+IDLE_PERIOD_S = 15.0  # that of the keep-alives, which come in bursts since the pages open together
 
 
 async def limited_turns(bench: Bench, contender: Contender) -> Sample:
@@ -102,6 +106,35 @@ async def page_download(stage: Stage, seconds: float) -> Sample:
     lengths = SHORT_THREAD_TURNS, _long(seconds) // 2
     short, long = [await stage.caller.ask("response_bytes", HISTORY_TIMEOUT_S, turns=turns) for turns in lengths]
     return Sample(long / short, {f"kB at {lengths[0]}": short / 1e3, f"kB at {lengths[1]:,}": long / 1e3})
+
+
+async def idle_pages(bench: Bench, contender: Contender) -> Sample:
+    """The percent of a core that open pages take in the web server, the worker and the database together."""
+    seconds = bench.settings.seconds
+    count, period_s = (IDLE_PAGES, IDLE_PERIOD_S) if seconds >= 1 else (IDLE_PAGES // 100, seconds)
+    stage = await open_stage(bench.workers, contender)
+    try:
+        [database], [worker], [gateway] = stage.hosts, stage.servers, stage.gateways
+        first, *others = await worker.ask("create", HISTORY_TIMEOUT_S, count=count)
+        await stage.caller.ask("open_pages", ids=[first])  # fills the caches
+        before_bytes = await gateway.ask("resident_bytes")
+        await stage.caller.ask("open_pages", ids=others)
+        sides = {"server": gateway, "worker": worker, "database": database}
+        begun_s, before_s = time.monotonic(), {name: await side.ask("cpu_s") for name, side in sides.items()}
+        loaded = 0
+        while time.monotonic() < begun_s + period_s:
+            loaded = max(loaded, await worker.ask("loads"))
+            await asyncio.sleep(LOADS_CHECK_S)
+        took_s = time.monotonic() - begun_s
+        percents = {name: 100 * (await side.ask("cpu_s") - before_s[name]) / took_s for name, side in sides.items()}
+        added_bytes = await gateway.ask("resident_bytes") - before_bytes
+        await worker.ask("rename", conversation=others[-1])
+        await stage.caller.ask("await_change")
+    finally:
+        await stage.close()
+    if loaded:
+        raise BenchError(f"idle pages have loaded {loaded} conversations")
+    return Sample(sum(percents.values()), {**percents, "KiB a page": added_bytes / len(others) / 1024})
 
 
 async def submitted_turn(stage: Stage, seconds: float) -> Sample:

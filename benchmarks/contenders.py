@@ -254,6 +254,7 @@ _ALL = (
         Contender(name, "zmqagents", "zmqagents_pages", {"protocol": protocol}, _ALONE, imports=("pydantic_ai", *_HTTP))
         for name, protocol in (("ag-ui-page", "ag-ui"), ("ai-sdk-page", "ai-sdk"))
     ),
+    _behind_gateway(_on_server("open-pages", "zmqagents on PostgreSQL", "zmqagents_open_pages", "postgresql")),
     _on_server("zmqagents-distant", "zmqagents on PostgreSQL", "zmqagents_distant", "postgresql", delay_s=DISTANCE_S),
     Contender("zmqagents-import", "zmqagents", "zmqagents_import", {}, _ALONE),
     _on_server("dbos", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos"),

@@ -528,6 +528,16 @@ _ALL = (
         most_rounds=1,
     ),
     Row(
+        "idle-pages",
+        f"CPU of {chat_measures.IDLE_PAGES:,} idle pages that follow changes, in server, worker and database",
+        "% of a core",
+        LESS,
+        ("open-pages",),
+        how_alone=chat_measures.idle_pages,
+        goals=(Goal("open-pages", "", must=10, aim=5),),
+        most_rounds=5,
+    ),
+    Row(
         "lone-job",
         "sequential jobs, beside persisted calls, on SQLite, p50",
         "µs",
