@@ -20,7 +20,8 @@ from zmqagents import StoreError, User
 from zmqagents.conversations import Conversation, Labels, UnsupportedError, host
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.http import event_stream, user_key
-from zmqagents.runtime.inspection import changes
+from zmqagents.runtime.inspection import changes, summaries
+from zmqagents.runtime.inspection.summaries import STATE_VERSIONS
 from zmqagents.runtime.runtime import internals_of
 
 pytestmark = pytest.mark.integration
@@ -170,6 +171,26 @@ async def test_page_stays_current_after_its_host_has_crashed(client, cluster, st
         await shop.setup(successor)
         await Conversation(successor, "support", user_key("ann", "c")).send("Again")
         await page.shows_turns(2)
+
+
+async def test_stalled_host_does_not_hold_up_the_pages_of_other_hosts(cluster, store, worker, monkeypatch):
+    other = await cluster.host(state=store)
+    await shop.setup(other)
+    caller = await cluster.host()
+    await caller.wait_for_agents("support", 2)
+    async with contextlib.AsyncExitStack() as stack:
+        view, followed = lifecycle_of(caller).running.view, []
+        for number in range(20):
+            events = Conversation(caller, "support", str(number)).changes()
+            followed.append(await stack.enter_async_context(contextlib.aclosing(events)))
+            await anext(events)
+        first = next(iter(lifecycle_of(caller).running.summaries.watcher._watches["support"])).agent
+        runtimes = [lifecycle_of(one).running for one in (worker, other)]
+        [stalled] = [one for one in runtimes if one.view.own == view.home(first)]
+        monkeypatch.setattr(summaries, "VERSIONS_TIMEOUT_S", 0.1)
+        stalled.operations.serve([STATE_VERSIONS.served_by(lambda _: asyncio.Event().wait())])
+        await asyncio.gather(*(Conversation(caller, "support", str(number)).send("Hello") for number in range(20)))
+        await within(asyncio.gather(*map(anext, followed)))
 
 
 @pytest.mark.parametrize("store", [None, MemoryRecordStore(RecordData())], ids=["none", "custom"])

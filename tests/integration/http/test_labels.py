@@ -12,12 +12,14 @@ from tests.integration.http.servers import BOB, problem, take_turn
 from tests.integration.http.test_user_indexes import command
 from tests.internals import registry_of
 from tests.twins.records import MemoryRecordStore, RecordData
-from zmqagents import BlockingClient, StoreError
+from zmqagents import BlockingClient, StateError, StoreError
 from zmqagents.conversations import Conversation, Labels, host
 from zmqagents.http import user_key
 from zmqagents.runtime.durable import retention
+from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.inspection import changes
 from zmqagents.runtime.schema import RECEIPT, RECEIPTS, labels_of, purged_queues
+from zmqagents.runtime.serialization.exceptions import THE_STORE
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction, Write
 
@@ -146,7 +148,8 @@ async def test_unknown_conversation_and_that_of_another_user_get_404(client, cha
 )
 async def test_invalid_body_is_refused_and_changes_nothing(client, chat, body, field):
     response = await client.patch(CHAT, content=body, headers={"content-type": "application/json"})
-    assert (problem(response), response.json().get("field")) == ((422, "invalid-request"), field)
+    assert problem(response) == ((422, "invalid-request") if field else (400, "invalid-json"))
+    assert (field or "surrogate") in response.json()["detail"]
     assert await chat.labels() == Labels()
 
 
@@ -203,7 +206,7 @@ async def test_replay_repeats_an_update_only_outside_a_step_and_then_warns(worke
     assert ((await chat.labels()).title, has_warned) == (("Mine", False) if is_step else ("Tea", True))
 
 
-async def test_failed_read_of_labels_fails_the_list(client, worker, chat, monkeypatch):
+async def test_failed_read_of_labels_is_an_outage_and_fails_the_list(client, cluster, worker, chat, monkeypatch):
     store = registry_of(worker).store
     get_records = store.get_records
 
@@ -214,6 +217,9 @@ async def test_failed_read_of_labels_fails_the_list(client, worker, chat, monkey
 
     monkeypatch.setattr(store, "get_records", fail_for_labels)
     assert [problem(await client.get(path)) for path in (LIST, CHAT)] == 2 * [(503, "unavailable")]
+    with pytest.raises(StateError) as failure:
+        await Conversation(await cluster.host(), "support", chat.id).update(title="Tea")
+    assert unavailable_in(failure.value) == THE_STORE, "a job waits for the store"
 
 
 @pytest.mark.parametrize("store", [None])

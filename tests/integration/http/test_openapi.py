@@ -82,6 +82,7 @@ async def test_schemathesis_finds_no_deviation_from_the_document(serve, tmp_path
         "--generation-database": "none",
         "--request-timeout": DEADLINE_S,
         "--exclude-operation-id": "shop.Refund",  # it may wait for a signal
+        "--exclude-path": "/conversations/support/{id}/events",  # it never ends
     }
     arguments = [str(word) for option in options.items() for word in option]
     command = [sys.executable, "-m", "schemathesis.cli", "run", f"{client.base_url}/openapi.json", *arguments]
@@ -93,4 +94,4 @@ async def test_schemathesis_finds_no_deviation_from_the_document(serve, tmp_path
             process.kill()
             await process.wait()
     assert process.returncode == 0, output
-    assert "Tested: 23" in output
+    assert "Tested: 24" in output

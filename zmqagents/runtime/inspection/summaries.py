@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 
 from msgspec import Struct
 
+from zmqagents._platform import environment
 from zmqagents.errors import StateError, StoreError, UnsupportedError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
@@ -32,6 +33,7 @@ from zmqagents.runtime.inspection.summary_index import SummaryIndex
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.operations.rerouting import Rerouting
 from zmqagents.runtime.schema import LABELLED, labels_of, summary_keys_of
+from zmqagents.runtime.serialization.exceptions import THE_STORE, mark_unavailable
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.chunks import digests_in
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
@@ -49,6 +51,7 @@ SUMMARIES_PAGE = 64  # rows read at a time; one in chunks has only its manifest
 RETRY_S = 0.1
 MAX_CACHED_SUMMARIES = 50_000  # about 30 MiB
 INDEX_CHECK_S = 60.0
+VERSIONS_TIMEOUT_S = 5.0
 
 
 class SummaryRequest(Struct):
@@ -178,16 +181,24 @@ class StateSummaries:
         """The watcher of conversations' changes."""
         from zmqagents.runtime.inspection.changes import ChangeWatcher  # noqa: PLC0415 - few processes need it
 
-        return ChangeWatcher(
-            lambda agents: self._ask_upgraded("following changes", agents[0], STATE_VERSIONS, agents), self._tasks
-        )
+        return ChangeWatcher(self._ask_versions, self._tasks)
 
     async def wait_for_host(self, agent: AgentKey) -> None:
         """Wait for a host of the agent's type, as a call does."""
         await self._view.home_of(agent)
 
+    async def _ask_versions(self, agents: list[AgentKey]) -> list[int]:
+        # Any host can read them. With a fixed one, a single blocked event loop would hold up all pages.
+        agent = environment.current.random.choice(agents)
+        return await self._ask_upgraded("following changes", agent, STATE_VERSIONS, agents, VERSIONS_TIMEOUT_S)
+
     async def _ask_upgraded(
-        self, feature: str, agent: AgentKey, spec: OperationSpec[RequestT, T], request: RequestT
+        self,
+        feature: str,
+        agent: AgentKey,
+        spec: OperationSpec[RequestT, T],
+        request: RequestT,
+        timeout_s: float | None = None,
     ) -> T:
         """Ask the agent's home, unless any host is too old: it would leave labels behind, or write no summaries."""
         agent_type = agent_type_of(agent)
@@ -195,7 +206,7 @@ class StateSummaries:
         async def ask(home: NodeId) -> T:
             if any(self._view.lacks(host, LABELS) for host in (home, *self._view.hosts(agent_type))):
                 raise UnsupportedError(f"{feature} needs zmqagents 0.8.0 or later in all hosts of {agent_type!r}")
-            return await self._operations.ask(home, spec, request)
+            return await self._operations.ask(home, spec, request, timeout_s=timeout_s)
 
         return await self._read_at(self._view.home_of, agent, ask)
 
@@ -327,4 +338,5 @@ def _as_state_errors(failure: str = "the states could not be listed") -> Iterato
     try:
         yield
     except StoreError as error:
-        raise StateError(f"{failure}: {error}") from error
+        failed = StateError(f"{failure}: {error}")
+        raise (failed if error.is_permanent else mark_unavailable(failed, THE_STORE)) from error
