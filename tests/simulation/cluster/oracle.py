@@ -216,10 +216,7 @@ class Oracle(logging.Handler):
             check()
         for process in self._kernel.processes:
             for error in process.unhandled():
-                if isinstance(error, JobNotFoundError):  # in a story's background task; lost writes can explain it
-                    self.check(False, "job is missing", str(error))
-                else:
-                    self._unexpected(error)
+                self._unexpected(error)
 
     # -- after each transaction --------------------------------------------------------------------------------
 
@@ -333,7 +330,9 @@ class Oracle(logging.Handler):
         frames = traceback.extract_tb(error.__traceback__, limit=sys.maxsize)
         place = f" in {Path(frames[-1].filename).name}:{frames[-1].name}" if frames else ""
         self._kernel.show("".join(traceback.format_exception(error, limit=sys.maxsize)))
-        self.check(False, f"unhandled {type(error).__name__}{place}", str(error))
+        # After an unrepaired failover "a job may be missing", both for a user and for a parent that waits for it.
+        rule = "job is missing" if isinstance(error, JobNotFoundError) else f"unhandled {type(error).__name__}"
+        self.check(False, rule + place, str(error))
 
 
 def _ids_in(state):

@@ -1,10 +1,13 @@
 """A waiver needs a fault that explains the behaviour, and none excuses a hang."""
 
+import logging
+
 import pytest
 
 from tests.simulation.cluster.incidents import Harm, Incidents, StepRun
 from tests.simulation.cluster.kernel import Kernel, Machine, Process
 from tests.simulation.cluster.oracle import HANGS, Oracle, Waiver
+from zmqagents.errors import JobNotFoundError
 
 
 @pytest.mark.parametrize(
@@ -38,3 +41,12 @@ def test_lost_writes_excuse_a_lost_effect_but_no_hang():
     for rule in ("effect is lost", *HANGS):
         oracle.check(False, rule, "")
     assert tuple(oracle.violations) == HANGS
+
+
+@pytest.mark.parametrize("has_lost_writes", [False, True])
+def test_only_lost_writes_excuse_a_handler_that_misses_a_job(has_lost_writes):
+    oracle = Oracle(Kernel(0))
+    oracle.has_lost_writes = has_lost_writes
+    for error in (JobNotFoundError("gone"), KeyError()):
+        oracle.emit(logging.makeLogRecord({"msg": "failed", "exc_info": (type(error), error, None)}))
+    assert list(oracle.violations) == ["job is missing", "unhandled KeyError"][has_lost_writes:]
