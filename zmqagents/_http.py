@@ -22,6 +22,9 @@ _MAX_CONNECTIONS = 64
 _METHODS = ("GET", "HEAD")
 _TEXT = "text/plain; charset=utf-8"
 
+STREAM_HEADERS = {"cache-control": "no-store, no-transform", "x-accel-buffering": "no"}
+"""For the event streams of all our servers. Without these, Next.js and nginx hold the events back."""
+
 Response = tuple[HTTPStatus, str, bytes]
 """Status, content type and body."""
 Pages = Mapping[str, Callable[[], Response]]

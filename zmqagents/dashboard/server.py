@@ -27,6 +27,7 @@ from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
+from zmqagents._http import STREAM_HEADERS
 from zmqagents._secrets import redacted
 from zmqagents._text import MAX_TEXT_CHARS, printable
 from zmqagents.admin.inspection import ClusterInspector
@@ -38,7 +39,7 @@ from zmqagents.runtime.api.reports import Inspection, ListRequest, RequestSummar
 
 if TYPE_CHECKING:
     from starlette.requests import Request
-    from starlette.types import ASGIApp, Receive, Scope, Send
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     from zmqagents.admin.inspection import InspectingRuntime, StoreOpener
 
@@ -75,12 +76,13 @@ class _Guard:
             await refusal(scope, receive, send)
             return
 
-        async def send_guarded(message: dict[str, object]) -> None:
+        async def send_guarded(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message = {**message, "headers": [*message.get("headers", []), *_HEADERS]}  # type: ignore[misc]
+                own = dict(message.get("headers", []))
+                message = {**message, "headers": list({**dict(_HEADERS), **own}.items())}
             await send(message)
 
-        await self._app(scope, receive, send_guarded)  # type: ignore[arg-type]
+        await self._app(scope, receive, send_guarded)
 
     def _refusal(self, scope: Scope) -> Response | None:
         is_action = scope["method"] not in {"GET", "HEAD"}
@@ -176,7 +178,7 @@ class Dashboard:
         return Response((STATIC / "index.html").read_bytes(), media_type="text/html")
 
     async def _samples(self, _request: Request) -> Response:
-        return StreamingResponse(_events(self._feed), media_type="text/event-stream")
+        return StreamingResponse(_events(self._feed), headers=STREAM_HEADERS, media_type="text/event-stream")
 
     async def _location(self, request: Request) -> Response:
         name = request.query_params.get("id", "")

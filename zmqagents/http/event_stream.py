@@ -18,6 +18,7 @@ from sse_starlette.sse import AppStatus
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from zmqagents._http import STREAM_HEADERS
 from zmqagents._logging import get_logger
 from zmqagents._tasks import create_task, try_set_exception, try_set_result
 from zmqagents.errors import RuntimeNotStartedError
@@ -31,8 +32,6 @@ SEND_TIMEOUT_S = 60.0  # a reader who takes nothing for so long is disconnected,
 STOP_GRACE_S = 15.0  # below the time that `zmqagents serve` gives its requests
 STOP_WRITE_S = 3.0  # after that, for a write that is under way; a stalled reader delays the stop no longer
 STOP_CHECK_S = 0.5
-
-_HEADERS = {"cache-control": "no-store", "connection": "keep-alive", "x-accel-buffering": "no"}
 
 
 class EventStream(Response):
@@ -50,7 +49,7 @@ class EventStream(Response):
     def __init__(self, events: AsyncGenerator[bytes, None], cut_off: bytes = b"", line_end: bytes = b"\n") -> None:
         self.status_code = 200
         self.background = None
-        self.init_headers(_HEADERS)
+        self.init_headers({**STREAM_HEADERS, "connection": "keep-alive"})
         self._events = events
         self._cut_off = cut_off
         self._ping = b": ping" + 2 * line_end

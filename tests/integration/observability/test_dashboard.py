@@ -317,5 +317,6 @@ async def test_hidden_page_stops_polling_until_it_is_visible_again(page: Page) -
     await show(hidden=True)
     async with page.expect_event("requestfailed", is_look, timeout=SHOWN_MS):
         await page.clock.fast_forward("05:01")
-    async with page.expect_request(is_look, timeout=SHOWN_MS):
+    async with page.expect_response(lambda response: is_look(response.request), timeout=SHOWN_MS) as looks:
         await show(hidden=False)
+    assert await (await looks.value).header_values("cache-control") == ["no-store, no-transform"]
