@@ -15,7 +15,7 @@ from zmqagents.errors import JobNotFoundError
 from zmqagents.http.access import check_id
 from zmqagents.http.bodies import invalid_field
 from zmqagents.http.problems import ProblemError
-from zmqagents.http.routing import app_path
+from zmqagents.http.routing import app_path, client_origin
 from zmqagents.http.turns import history_since, input_of
 
 MAX_LINKED_TURNS = 8  # each costs a query of the history
@@ -41,9 +41,8 @@ class FileLinks:
         self._segments = segments
 
     def url_of(self, turn_id: str, number: int) -> str:
-        """Return the link to a turn's file."""
-        path = app_path(self._request, *self._segments, "files", turn_id, str(number))
-        return f"{self._request.url.scheme}://{self._request.url.netloc}{path}"
+        """Return the link to a turn's file. It is absolute, since a page sends its token only below its API."""
+        return client_origin(self._request) + app_path(self._request, *self._segments, "files", turn_id, str(number))
 
     async def resolve(self, files: Iterable[File], field: str, max_bytes: int) -> tuple[File, ...]:
         """Replace these links with their contents, since no model provider could fetch them. Raises ProblemError."""
