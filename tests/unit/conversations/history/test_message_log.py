@@ -1,9 +1,12 @@
 """How the parts of a turn become the messages of its history."""
 
+import json
+
 import pytest
 
 from zmqagents.conversations.history.message_log import MAX_VALUE_CHARS, MessageLog, messages_of
 from zmqagents.conversations.messages import CustomEvent, ReasoningDelta, TextDelta, TextEdit, ToolCall, ToolResult
+from zmqagents.conversations.tool_errors import MASK, ToolErrors
 
 STEP = ("model",)
 
@@ -116,6 +119,50 @@ def test_long_argument_is_abridged_and_the_others_stay():
     [call] = final(logged(ToolCall("1", "mail", {"to": "ann", "body": "x" * 5_000}), ToolResult("1", "mail", "sent")))
     body = "x" * MAX_VALUE_CHARS + "… [abridged from 5,000 characters]"
     assert (call["arguments"], call["abridged"]) == ({"to": "ann", "body": body}, True)
+
+
+def abridged(value, log=None):
+    """What the history has of this value, which is the same for an argument and a result."""
+    log = log or MessageLog()
+    log.add(ToolCall("1", "find", {"value": value}))
+    log.add(ToolResult("1", "find", value))
+    [call] = final(log)
+    assert (call["arguments"], call["abridged"]) == ({"value": call["result"]}, True)
+    assert len(json.dumps(call["result"], ensure_ascii=False)) <= MAX_VALUE_CHARS
+    return call["result"]
+
+
+def test_long_strings_are_shortened_before_a_list_loses_items():
+    hits = [{"rank": rank, "text": "x" * 1_000} for rank in range(5)]
+    assert abridged({"hits": hits}) == {"hits": [{**hit, "text": "x" * 772 + "…"} for hit in hits]}
+
+
+def test_long_list_keeps_its_first_items_whole():
+    rows = [{"url": f"https://shop.example/{number:0100}", "place": [1.5, 2.5]} for number in range(1_000)]
+    assert abridged({"rows": rows, "total": 1_000}) == {"rows": rows[:25], "total": 1_000}
+
+
+def test_object_keeps_its_keys_as_long_as_they_fit():
+    few, many = ({f"{number:04}": "x" * 100 for number in range(count)} for count in (100, 5_000))
+    assert abridged(few) == dict.fromkeys(few, "x" * 27 + "…")
+    assert abridged({"users": many, "total": 5_000}) == {"users": dict(list(many.items())[:35]), "total": 5_000}
+    assert abridged({"x" * 5_000: 1}) == {}
+
+
+def test_deeply_nested_value_keeps_its_depth():
+    value = json.loads("[" * 200 + json.dumps("x" * 5_000) + "]" * 200)
+    assert json.dumps(abridged(value)).startswith("[" * 200 + '"xxx')
+
+
+def test_error_of_another_tool_is_masked_before_the_cut_divides_it():
+    errors, error = ToolErrors(), 'db-7 has refused "ann":' + " trace" * 100
+    errors.add(error)
+    assert abridged([f"It said: {error}"] * 500, MessageLog(errors))[0] == f"It said: {MASK}"
+
+
+def test_model_is_told_that_a_list_is_abridged():
+    results = logged(ToolResult("1", "find", [1]), ToolResult("2", "find", [1] * 5_000)).results()
+    assert (results["1"], results["2"][-16:]) == ([1], "1, 1] [abridged]")
 
 
 # -- the response ------------------------------------------------------------------------------------------------------
