@@ -191,7 +191,7 @@ class TurnMessage:
     has_result: bool = False
     is_error: bool = False
     abridged: bool = False
-    """Whether a long argument or result is replaced with the start of its text."""
+    """Whether a long argument or result is shortened. An object or list keeps its shape, with less in it."""
     internal: bool = False
     """Whether a team's member, or a stopped graph, has said it without streaming it. HTTP clients don't get it."""
 
