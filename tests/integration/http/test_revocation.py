@@ -17,6 +17,7 @@ def tokens(tmp_path, monkeypatch):
     monkeypatch.setattr(token_file, "POLL_S", 0.01)
     monkeypatch.setattr(token_file, "SETTLE_S", 0.05)
     monkeypatch.setattr(event_stream, "PING_S", 0.02)
+    monkeypatch.setattr(event_stream, "IDLE_PING_S", 0.02)
     (tmp_path / "tokens").write_text(f"ann {ANN}\nbob {BOB}\n")
     return tmp_path / "tokens"
 
@@ -64,6 +65,15 @@ async def test_deleting_a_token_ends_its_stream_and_no_other(serve, tokens, gate
     if start is by_ag_ui:
         assert (last_events[-1]["type"], last_events[-1]["code"]) == ("RUN_ERROR", "unauthenticated")
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
+
+
+async def test_deleting_a_token_ends_its_stream_of_changes(serve, tokens):
+    client = await serve(authenticate=TokenFile(tokens))
+    del client.headers["authorization"]
+    async with stream(client, f"/conversations/support/c/events?access_token={ANN}") as events:
+        await anext(events)
+        tokens.write_text(f"bob {BOB}\n")
+        assert await within(rest_of(events)) == []
 
 
 async def test_ended_stream_gives_up_its_place(serve, tokens, gate):
