@@ -343,6 +343,16 @@ async def test_edit_replaces_the_last_message_and_leaves_the_draft(reader):
     await expect(reader.messages).to_have_text(["Reserve the atlas", "The east wing is closed.", "It is reserved."])
 
 
+async def test_conversation_is_renamed_in_the_list(reader):
+    conversation = await reader.open("script")
+    await reader.say("Name me")
+    await reader.button("Rename Name me").click()
+    await reader.page.keyboard.type("<b>Tea</b>")
+    await reader.page.keyboard.press("Enter")
+    await expect(reader.page.get_by_role("link", name="<b>Tea</b>")).to_be_visible()
+    assert (await reader.project.http.get(f"/conversations/script/{conversation}")).json()["title"] == "<b>Tea</b>"
+
+
 async def test_deletion_leaves_nothing_on_the_server_or_in_the_browser(reader):
     conversation = await reader.open("desk")
     await reader.say("Forget this")

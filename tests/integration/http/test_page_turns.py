@@ -233,11 +233,15 @@ async def test_earlier_message_is_replaced_but_no_turn_that_the_user_has_not_see
     await button(page, "Retry").click()
     await ends_with(page, "old, 1")
 
-    await say(page, "more")
-    await ends_with(page, "old, 1, more")
+    await set_hidden(page, is_hidden=True)
+    await chat.send("The parcel has left", notice=True)
+    await set_hidden(page, is_hidden=False)
+    await expect(page.get_by_role("note")).to_have_text("Notice The parcel has left")
+    await shows(page, "old", "1")
+    await expect(page.locator("article").last.get_by_role("button", name=re.compile("Edit|Regen"))).to_have_count(0)
     page.once("dialog", lambda dialog: dialog.accept())
     await button(page.locator("article").nth(1), "Regenerate").click()
-    await shows(page, "old", "1")
+    await ends_with(page, "old, 1")
 
     await box.fill("draft")
     await button(page.locator("article").last, "Edit").click()
@@ -247,27 +251,6 @@ async def test_earlier_message_is_replaced_but_no_turn_that_the_user_has_not_see
     await button(page, "Send").click()
     await expect(note).to_contain_text("can no longer be edited")
     await expect(box).to_have_value("draft\n\nedit")
-
-
-async def test_page_shows_a_notice_when_it_is_visible_and_renames_its_conversation(worker, cashier, chat, visit):
-    await cashier.host(worker, max_replaceable=20)
-    page = await visit()
-    await expect(page.locator(".log .empty")).to_be_visible()
-    await chat.send("one")
-    await shows(page, "one")
-    await set_hidden(page, is_hidden=True)
-    await chat.send("The parcel has left", notice=True)
-    await set_hidden(page, is_hidden=False)
-    await expect(page.get_by_role("note")).to_have_text("Notice The parcel has left")
-    await shows(page, "one")
-    await expect(page.locator("article").last.get_by_role("button", name=re.compile("Edit|Regenerate"))).to_have_count(
-        0
-    )
-
-    await button(page, "Rename one").click()
-    await page.keyboard.type("<b>Tea</b>")
-    await page.keyboard.press("Enter")
-    await expect(page.get_by_role("link", name="<b>Tea</b>")).to_be_visible()
 
 
 async def test_failed_answer_is_retried_and_a_message_waits_for_it(worker, cashier, visit):

@@ -16,7 +16,7 @@ const TOOL_WAS_CUT_OFF = "A tool was cut off since this message. It may have had
 const CONFLICTS = {
   "not-replaceable": "The conversation has changed meanwhile, so nothing was replaced.",
   "input-required": "The message was not sent, because a request needs an answer first.",
-  "invalid-answer": "The answer was not applied: the request has changed or closed, or an earlier answer stands.",
+  "invalid-answer": "The answer was not applied: the request has changed or closed, or an earlier answer has had its effect and must be repeated.",
 };
 
 /** By agent and worker. */
