@@ -36,6 +36,7 @@ Each is the longest stall of a process that is both server and worker, divided b
 _TOO_DEEP = f"the body must be JSON in UTF-8, at most {MAX_DEPTH} levels deep"
 _SLICE_BYTES = 64 << 10
 _GZIP_MAGIC = b"\x1f\x8b"
+_LONE_SURROGATE = re.compile(rb"\\ud[89ab]..(?!\\ud[c-f])", re.IGNORECASE)
 _NAMED_FIELD = re.compile(r"Object (?:contains unknown|missing required) field `(.*)`")
 _BRACES_TO_BRACKETS = bytes.maketrans(b"{}", b"[]")
 _NOT_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
@@ -110,7 +111,9 @@ def parse_json(body: bytes) -> Any:
     try:
         return msgspec.json.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise ProblemError("invalid-json", f"the body is not valid JSON: {error}") from None
+        # A client that cuts a text in the middle of an emoji sends one, which msgspec reports as truncated input.
+        reason = "a string has a lone surrogate" if _LONE_SURROGATE.search(body) else error
+        raise ProblemError("invalid-json", f"the body is not valid JSON: {reason}") from None
 
 
 async def read_struct(request: Request, cls: type[T]) -> T:
