@@ -107,8 +107,24 @@ async def test_browser_client_shows_the_response(web: httpx.AsyncClient) -> None
         page = await browser.new_page()
         await page.goto(str(web.base_url.join("/api/healthz")))
         async with page.expect_request("**/events"):
-            await page.evaluate(f"async () => {{ {block('http.md', 'js')} }}")
+            await page.evaluate(f"async () => {{ {block('http.md', 'js', 'say(')} }}")
         await expect(page.locator("body")).to_have_text(ANSWER, timeout=DEADLINE_S * 1000)
+        await browser.close()
+
+
+@pytest.mark.soak
+async def test_page_reloads_after_a_change_and_after_a_refused_stream(web: httpx.AsyncClient) -> None:
+    chat = "/api/conversations/support/c1"
+    reload = f"const reload = async () => document.body.textContent = await (await fetch('{chat}')).text();"
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        page = await browser.new_page()
+        await page.goto(str(web.base_url.join("/api/healthz")))
+        await page.route("**/events", lambda route: route.fulfill(status=503), times=1)
+        await page.evaluate(f"() => {{ {reload} {block('http.md', 'js', 'follow()')} }}")
+        await expect(page.locator("body")).to_contain_text('"history":[]', timeout=DEADLINE_S * 1000)
+        await web.put(f"{chat}/turns/m1", json={"text": "Hello"})
+        await expect(page.locator("body")).to_contain_text(ANSWER, timeout=DEADLINE_S * 1000)
         await browser.close()
 
 
