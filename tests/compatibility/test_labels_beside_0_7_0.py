@@ -107,6 +107,7 @@ async def test_old_worker_makes_updates_and_streams_name_the_release(
             await within(worker.close())
 
 
+@pytest.mark.soak
 async def test_old_release_exports_imports_and_erases_labels(package_of, start_worker, store, worker, tmp_path):
     imported = f"sqlite:///{tmp_path}/imported.db"
     await within(worker.close())

@@ -85,7 +85,9 @@ async def test_page_learns_that_requests_and_the_conversation_have_expired(serve
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("framework", CLERKS)
+@pytest.mark.parametrize(
+    "framework", [pytest.param(name, marks=() if name == "agent_framework" else pytest.mark.soak) for name in CLERKS]
+)
 async def test_reload_that_loads_the_conversation_is_no_change(serve, worker, framework, monkeypatch, tmp_path):
     monkeypatch.setattr(Log, "folder", tmp_path)
     await host(worker, CLERKS[framework](), name="clerk", idle_s=0.05)
