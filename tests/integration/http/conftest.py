@@ -8,6 +8,7 @@ from tests.integration.http import shop
 from tests.integration.http.servers import SERVED, bearer_is_user, running
 from tests.timeouts import DEADLINE_S
 from zmqagents.http import create_app
+from zmqagents.state.clock import StoreClock
 
 pytest.register_assert_rewrite("tests.integration.http.stories")
 
@@ -27,6 +28,14 @@ def stored(tmp_path, worker):
             return [row for name in tables for row in database.execute(f"SELECT * FROM {name}") if text in repr(row)]
 
     return rows
+
+
+@pytest.fixture
+def pass_a_day(monkeypatch):
+    """Advances the stores' clocks. Request it before `worker`, so that unused agents expire promptly."""
+    monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.MAX_AGENT_EXPIRY_S", 0.02)
+    now_us = StoreClock.now_us
+    return lambda: monkeypatch.setattr(StoreClock, "now_us", lambda clock: now_us(clock) + 86_400 * 10**6)
 
 
 @pytest.fixture

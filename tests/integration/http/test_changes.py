@@ -75,12 +75,13 @@ async def test_page_learns_of_an_approvers_decision(client, chat):
         await page.shows(lambda shown: shown["history"][-1]["text"] == "Paid to ann.")
 
 
-async def test_page_learns_that_requests_and_the_conversation_have_expired(serve, worker):
-    await host(worker, PlainAgent(shop.respond, "brief"), adapter=KeepingAdapter, answer_timeout_s=0.2, expire_s=0.5)
+async def test_page_learns_that_requests_and_the_conversation_have_expired(pass_a_day, serve, worker):
+    await host(worker, PlainAgent(shop.respond, "brief"), adapter=KeepingAdapter, answer_timeout_s=0.2, expire_s=3_600)
     client = await serve(conversations=["brief"])
     async with open_page(client, "/conversations/brief/c") as page:
         await Conversation(worker, "brief", user_key("ann", "c")).send("refund")
-        await eventually(lambda: any("Declined." in str(shown["history"]) for shown in page.shown))
+        await page.shows(lambda shown: "Declined." in str(shown["history"]))
+        pass_a_day()
         await page.shows_turns(0)
 
 

@@ -100,8 +100,8 @@ class TestOnEachStore:
         monkeypatch.setattr(store, "transact", delete_and_transact)
         assert (await chat.update(title="Late"), await stored_labels(worker)) == (False, None)
 
-    async def test_labels_expire_with_their_conversation_and_its_receipts_stay(self, worker):
-        await host(worker, PlainAgent(name="brief"), adapter=KeepingAdapter, expire_s=0.4)
+    async def test_labels_expire_with_their_conversation_and_its_receipts_stay(self, pass_a_day, worker):
+        await host(worker, PlainAgent(name="brief"), adapter=KeepingAdapter, expire_s=3_600)
         chat, store = Conversation(worker, "brief", "c"), registry_of(worker).store
         receipt = StoredRecord(RECEIPT.of("brief/c") + "event", 1, RECEIPTS.name, MAX_NUMBER, b"", b"")
         await store.transact([Transaction([Write(receipt.key, None, receipt)])])
@@ -112,6 +112,7 @@ class TestOnEachStore:
             while await store.rows("brief/c", "", 1):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
 
+        pass_a_day()
         await within(expired())
         assert await store.get_records([labels_of("brief/c"), receipt.key]) == [None, receipt]
 
