@@ -9,21 +9,20 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from tests.cache import ROOT, cached, cached_packages, declared_requirements
+from tests.cache import ROOT, cached, cached_packages, declared_requirements, uv
 from tests.requirements import require, require_tool
 from tests.timeouts import DEADLINE_S
 
 WINE = Path("/usr/lib/wine/wine64")  # Debian's wrapper script asks for 32-bit Wine
 VERSION = "3.12"
 EXTRAS = ("postgresql", "redis")
-INDIRECT = ("colorama", "tzdata")  # needed on Windows only; pip evaluates the markers of dependencies for Linux
 
 
 @contextlib.contextmanager
 def windows_python():
     """The command that runs it. Wine's background processes end by themselves soon after the block."""
     require(WINE.exists() and platform.machine() == "x86_64", "needs Debian's wine64 on x86-64")
-    requirements = [*declared_requirements(EXTRAS, sys_platform="win32", python_version=VERSION), *INDIRECT]
+    requirements = declared_requirements(EXTRAS, sys_platform="win32", python_version=VERSION)
     python = cached(f"windows-python-{VERSION}", _install_python)
     packages = cached_packages("windows-packages", [VERSION, *requirements], partial(_install_packages, requirements))
     prefix = cached("wine-prefix", lambda folder: _run_wine(folder, "winecfg", "-v", "win10"))
@@ -57,6 +56,6 @@ def _install_python(folder):
 
 
 def _install_packages(requirements, folder, constraints):
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--only-binary=:all:", "--target", folder]
-    target = ["--platform=win_amd64", f"--python-version={VERSION}"]
-    subprocess.run([*pip, *target, "--constraint", constraints, *requirements], check=True)
+    target = ["--python-platform=x86_64-pc-windows-msvc", f"--python-version={VERSION}", "--target", folder]
+    options = ["--python", sys.executable, "--only-binary=:all:", "--constraint", constraints]
+    uv("pip", "install", *target, *options, *requirements)
