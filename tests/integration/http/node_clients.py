@@ -23,8 +23,10 @@ async def node_client(script, name, *packages):
     """Runs a script of this folder with these npm packages, which are cached under ``name``."""
     node, modules = require_tool("node"), cached(name, partial(install, packages)) / "node_modules"
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    # Otherwise a quarter of a short run goes into optimizing the WebAssembly of fetch's HTTP parser.
+    command = node, "--liftoff-only", Path(__file__).with_name(script)
     process = await asyncio.create_subprocess_exec(
-        node, Path(__file__).with_name(script), env={**os.environ, "NODE_PATH": str(modules)}, limit=4 << 20, **pipes
+        *command, env={**os.environ, "NODE_PATH": str(modules)}, limit=4 << 20, **pipes
     )
     program = Program(name, process)
     try:
