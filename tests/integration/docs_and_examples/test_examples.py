@@ -25,6 +25,11 @@ GUIDE = (EXAMPLES / "README.md").read_text(encoding="utf-8")
 FOLDERS = {path.parent.name for path in EXAMPLES.glob("*/*.py")}
 NEEDS_3_11 = pytest.mark.skipif(sys.version_info < (3, 11), reason="the framework is installed only from Python 3.11")
 APPS = ["pydantic_ai_app", "langgraph_app", pytest.param("openai_agents_app", marks=NEEDS_3_11)]
+ONE_APP = [
+    "langgraph_app",
+    *soak("pydantic_ai_app"),
+    pytest.param("openai_agents_app", marks=[NEEDS_3_11, pytest.mark.soak]),
+]
 TEAM_OUTPUT = [
     "---------- TextMessage (user) ----------",
     "Write a poem.",
@@ -100,7 +105,7 @@ def test_crash_test_of_an_app_passes(app: str) -> None:
     assert "ReplayWarning" not in done.stdout
 
 
-@pytest.mark.parametrize("app", APPS)
+@pytest.mark.parametrize("app", ONE_APP)  # crash_tests/test_applications.py misses the key in each framework
 def test_crash_test_of_an_app_fails_without_the_idempotency_key(app: str, tmp_path: Path) -> None:
     copy_app(app, tmp_path)
     source = tmp_path / "app.py"

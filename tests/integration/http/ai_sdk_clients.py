@@ -1,13 +1,27 @@
 """The AI SDK's own client, in Node.js, set up as in the manual."""
 
 import contextlib
+import itertools
 
 import pytest
 
+from tests.effort import soak
 from tests.integration.http.node_clients import node_client
 
 OLDEST, NEWEST = "6.0.250", "7.1.5"
-VERSIONS = [OLDEST, NEWEST, *(pytest.param(version, marks=pytest.mark.soak) for version in ("6.0.347", "7.0.70"))]
+BETWEEN = "6.0.347", "7.0.70"
+VERSIONS = [OLDEST, NEWEST, *soak(*BETWEEN)]
+
+
+def alternating(name, values, first=OLDEST):
+    """Parametrizes a test so that its ``page`` has the oldest and the newest version in turn. The others are soaks."""
+    sampled = itertools.cycle([OLDEST, NEWEST] if first == OLDEST else [NEWEST, OLDEST])
+    cells = [
+        pytest.param(version, value, marks=() if version == chosen else pytest.mark.soak)
+        for value, chosen in zip(values, sampled, strict=False)
+        for version in (OLDEST, NEWEST, *BETWEEN)
+    ]
+    return pytest.mark.parametrize(("page", name), cells, indirect=["page"])
 
 
 @contextlib.asynccontextmanager

@@ -13,7 +13,7 @@ from tests.integration.conversations.test_tool_call_ids import (
     openai_agents,
     openai_approval,
 )
-from tests.integration.http.ai_sdk_clients import VERSIONS, ai_sdk_page, line_of, outline
+from tests.integration.http.ai_sdk_clients import NEWEST, VERSIONS, ai_sdk_page, alternating, line_of, outline
 from zmqagents.conversations import Conversation, host
 from zmqagents.http import user_key
 
@@ -35,7 +35,7 @@ async def page(request, client, tmp_path, monkeypatch):
         yield started
 
 
-@pytest.mark.parametrize("way", WAYS)
+@alternating("way", WAYS)
 async def test_page_approves_one_of_three_equal_calls_without_a_reset(worker, page, way):
     agent = WAYS[way]()  # which skips the test if its framework is missing
     await host(worker, WAYS[way] if "workflow" in way else agent, name="clerk")
@@ -66,7 +66,7 @@ async def test_page_approves_one_of_three_equal_calls_without_a_reset(worker, pa
 FRAMEWORKS = [*shops.FRAMEWORKS, shops.agentchat_team, openai_agents]
 
 
-@pytest.mark.parametrize("build", FRAMEWORKS)
+@alternating("build", FRAMEWORKS)
 async def test_retry_after_an_approval_ends_like_the_undisturbed_chat(worker, page, build):
     await host(worker, build([work, asking_tool()]), name="clerk", reasoning=True)
     rounds = [call("work", key="a", after=""), call("refund", order=1)], [call("work", key="b", after="")]
@@ -88,7 +88,7 @@ async def test_retry_after_an_approval_ends_like_the_undisturbed_chat(worker, pa
     assert shown[0][-1] == "Heard hi <a> <b> <refunded 1>"
 
 
-@pytest.mark.parametrize("build", FRAMEWORKS)
+@alternating("build", FRAMEWORKS, first=NEWEST)
 async def test_regenerating_a_stopped_turn_never_repeats_its_tool_unasked(worker, page, client, build):
     await host(worker, build([work]), name="clerk")
     log = Log(Log.folder / user_key("ann", "c"))
@@ -116,7 +116,7 @@ async def test_approved_call_of_a_silent_subagent_does_not_seem_to_have_failed(w
     assert tools == [("tool-delegate", "output-available"), *[("tool-approval", "output-available")] * 3]
 
 
-@pytest.mark.parametrize("build", [shops.langgraph, shops.pydantic_ai, openai_agents])
+@alternating("build", [shops.langgraph, shops.pydantic_ai, openai_agents])
 async def test_regenerating_needs_force_if_stop_has_cut_off_a_tool(worker, page, client, build):
     await host(worker, build([work]), name="clerk")
     await page.open("clerk")
