@@ -31,7 +31,9 @@ def card_messages(card: Card) -> list[Message]:
     }
     result = {"id": card.result_id, "toolCallId": card.call_id, "role": "tool", "content": as_text(card.result)}
     calling = {"id": card.message_id, "role": "assistant", "toolCalls": [call]}
-    return [calling, result] if card.has_result else [calling]
+    messages: list[Message] = [calling, result] if card.has_result else [calling]
+    # A shortened list would look complete.
+    return [{**message, "metadata": {"abridged": True}} for message in messages] if card.is_abridged else messages
 
 
 def as_text(value: Any) -> str:

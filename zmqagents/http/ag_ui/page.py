@@ -172,7 +172,10 @@ class _Snapshot:
         arguments = self._contents.get(("arguments", card.call_id), as_text(card.arguments))
         result = self._contents.get(("result", card.call_id), as_text(card.result)) if card.has_result else None
         is_too_large = self._is_reducing and _size_of([arguments, result]) > self._limits.details_bytes
-        return card if is_too_large else replace(card, arguments=arguments, result=result)
+        is_own_abridged = arguments == as_text(card.arguments) and result in (None, as_text(card.result))
+        if is_too_large or is_own_abridged:
+            return card
+        return replace(card, arguments=arguments, result=result, is_abridged=False)
 
     def _user_message(self, message: UserMessage) -> Message:
         """Return a user's message with the files that fit, and links to the others."""
