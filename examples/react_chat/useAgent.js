@@ -1,47 +1,102 @@
 import {Chat, useChat} from "@ai-sdk/react";
 import * as ai from "ai";
-import {useMemo, useRef} from "react";
-import {api, getToken} from "./settings.js";  // yours; api is like "http://localhost:8000/ai-sdk/support"
+import {useEffect, useMemo, useRef, useState} from "react";
+import {request, watch} from "./requests.js";
+import {api} from "./settings.js";  // yours, like "http://localhost:8000/ai-sdk/support"
 
-async function request(url, options = {}) {
-  const headers = {...options.headers, Authorization: `Bearer ${await getToken()}`};
-  const response = await fetch(url, {...options, headers});
-  if (!response.ok) throw new Error(await response.text());
-  return response;
-}
-
+export const conversationsUrl = api.replace("/ai-sdk/", "/conversations/");
 export const loadHistory = async id => (await request(`${api}/${id}`)).json();
 export const loadFileUrl = async url =>  // an <img> can't send the token
   url.startsWith(new URL(`${api}/`, location).href) ? URL.createObjectURL(await (await request(url)).blob()) : url;
 export const openRequests = ({parts}) =>
   parts.filter(part => part.type === "data-request" && part.data.state === "open");
-const isSettled = message => message.metadata?.usage && !openRequests(message).length;
 
-export function useAgent(id, history) {
-  const sent = useRef();
+const refusalIn = error => /^{.*"status":(403|409|413|422),/.test(error?.message) && JSON.parse(error.message);
+const isUnfinished = ({role, parts, metadata}) =>
+  role === "user" || (parts.at(-1).type === "step-start" && !metadata.stopped);
+const versionOf = answer =>
+  openRequests(answer).flatMap(({id, data}) => data.approvers ? [] : id).join() || JSON.stringify(answer.metadata);
+const inputParts = ({role, parts}) => role === "user" ? parts
+  : parts.slice(parts.findLastIndex(part => part.type === "step-start")).filter(part => part.type === "tool-question");
+
+function showHistory(chat, history) {
+  // The page's copy of an unchanged answer has more: unsent decisions, custom events and whole tool values.
+  const answers = chat.error ? [] : chat.messages.filter(message => message.role === "assistant");
+  const last = history.at(-1), isPending = last && isUnfinished(last);
+  const needsRetry = isPending && chat.error && !refusalIn(chat.error) && chat.messages.some(({id}) => id === last.id);
+  chat.messages = history.map(stored =>
+    answers.find(answer => answer.id === stored.id && versionOf(answer) === versionOf(stored)) ?? stored);
+  if (needsRetry) return;
+  chat.clearError();
+  if (isPending) chat.resumeStream();
+}
+
+export function useAgent(id, history, callbacks = {}) {
+  const [change, setChange] = useState();  // set until the page has caught up
+  const latest = useRef({}).current;
+  useEffect(() => { latest.callbacks = callbacks; });
+
   const chat = useMemo(() => new Chat({  // in version 6, useChat's own Chat can double a resumed answer
     id, messages: history,
     transport: new ai.DefaultChatTransport({
       api,
-      fetch: (url, options) => sent.current = request(url, options),
-      prepareSendMessagesRequest: ({id, messages, trigger, messageId, body}) =>  // the server has the earlier messages
-        ({body: {...body, id, trigger, messageId, messages: messages.slice(-1)}}),
+      fetch: (url, options) => latest.response = request(url, options).catch(error => {
+        throw Object.assign(error, {isUnsent: options.method === "POST"});
+      }),
+      prepareSendMessagesRequest({messages, trigger, messageId, body}) {
+        latest.sent = {messages, body, isRegeneration: trigger === "regenerate-message"};
+        return {body: {...body, id, trigger, messageId, messages: messages.slice(-1)}};  // the server has the others
+      },
+      prepareReconnectToStreamRequest() { latest.sent = undefined; },
     }),
     sendAutomaticallyWhen: page => ai.lastAssistantMessageIsCompleteWithApprovalResponses(page)
       || ai.lastAssistantMessageIsCompleteWithToolCalls(page),
-    async onError({message}) {
-      if (message.includes("resumeStream")) chat.resumeStream();
-      if (message.includes('"status":409')) chat.messages = await loadHistory(id);
-      const cameTooLate = message.includes('"invalid-answer"') && !chat.messages.flatMap(openRequests).length;
-      if (cameTooLate) chat.resumeStream();  // the agent may still be responding to the expiry, or to another tab
-    },
-    async onFinish({messages, isError, isAbort}) {  // the exchange before this one may have ended unseen
-      if (!isError && !isAbort && !messages.slice(-3, -2).every(isSettled)) chat.messages = await loadHistory(id);
+    onError(error) {
+      if (error.message.includes("resumeStream")) chat.resumeStream();
+      if (!refusalIn(error)) return;
+      setChange({});  // the SDK has changed its messages already
+      if (!latest.sent) return;
+      const {messages, body, isRegeneration} = latest.sent, message = messages.at(-1);
+      function force() {
+        const options = {messageId: message.id, body: {...body, force: true}};
+        chat.messages = messages;
+        return isRegeneration ? chat.regenerate(options) : chat.sendMessage(undefined, options);
+      }
+      const parts = isRegeneration ? [] : inputParts(message);
+      const text = parts.flatMap(part => part.text ?? part.output ?? []).join("\n");
+      latest.callbacks.onRefused?.({...refusalIn(error), force, text, files: parts.filter(ai.isFileUIPart)});
     },
   }), [id]);
-  async function stop() {
-    await Promise.allSettled([sent.current]);  // or Stop could overtake the message
-    await request(`${api}/${id}/stream`, {method: "DELETE"});
-  }
-  return {...useChat({chat, resume: true}), stop};
+  const page = useChat({chat, resume: history.slice(-1).some(isUnfinished)});
+  const isRefused = refusalIn(page.error);
+
+  useEffect(() => watch(`${conversationsUrl}/${id}`, () => {
+    setChange({});
+    latest.callbacks.onChange?.();
+  }), [id]);
+
+  useEffect(() => {  // a reload waits for a running stream, and for the Retry of what the server may lack
+    if (!change || ["submitted", "streaming"].includes(page.status) || (page.error?.isUnsent && !isRefused)) return;
+    let isCurrent = true;
+    loadHistory(id).then(stored => {
+      if (!isCurrent || chat.messages !== page.messages || chat.status !== page.status) return;
+      setChange(newest => newest === change ? undefined : newest);
+      showHistory(chat, stored);
+    }, () => setTimeout(() => isCurrent && setChange({}), 3000));
+    return () => { isCurrent = false; };
+  }, [change, page.messages, page.status]);
+
+  const through = page.messages.findLast(message => message.role === "user")?.id;  // before an edit drops any
+  const extend = options => ({...options, body: {through, dismiss: true, ...options?.body}});
+  return {
+    ...page,
+    ...(isRefused && {status: "ready", error: undefined}),
+    sendMessage: (message, options) =>  // without the id, version 7 may retry an earlier approval instead
+      chat.sendMessage(message, {...(!message && {messageId: chat.lastMessage?.id}), ...extend(options)}),
+    regenerate: options => chat.regenerate(extend(options)),
+    async stop() {
+      await Promise.allSettled([latest.response]);  // or Stop could overtake the message
+      await request(`${api}/${id}/stream`, {method: "DELETE"});
+    },
+  };
 }

@@ -21,7 +21,7 @@ async def gated_model(messages, info):
 
 async def main():
     Commands()
-    app.WORD_S, app.agent.model = 0, FunctionModel(stream_function=gated_model)
+    app.WORD_S, app.PARCEL_S, app.model = 0, 0.5, FunctionModel(stream_function=gated_model)
     app.print = lambda line, **_: report("printed", line=line)
     runtime = ZmqAgentRuntime(**SETTINGS)
     await app.setup(runtime)
