@@ -12,6 +12,7 @@ import shutil
 import subprocess
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
@@ -24,7 +25,7 @@ from tests.integration.clusters import eventually, new_cluster, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.http import shop
 from tests.integration.http.node_clients import install
-from tests.integration.http.servers import bearer_is_user, running
+from tests.integration.http.servers import running
 from tests.integration.processes import programs
 from tests.requirements import require_tool
 from tests.timeouts import DEADLINE_S, NEVER_S
@@ -85,26 +86,26 @@ async def respond(turn):
     return await shop.respond(turn)
 
 
-class Site:
-    """The pages, the server and its worker. "plain" can't keep a turn, and "support" is left to the example."""
-
-    def __init__(self, folder, cluster, worker, origin, server, browser):
-        self.folder, self.cluster, self.worker = folder, cluster, worker
-        self.origin, self.server, self.browser = origin, server, browser
+def user_of(request):
+    token = request.headers["authorization"].removeprefix("Bearer ")
+    return None if token == "expired" else token
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def site(tmp_path_factory):
+    """The pages, the server and its worker. "plain" can't keep a turn, and "support" is left to the example."""
     folder = tmp_path_factory.mktemp("react")
     async with new_cluster() as cluster, running(StaticFiles(directory=folder, html=True)) as origin:
         worker = await cluster.host(state=f"sqlite:///{folder}/state.db", drain_timeout_s=0.1)
         await host(worker, PlainAgent(respond), adapter=PlainAdapter, answer_timeout_s=NEVER_S)
         await host(worker, PlainAgent(respond, "keeping"), adapter=KeepingAdapter, max_replaceable=3)
         names = ["support", "plain", "keeping"]
-        app = create_app(worker, conversations=names, authenticate=bearer_is_user, allowed_origins=[origin])
+        app = create_app(worker, conversations=names, authenticate=user_of, allowed_origins=[origin])
         async with running(app) as server, async_playwright() as playwright:
             browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
-            yield Site(folder, cluster, worker, origin, server, browser)
+            yield SimpleNamespace(
+                folder=folder, cluster=cluster, worker=worker, origin=origin, server=server, browser=browser
+            )
             await browser.close()
 
 
@@ -139,10 +140,11 @@ class Customer:
 class Tab:
     def __init__(self, page):
         self.page, self.input = page, page.get_by_label("Message", exact=True)
-        self.watches = set()
-        """The open requests for changes."""
-        page.on("request", lambda request: request.url.endswith("/events") and self.watches.add(request))
-        page.on("requestfailed", self.watches.discard)
+        self.requests = set()
+        """Those that are under way."""
+        page.on("request", lambda request: self.requests.add(request))
+        for end in ("requestfinished", "requestfailed"):
+            page.on(end, lambda request: self.requests.discard(request))
 
     async def visit(self, url):
         await self.page.goto(url)
@@ -157,7 +159,9 @@ class Tab:
             }""",
             is_hidden,
         )
-        await eventually(lambda: len(self.watches) == (0 if is_hidden else 1))
+        if is_hidden:  # the page may be about to reload for an earlier change
+            await self.page.evaluate("new Promise(requestIdleCallback)")
+            await eventually(lambda: not self.requests)
 
     def button(self, name):
         return self.page.get_by_role("button", name=name, exact=True)
@@ -287,7 +291,7 @@ async def test_example_outlasts_reloads_and_failures_and_pays_once(site, ann, ga
 @both_versions
 async def test_page_recovers_from_failed_requests_and_an_early_stop(ann, gate):
     tab = await ann.open("plain")
-    await tab.page.evaluate("sessionStorage.token = ''")
+    await tab.page.evaluate("sessionStorage.token = 'expired'")
     await tab.page.reload()
     await tab.shows(alert="We couldn't load this chat.")
     await tab.page.evaluate("sessionStorage.clear()")
@@ -493,7 +497,7 @@ async def test_recipe_for_assistant_ui_edits_dismisses_and_recovers_from_refusal
     await tab.shows("say 1", "1", "say two", "two")
     await tab.button("Regenerate").first.click()
     await tab.shows("say 1", "1")
-    assert len(await chat.history()) == 2
+    assert [entry.text for entry in await chat.history() if not entry.cancelled] == ["say 1", "1"]
 
     await tab.set_hidden(True)
     await chat.send("say unseen")
