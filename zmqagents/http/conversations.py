@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, contextmanager, suppress
 from typing import Any, get_args
 
 from autogen_core import UnknownPayload
@@ -26,11 +27,13 @@ from zmqagents.conversations import (
     TurnInput,
     TurnResponse,
 )
+from zmqagents.conversations.client.labels import checked_metadata, checked_title
 from zmqagents.conversations.messages import TurnPart
-from zmqagents.errors import JobNotFoundError
+from zmqagents.errors import JobNotFoundError, UnsupportedError
 from zmqagents.http.access import check_id
 from zmqagents.http.bodies import invalid_field, json_response, read_struct
-from zmqagents.http.jobs import JobDocument, document_of, job_events
+from zmqagents.http.event_stream import EventStream
+from zmqagents.http.jobs import JobDocument, document_of, event, job_events
 from zmqagents.http.pending import KEPT_FAILURE, PendingTurn, failed_turn, read_pending
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import app_path, route
@@ -82,8 +85,9 @@ class Attachment(Struct, forbid_unknown_fields=True):
 class TurnBody(Struct, forbid_unknown_fields=True):
     """Either a message, with any of text, files and data, or the answers to all open requests, by their ids.
 
-    A message may have a `context` for tools, and may name the last turn in `replaces`, with `force` if tools have
-    finished in it. An approval takes true, false, or an object with `approved` and a `reason` or `arguments`.
+    A message may have a `context` for tools, and may name a turn in `replaces`, with `force` if tools have finished
+    in it or since. Unless that is the last turn, `through` must name the last. An approval takes true, false, or an
+    object with `approved` and a `reason` or `arguments`.
     """
 
     text: str | UnsetType = UNSET
@@ -91,6 +95,7 @@ class TurnBody(Struct, forbid_unknown_fields=True):
     data: Any = UNSET
     context: dict[str, Any] | UnsetType = UNSET
     replaces: str | UnsetType = UNSET
+    through: str | UnsetType = UNSET
     force: bool | UnsetType = UNSET
     answers: dict[str, Any] | UnsetType = UNSET
 
@@ -98,9 +103,12 @@ class TurnBody(Struct, forbid_unknown_fields=True):
         """Return the further arguments for ``Conversation.submit``. Raises ProblemError."""
         if self.replaces is not UNSET and check_id("replaces", self.replaces) == turn_id:
             raise invalid_field("replaces", "a turn can't replace itself")
-        if self.force is not UNSET and self.replaces is UNSET:
-            raise invalid_field("force", "it needs `replaces`")
-        given = {"context": self.context, "replaces": self.replaces, "force": self.force}
+        if self.through is not UNSET:
+            check_id("through", self.through)
+        given = {"context": self.context, "replaces": self.replaces, "through": self.through, "force": self.force}
+        for name in ("through", "force"):
+            if given[name] is not UNSET and self.replaces is UNSET:
+                raise invalid_field(name, "it needs `replaces`")
         return {name: value for name, value in given.items() if value is not UNSET}
 
     def as_input(self) -> TurnInput:
@@ -116,13 +124,36 @@ class TurnBody(Struct, forbid_unknown_fields=True):
         return TurnInput(answers=self.answers)
 
 
+class LabelsBody(Struct, forbid_unknown_fields=True):
+    """A title of up to 200 characters, and up to 4 KiB of metadata, which replaces the earlier metadata.
+
+    A member that is left out doesn't change. An empty title restores the default.
+    """
+
+    title: str | UnsetType = UNSET
+    metadata: dict[str, Any] | UnsetType = UNSET
+
+    def options(self) -> dict[str, Any]:
+        """Return the arguments for ``Conversation.update``. Raises ProblemError."""
+        options = {}
+        for name, checked in (("title", checked_title), ("metadata", checked_metadata)):
+            try:
+                if (value := getattr(self, name)) is not UNSET:
+                    options[name] = checked(value)
+            except ValueError as error:
+                raise invalid_field(name, str(error)) from None
+        return options
+
+
 class ActiveTurn(Struct):
     """The oldest unfinished turn."""
 
     id: str
     input: TurnInput
     replaces: str | UnsetType = UNSET
-    """The turn that it regenerates or edits."""
+    """The turn that it regenerates or edits, and drops with all later ones."""
+    through: str | UnsetType = UNSET
+    """The last of those turns, if its sender has named it."""
 
 
 class FailedTurn(ActiveTurn, kw_only=True):
@@ -146,6 +177,11 @@ class ConversationDocument(Struct):
     failed_turn: FailedTurn | UnsetType = UNSET
     earlier: bool | UnsetType = UNSET
     """Whether the history has turns before these."""
+    replaceable: list[str] | UnsetType = UNSET
+    """The ids of the messages that `replaces` can name, if the host's `max_replaceable` is above 1."""
+    title: str | UnsetType = UNSET
+    """Like `metadata`, it is present only if it has been set."""
+    metadata: dict[str, Any] | UnsetType = UNSET
 
 
 class ConversationRoutes:
@@ -158,7 +194,8 @@ class ConversationRoutes:
         """Return the routes of one conversation and its turns."""
         chat = "/conversations/{name}/{id}"
         return [
-            route(chat, GET=self._read, DELETE=self._delete),
+            route(chat, GET=self._read, PATCH=self._update, DELETE=self._delete),
+            route(chat + "/events", GET=self._changes),
             route(chat + "/turns/{turn}", PUT=self._submit, GET=self._status, DELETE=self._cancel),
             route(chat + "/turns/{turn}/events", GET=self._events),
             route(chat + "/turns/{turn}/retry", POST=self._retry),
@@ -177,12 +214,37 @@ class ConversationRoutes:
         pending, latest = await read_pending(chat, lambda _: chat.history(count if before is None else 1), or_last=True)
         entries = latest if before is None else await _history_before(chat, count, before)
         turn = pending[0] if pending else None
-        active = None if turn is None or turn.is_over else ActiveTurn(turn.job.id, turn.given, turn.replaces or UNSET)
+        active = None if turn is None or turn.is_over else ActiveTurn(*_members_of(turn))
         failed = await _failed_document(chat, turn) if turn is not None and turn.state == "failed" else UNSET
         has_earlier = last is not None and len(entries) > ENTRIES_PER_TURN * last
         history = entries[ENTRIES_PER_TURN:] if has_earlier else entries
         earlier = UNSET if last is None and before is None else has_earlier
-        return json_response(ConversationDocument(history, list(open_requests(latest)), active, failed, earlier))
+        document = ConversationDocument(history, list(open_requests(latest)), active, failed, earlier)
+        document.replaceable = chat.replaceable or UNSET
+        labels = await chat.labels()
+        document.title, document.metadata = labels.title or UNSET, labels.metadata or UNSET
+        return json_response(document)
+
+    async def _update(self, request: Request) -> Response:
+        chat, body = self._open(request), await read_struct(request, LabelsBody)
+        with _saying_what_is_lacking():
+            if not await chat.update(**body.options()):
+                raise ProblemError("not-found", "there is no such conversation")
+        return Response(status_code=204)
+
+    async def _changes(self, request: Request) -> Response:
+        chat = self._open(request)
+
+        async def events() -> AsyncGenerator[bytes, None]:
+            with _saying_what_is_lacking():
+                async with aclosing(chat.changes()) as changes:
+                    async for _ in changes:
+                        yield event("changed", {})
+
+        # This gives an error its status. The stream starts anew, since a response may never read or close its events.
+        async with aclosing(events()) as trial:
+            await anext(trial)
+        return EventStream(events())
 
     async def _delete(self, request: Request) -> Response:
         await self._open(request).delete()
@@ -239,6 +301,15 @@ class ConversationRoutes:
         return await job_events(request, job, _part_event, lambda: _turn_document(chat, turn_id))
 
 
+@contextmanager
+def _saying_what_is_lacking() -> Iterator[None]:
+    """Show the client the text of an UnsupportedError. Those of labels and changes name only the agent's type."""
+    try:
+        yield
+    except UnsupportedError as error:
+        raise ProblemError("not-implemented", str(error)) from None
+
+
 def _accepted(request: Request, turn: JobDocument) -> Response:
     names = request.path_params
     location = app_path(request, "conversations", names["name"], names["id"], "turns", turn.id)
@@ -260,10 +331,13 @@ async def _history_before(chat: Conversation, last: int | None, before: str) -> 
         raise invalid_field("before", "the history doesn't have this turn, or no longer") from None
 
 
+def _members_of(turn: PendingTurn) -> tuple[str, TurnInput, str | UnsetType, str | UnsetType]:
+    return turn.job.id, turn.given, turn.replaces or UNSET, turn.through or UNSET
+
+
 async def _failed_document(chat: MaskedConversation, turn: PendingTurn) -> FailedTurn:
     view = await chat.view_of_failed(turn.job)
-    facts = {"has_finished_tools": bool(view.refusal), "can_keep": bool(view.can_keep)}
-    return FailedTurn(turn.job.id, turn.given, turn.replaces or UNSET, **facts)
+    return FailedTurn(*_members_of(turn), has_finished_tools=bool(view.refusal), can_keep=bool(view.can_keep))
 
 
 def _part_event(message: UnknownPayload) -> tuple[str, Any] | None:
