@@ -27,8 +27,10 @@ export function Chat({id, history, onChange}) {
   const isBusy = chat.status === "submitted" || chat.status === "streaming";
   const last = chat.messages.at(-1), lastOwn = chat.messages.findLast(message => message.role === "user");
   const awaitsStaff = Boolean(last) && openRequests(last).some(request => request.data.approvers);
-  const canReplace = message => !isBusy && message?.role === "user" && !message.metadata?.notice
+  const canReplace = message => !isBusy && !edit && message?.role === "user" && !message.metadata?.notice
     && (message === lastOwn || message.metadata?.replaceable);
+  const canRegenerate = (answer, index) => answer.role === "assistant" && canReplace(chat.messages[index - 1])
+    && !(answer === last && (chat.error || openRequests(answer).length));
 
   function onRefused(refusal) {
     if (refusal.needs_force) return setUnforced(refusal);
@@ -40,32 +42,35 @@ export function Chat({id, history, onChange}) {
     setDraft(draft => ({text: [text, draft.text].filter(Boolean).join("\n"), files: [...files, ...draft.files]}));
   }
 
-  function prepare() {
+  const withFeedback = action => (...values) => {
     setHint();
     scroller.current.scrollTop = 0;  // its end
-    input.current.focus();  // the button that was pressed is about to vanish
-  }
+    // The button that has the focus is about to vanish. On a phone, the input box would open the keyboard.
+    if (matchMedia("(hover: hover)").matches) input.current.focus();
+    action(...values);
+  };
+  const sendMessage = withFeedback(chat.sendMessage), regenerate = withFeedback(chat.regenerate);
+  const answers = {decide: withFeedback(chat.addToolApprovalResponse), reply: withFeedback(chat.addToolOutput)};
+  const stop = withFeedback(() => chat.stop().catch(() => setHint("We couldn't stop the answer. Please try again.")));
 
   function send() {
     const {text, files, messageId, through} = edit ?? draft;
-    if (edit && !chat.messages.some(message => message.id === messageId)) {  // another tab has removed it
-      onRefused({code: "not-replaceable", text, files});
-    } else {
-      prepare();
-      chat.sendMessage({text, files, messageId}, edit && {body: {through}});
-    }
+    const isGone = edit && !chat.messages.some(message => message.id === messageId);  // by another tab's edit
+    if (isGone) onRefused({code: "not-replaceable", text, files});
+    else sendMessage({text, files, messageId}, edit && {body: {through}});
     if (edit) setEdit();
     else setDraft(EMPTY_DRAFT);
   }
 
-  function beginEdit(message) {  // with the present `through`, it can't drop a turn that arrives while the user types
+  function beginEdit(message) {  // with the present `through`, it can't drop a turn that arrives during the edit
     setEdit({text: textOf(message), files: filesOf(message), messageId: message.id, through: lastOwn.id});
     input.current.focus();
   }
 
-  const after = action => (...values) => { prepare(); action(...values); };
-  const stop = after(() => chat.stop().catch(() => setHint("We couldn't stop the answer. Please try again.")));
-  const answers = {decide: after(chat.addToolApprovalResponse), reply: after(chat.addToolOutput)};
+  function force() {
+    unforced.force();
+    setUnforced();
+  }
 
   return <>
     <div className="scroller" ref={scroller} tabIndex={0} role="log" aria-label="Messages" aria-busy={isBusy}>
@@ -73,39 +78,42 @@ export function Chat({id, history, onChange}) {
         {!last && <section className="welcome">
           <h2>How can we help?</h2>
           <div className="row">
-            {SUGGESTIONS.map(text => <button key={text} onClick={after(() => chat.sendMessage({text}))}>{text}</button>)}
+            {SUGGESTIONS.map(text => <button key={text} onClick={() => sendMessage({text})}>{text}</button>)}
           </div>
         </section>}
         {chat.messages.map((message, index) => <Message key={message.id} message={message}
           isEdited={message.id === edit?.messageId} isLast={message === last} answers={!isBusy && answers}>
-          {!edit && canReplace(message) && <button className="quiet" onClick={() => beginEdit(message)}>Edit</button>}
-          {!edit && message.role === "assistant" && !(chat.error && message === last)
-            && canReplace(chat.messages[index - 1])
-            && <button className="quiet" onClick={after(() => chat.regenerate({messageId: message.id}))}>
-              Regenerate
-            </button>}
+          {canReplace(message) && <button className="quiet" onClick={() => beginEdit(message)}>Edit</button>}
+          {canRegenerate(message, index)
+            && <button className="quiet" onClick={() => regenerate({messageId: message.id})}>Regenerate</button>}
         </Message>)}
         {isBusy && <div className="working" role="img" aria-label="Working" />}
       </div>
     </div>
     <footer>
-      {chat.error && <div role="alert" className="banner failure">
-        {awaitsStaff && !chat.error.isUnsent  // only the approver can continue that turn
-          ? <p>Something went wrong. Our team has to look at this again.</p>
-          : <><p>Something went wrong.</p><button onClick={after(() => chat.sendMessage())}>Retry</button></>}
-      </div>}
+      {chat.error && <Failure error={chat.error} awaitsStaff={awaitsStaff} onRetry={() => sendMessage()} />}
       {hint && <div role="alert" className="banner"><p>{hint}</p></div>}
       {edit && <div className="banner">
-        <p>Your edit replaces this message and all that follows.</p>
+        <p>Saving replaces this message and all later ones.</p>
         <button onClick={() => { setEdit(); input.current.focus(); }}>Cancel</button>
       </div>}
       <Composer ref={input} value={edit ?? draft} onChange={edit ? setEdit : setDraft} onHint={setHint}
         action={edit ? "Save" : "Send"} canSend={Boolean(edit) || !awaitsStaff} onSend={send} onStop={isBusy && stop}
         onEscape={() => setEdit()} />
     </footer>
-    {unforced && <Dialog title="Replace it anyway?" action="Replace" onConfirm={() => { unforced.force(); setUnforced(); }}
+    {unforced && <Dialog title="Replace it anyway?" action="Replace" onConfirm={force}
       onClose={() => { giveBack(unforced); setUnforced(); }}>
       <p>The assistant has already acted for you. That won't be undone, and it may do the same again.</p>
     </Dialog>}
   </>;
+}
+
+function Failure({error, awaitsStaff, onRetry}) {
+  const isLimited = error.message.includes('"status":429');
+  return <div role="alert" className="banner failure">
+    <p>{isLimited ? "You have reached a limit. Please try again later." : "Something went wrong."}</p>
+    {awaitsStaff && !error.isUnsent  // only the approver can continue that turn
+      ? <small>Our team has to look at it again.</small>
+      : <button onClick={onRetry}>Retry</button>}
+  </div>;
 }

@@ -37,8 +37,8 @@ export function Composer({ref, value, action, canSend, onChange, onSend, onStop,
         aria-label={`Remove ${file.filename ?? "file"}`} onClick={() => setFiles(value.files.toSpliced(index, 1))}>
         {file.filename ?? "File"} ×
       </button>)}
-      {onStop
-        ? <button key="stop" type="button" className="last" onClick={onStop}>Stop</button>
+      {onStop  // the second half of a double click on Send must not stop the answer
+        ? <button key="stop" type="button" className="last" onClick={({detail}) => detail < 2 && onStop()}>Stop</button>
         : <button key="send" className="last primary" disabled={!isReady}>{action}</button>}
     </div>
   </form>;

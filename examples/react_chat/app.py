@@ -16,7 +16,7 @@ from zmqagents import Retry, ZmqAgentRuntime
 from zmqagents.conversations import Conversation, InputRequiredError, ask, current_turn, host
 
 FIRST_LARGE_ORDER = 1000
-WORD_S = 0.1
+WORD_S = 0.15
 PARCEL_S = 5.0
 GREETING = (
     "Hello! I am a scripted model, and I write slowly. That gives you time to press Stop, to reload this page, "
