@@ -1,4 +1,4 @@
-// The least of a thread around the manual's recipe for assistant-ui, which the test saves as Chat.jsx.
+// The least of a thread around a recipe of the manual for assistant-ui, which the test saves as Chat.jsx.
 import {ActionBarPrimitive, ComposerPrimitive, ErrorPrimitive, MessagePrimitive, ThreadPrimitive, useAuiState}
   from "@assistant-ui/react";
 import {StrictMode} from "react";

@@ -41,7 +41,13 @@ OVERRIDES = {
     "ai-7": {},
     "ai-6": {"@ai-sdk/react": "3.0.252", "ai": "6.0.250"},  # each release of @ai-sdk/react needs exactly one of ai
     "assistant-ui": {"@assistant-ui/react": "0.15.37", "@assistant-ui/react-ai-sdk": "1.4.24"},
+    "assistant-ag-ui": {
+        "@assistant-ui/react": "0.15.37",
+        "@assistant-ui/react-ag-ui": "0.1.0",
+        "@ag-ui/client": "1.0.5",
+    },
 }
+RECIPES = {"assistant-ui": "useAISDKRuntime", "assistant-ag-ui": "useAgUiRuntime"}
 SETTINGS = "export const api = window.testApi, getToken = async () => sessionStorage.token ?? window.testUser;"
 BEGINNING = "Hello! I am a scripted model, and I write slowly."
 GREETED = re.compile(rf"^{BEGINNING} That gives [^|*]+ only once\.\s+WriteTo see[^|]+follow-up$")
@@ -62,8 +68,11 @@ def build_into(site, build):
     shutil.copytree(EXAMPLE, folder, ignore=shutil.ignore_patterns("node_modules", "dist"))
     (folder / "node_modules").symlink_to(installed / "node_modules")
     (folder / "settings.js").write_text(SETTINGS)
-    if build == "assistant-ui":
-        (folder / "Chat.jsx").write_text(re.search(r"(?s)### assistant-ui\n.*?```jsx\n(.*?)```", MANUAL)[1])
+    if build in RECIPES:
+        [recipe] = (block for block in re.findall(r"(?s)```jsx\n(.*?)```", MANUAL) if RECIPES[build] in block)
+        for example, actual in {'"http://localhost:8000"': "new URL(testApi).origin", "support": "keeping"}.items():
+            recipe = recipe.replace(example, actual)
+        (folder / "Chat.jsx").write_text(recipe)
         shutil.copy(Path(__file__).with_name("assistant_ui_page.jsx"), folder / "page.jsx")
     subprocess.run([require_tool("npm"), "run", "--silent", "build"], cwd=folder, check=True)
 
@@ -514,3 +523,22 @@ async def test_recipe_for_assistant_ui_edits_dismisses_and_recovers_from_refusal
     await tab.shows("refund", "Refunded.")
     await tab.send("crash")
     await tab.page.get_by_text(FAILURE).wait_for()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("build", ["assistant-ag-ui"])
+async def test_recipe_for_assistant_ui_by_ag_ui_follows_changes_and_keeps_a_draft(ann):
+    tab, chat = await ann.open("keeping"), ann.chat("keeping", "c1")
+    await tab.send("refund")
+    await tab.button("Decline").wait_for()
+    await tab.input.fill("claim")
+    await expect(tab.button("Send")).to_be_disabled()
+    await tab.click("Decline")
+    await tab.shows("refund", "Declined.")
+    await tab.click("Send")
+    await tab.shows("refund", "Declined.", "claim")
+    await tab.input.fill("a draft")
+    await chat.answer({(await chat.pending())[0].id: True}, user=User("meg", groups=["managers"]))
+    await tab.shows("refund", "Declined.", "claim", f"Paid to {ann.name}.")
+    await tab.has_draft("a draft")
+    await expect(tab.button("Send")).to_be_enabled()
