@@ -151,9 +151,10 @@ class Tab:
         self.page, self.input = page, page.get_by_label("Message", exact=True)
         self.requests = set()
         """Those that are under way."""
-        page.on("request", lambda request: self.requests.add(request))
+        # Playwright can't wrap a built-in method.
+        page.on("request", lambda request: self.requests.add(request))  # noqa: PLW0108
         for end in ("requestfinished", "requestfailed"):
-            page.on(end, lambda request: self.requests.discard(request))
+            page.on(end, lambda request: self.requests.discard(request))  # noqa: PLW0108
 
     async def visit(self, url):
         await self.page.goto(url)
@@ -541,4 +542,24 @@ async def test_recipe_for_assistant_ui_by_ag_ui_follows_changes_and_keeps_a_draf
     await chat.answer({(await chat.pending())[0].id: True}, user=User("meg", groups=["managers"]))
     await tab.shows("refund", "Declined.", "claim", f"Paid to {ann.name}.")
     await tab.has_draft("a draft")
-    await expect(tab.button("Send")).to_be_enabled()
+    await tab.click("Send")
+    await tab.shows("refund", "Declined.", "claim", f"Paid to {ann.name}.", "a draft", "Turn 3")
+
+
+@pytest.mark.soak
+@both_versions
+async def test_page_retries_its_last_message_although_an_earlier_decision_was_lost(ann):
+    tab = await ann.open("keeping")
+    await tab.send("refund")
+    await tab.button("Approve").wait_for()
+    next_held = await tab.hold_messages()
+    await tab.click("Approve")
+    await (await next_held()).abort()
+    await tab.button("Retry").wait_for()
+    await tab.send("say later")
+    await (await next_held()).abort()
+    await tab.click("Retry")
+    retried = await next_held()
+    assert retried.request.post_data_json["messageId"] == retried.request.post_data_json["messages"][0]["id"]
+    await retried.continue_()
+    await tab.shows("refund", "say later", "later")
