@@ -45,9 +45,13 @@ async def refund(order: int) -> str:
 class Tracker(RoutedAgent):
     """Reports to the conversation that has its key."""
 
+    def __init__(self, runtime: ZmqAgentRuntime) -> None:
+        super().__init__("Tracks parcels")
+        self._cluster = runtime
+
     @rpc
     async def on_news(self, message: str, ctx: MessageContext) -> None:
-        chat = Conversation(self.runtime, "support", self.id.key)
+        chat = Conversation(self._cluster, "support", self.id.key)
         if await chat.history(1):  # or the notice would bring back a deleted chat
             await chat.send(message, notice=True, turn_id=ctx.message_id)
 
@@ -87,7 +91,7 @@ async def setup(runtime: ZmqAgentRuntime) -> None:
         await runtime.submit(PARCEL_NEWS, tracker, job_id=turn.idempotency_key, in_s=PARCEL_S, retry=retry)
         return "I have asked the carrier, and will tell you here when I know more."
 
-    await Tracker.register(runtime, "tracker", lambda: Tracker("Tracks parcels"))
+    await Tracker.register(runtime, "tracker", lambda: Tracker(runtime))
     agent = Agent(model, tools=[ask_for_order, refund, track_parcel])
     await host(runtime, agent, name="support", answer_timeout_s=120, keep_failed=True, max_replaceable=20)
     print(f"To crash this worker: kill -9 {os.getpid()}", flush=True)
