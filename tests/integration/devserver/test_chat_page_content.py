@@ -152,7 +152,7 @@ async def test_answer_before_a_tool_call_is_there_after_a_restart_in_another_pro
         await expect(page.locator(".reasoning p")).to_have_text("Let me see. When?")
         await expect(page.locator(".reasoning p")).to_be_hidden()
         await check_appearance(page)
-    assert [url for url in urls if url.endswith("/events")] == []
+    assert [url for url in urls if "/turns/" in url] == []
 
 
 async def test_reasoning_streams_as_plain_text_into_a_folded_block_that_the_keyboard_opens(reader):
@@ -341,6 +341,16 @@ async def test_edit_replaces_the_last_message_and_leaves_the_draft(reader):
     await expect(reader.box).to_have_value("And the globe")
     await expect(reader.button("Regenerate")).to_be_visible()
     await expect(reader.messages).to_have_text(["Reserve the atlas", "The east wing is closed.", "It is reserved."])
+
+
+async def test_conversation_is_renamed_in_the_list(reader):
+    conversation = await reader.open("script")
+    await reader.say("Name me")
+    await reader.button("Rename Name me").click()
+    await reader.page.keyboard.type("<b>Tea</b>")
+    await reader.page.keyboard.press("Enter")
+    await expect(reader.page.get_by_role("link", name="<b>Tea</b>")).to_be_visible()
+    assert (await reader.project.http.get(f"/conversations/script/{conversation}")).json()["title"] == "<b>Tea</b>"
 
 
 async def test_deletion_leaves_nothing_on_the_server_or_in_the_browser(reader):
