@@ -40,6 +40,7 @@ from zmqagents.http.routing import app_path, route
 from zmqagents.http.turns import (
     ConversationService,
     MaskedConversation,
+    check_through,
     history_since,
     input_of,
     open_requests,
@@ -104,7 +105,7 @@ class TurnBody(Struct, forbid_unknown_fields=True):
         if self.replaces is not UNSET and check_id("replaces", self.replaces) == turn_id:
             raise invalid_field("replaces", "a turn can't replace itself")
         if self.through is not UNSET:
-            check_id("through", self.through)
+            check_through("through", self.through)
         given = {"context": self.context, "replaces": self.replaces, "through": self.through, "force": self.force}
         for name in ("through", "force"):
             if given[name] is not UNSET and self.replaces is UNSET:

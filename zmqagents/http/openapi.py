@@ -104,7 +104,7 @@ class OpenApiDocument:
         closed = {"type": "object", "minProperties": 1, "additionalProperties": False}
         message = {
             **closed,
-            "properties": fields | {"replaces": _ID, "through": _ID},
+            "properties": fields | {"replaces": _ID, "through": {**_ID, "pattern": ID_PATTERN.replace("/", "")}},
             "anyOf": [{"required": [name]} for name in ("text", "files", "data")],
             "dependentRequired": {"force": ["replaces"], "through": ["replaces"]},
         }

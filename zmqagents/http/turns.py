@@ -7,7 +7,7 @@ import json
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from autogen_core import AgentId, UnknownPayload
@@ -60,6 +60,17 @@ MAX_UNFINISHED_TURNS = 16  # of one conversation; nobody types that far ahead
 FIRST_SEARCHED_TURNS = 8  # clients mostly ask for recent ones
 
 
+class HistoryAndFailure(NamedTuple):
+    """A history, and the failed turn after it."""
+
+    history: list[HistoryEntry]
+    failure: list[HistoryEntry]
+    """Its two entries, if there is one. They have only its text and its finished calls, and are ``stopped`` if the next
+    message will keep the turn."""
+    replaces: str = ""
+    """The first of the turns that the next message will drop, by keeping a failed edit."""
+
+
 class MaskedConversation(Conversation):
     """A client's view: its turns are not trusted, and its history lacks what ``masked_response`` removes."""
 
@@ -77,13 +88,15 @@ class MaskedConversation(Conversation):
         failure = None if view.failure is None else _masked_turn(view.failure)
         return replace(view, turns=list(map(_masked_turn, view.turns)), failure=failure)
 
-    async def history_and_failure(self, last: int | None = None) -> tuple[list[HistoryEntry], list[HistoryEntry]]:
-        """Return the history, and the two entries of the turn after it if that has finished tools and then failed.
-
-        Those have only its text and its finished calls, and are ``stopped`` if the next message will keep the turn.
-        """
+    async def history_and_failure(self, last: int | None = None) -> HistoryAndFailure:
+        """Return the history, and the turn after it if that has finished tools and then failed."""
         view = await self._query(ConversationQuery(last, failure=True))
-        return _entries_of(view.turns), _entries_of([view.failure] if view.failure else [])
+        if view.failure is None:
+            return HistoryAndFailure(_entries_of(view.turns), [])
+        # A failed edit of a turn with open requests is kept by `make_way` instead of the host.
+        is_kept = view.failure.get("stopped") or (view.requests and view.can_keep and view.keeps_failed)
+        replaces = view.failure.get("replaces", "") if is_kept else ""
+        return HistoryAndFailure(_entries_of(view.turns), _entries_of([view.failure]), replaces)
 
     async def last_turn_and_host(self) -> tuple[list[HistoryEntry], bool]:
         """Return the history's last turn, and whether the host could keep a failed turn but is too old to know it."""
@@ -244,6 +257,12 @@ class TextDigest:
     def matches(self, text: str) -> bool:
         """Return whether exactly this text was added."""
         return self._digest.digest() == hashlib.blake2b(text.encode(errors="replace")).digest()
+
+
+def check_through(field: str, turn_id: str) -> str:
+    """Return a client's ``through``. Raises ProblemError."""
+    check_id(field, turn_id.replace("/", "-"))  # it is no path segment, and Python may have chosen the turn's id
+    return turn_id
 
 
 def open_requests(history: Sequence[HistoryEntry]) -> tuple[InputRequest, ...]:

@@ -10,6 +10,7 @@ import pytest
 from tests.integration.clusters import eventually, within
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
+from tests.integration.conversations.test_late_answers import expire
 from tests.integration.http import clerks
 from tests.integration.http.ai_sdk_clients import NEWEST, ai_sdk_page, chat_request, outline
 from tests.integration.http.clerks import CLERKS
@@ -195,6 +196,30 @@ async def test_ag_ui_page_ends_with_the_edit(client, open_chat):
         assert messages_in(await door.page()) == messages_in(await door.reload()) == ["m1", "m4"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("last", "is_expired"), [("<m3>", False), ("<m3>", True), ("<m3 refund>", False)])
+async def test_ag_ui_shows_a_failed_edit_with_a_finished_tool_as_it_is_kept(
+    worker, client, open_chat, log, last, is_expired
+):
+    chat = await open_chat("<m1>", "<m2>", last)
+    await by_ag_ui(client, "<m4 mail fail>", "m2", through="m3")
+    async with door_of("ag_ui", client) as door:
+        assert messages_in(await door.reload()) == ["m1", "m4"]
+        if is_expired:  # then only its short form is kept
+            await expire(worker, await anext(chat.turns(state="failed")))
+        await door.send("<m5 mail>")
+        assert prompted(log) == messages_in(await door.page()) == await shown(client) == ["m1", "m4", "m5"]
+    assert log.lines().count("did mail") == 1
+
+
+@each_protocol
+async def test_last_turn_may_have_an_id_that_fits_no_path(client, open_chat, edit):
+    chat = await open_chat("<m1>")
+    await chat.send("<m2>", turn_id="export/12", notice=True)
+    (await edit(client, "<m3>", "m1", through="export/12")).raise_for_status()
+    assert await shown(client) == ["m3"]
+
+
 @pytest.mark.parametrize("wish", ["fail", "hold"])
 async def test_message_after_a_failed_or_stopped_edit_follows_what_the_page_shows(client, open_chat, log, wish):
     await open_chat("<m1>", "<m2>", "<m3>")
@@ -220,7 +245,7 @@ async def test_bad_through_names_its_field(client, open_chat):
     responses = [
         await client.put(f"{CHAT}/turns/m2", json={"text": "Hi", "through": "m1"}),
         await by_json(client, "Hi", "m1", through=""),
-        await by_use_chat(client, "Hi", "m1", through="m" * 999),
+        await by_use_chat(client, "Hi", "m1", through="m\0"),
         await by_ag_ui(client, "Hi", "m1", through=1),
     ]
     assert [response.json()["field"] for response in responses] == ["through"] * 3 + ["forwardedProps.through"]

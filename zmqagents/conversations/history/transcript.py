@@ -58,7 +58,8 @@ class Transcript:
 
     It has only its text and its finished tool calls. ``stopped`` says that the next message keeps it, and ``is_job``
     that it was submitted. ``adds_suspicion`` says that the exchange before it may have made it fail, and ``outages``
-    counts the messages that have met an outage since that exchange. See ``hosting/keeper.py``."""
+    counts the messages that have met an outage since that exchange. ``replaces`` names the first turn that keeping it
+    rolls back. See ``hosting/keeper.py``."""
     earlier_undos: tuple[dict[str, Any], ...] = ()
     """What rolls back the exchanges before ``exchange``, newest first.
 
@@ -155,6 +156,10 @@ class Transcript:
         """Return the ``earlier_undos`` that lead to before this message; empty if none does."""
         ids = [undo["id"] for undo in self.earlier_undos]
         return self.earlier_undos[: ids.index(turn_id) + 1] if turn_id in ids else ()
+
+    def can_roll_back(self, turn_id: str) -> bool:
+        """Return whether this turn is in ``exchange``, or is an earlier message with an undo."""
+        return any(turn["id"] == turn_id for turn in (*self.exchange, *self.earlier_undos))
 
     @property
     def replaceable(self) -> list[str]:

@@ -72,6 +72,7 @@ SHORT_CLOSING = (
     "[This turn has failed after these tools had finished: {}. Their results, and their changes to this conversation's"
     " state, are lost. Their other effects remain, so I won't repeat them without asking.]"
 )
+_NOTES_ON_FAILURE = ("is_job", "adds_suspicion", "outages", "replaces")
 _FORGETS_TOOLS = "%s forgets the tools that a failed answer to turn %r has finished, and its model may repeat them: %s"
 _LOST_STEPS = "that answer's steps are no longer stored"
 _DROPS_FAILED = (
@@ -153,6 +154,8 @@ class TurnKeeper(TurnTaker):
         flags = {"failed": True, "stopped": is_kept, "tools": has_tools, "is_job": is_job(ctx)}
         failure = stored_turn(request, turn_id, given, response, {**flags, "adds_suspicion": bool(adds_suspicion)})
         failure["outages"] = outages
+        if request.replaces and start.transcript.revision != transcript.revision:  # it has begun with a rollback
+            failure["replaces"] = request.replaces
         await self._commit_snapshot(self._state, replace(transcript, failure=failure))
 
     async def _settle_failure(self, request: TurnRequest, ctx: MessageContext) -> None:
@@ -196,7 +199,10 @@ class TurnKeeper(TurnTaker):
                 raise
             # `options` or the adapter may have raised anything, or the results may not fit into the state.
             logger.warning("%s keeps only the names of the tools of turn %r: %r", self.id, failure["id"], error)
-        turn = {name: value for name, value in failure.items() if name not in ("is_job", "adds_suspicion", "outages")}
+        turn = {name: value for name, value in failure.items() if name not in _NOTES_ON_FAILURE}
+        replaces = failure.get("replaces", "")
+        if transcript.can_roll_back(replaces):  # a migration or the size limit may have dropped its undo since
+            state, transcript = self._state_before(turn_id=replaces), transcript.rolled_back(replaces)
         await self._shorten(self._appended(transcript, turn), [turn], state, request)
 
     async def _run_after_kept_turn(self, run: Run, request: TurnRequest, start: TurnStart) -> TurnOutcome:

@@ -225,7 +225,7 @@ async def with_failure(chat: MaskedConversation, view: TaskView) -> TaskView:
     has_failed = view.current is not None and view.current.state == "failed"
     if view.active is not None or not (has_failed or view.requests):
         return view
-    _, failure = await chat.history_and_failure(0)
+    failure = (await chat.history_and_failure(0)).failure
     is_own = bool(failure) and (failure[0].turn_id == view.id.turn or bool(view.requests and failure[0].answers))
     return replace(view, failure=failure) if is_own else view
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Callable
 from typing import Any, Literal
 
 import msgspec
@@ -22,6 +23,7 @@ from zmqagents.http.pending import failed_turn, make_way_if_failed
 from zmqagents.http.threads.files import FileLinks
 from zmqagents.http.threads.starter import Intent, TurnStarter, message_id_of
 from zmqagents.http.threads.thread import Thread, is_frontend_call
+from zmqagents.http.turns import check_through
 from zmqagents.runtime.api.jobs import Job
 
 _DECISION_NAMES = {"approved": "approved", "reason": "reason", "editedArgs": "arguments", "arguments": "arguments"}
@@ -82,18 +84,18 @@ class RunInput(Struct, rename="camel"):
     def intent(self) -> Intent:
         """Return what ``forwardedProps`` asks for. Raises ProblemError."""
         props = self.forwarded_props if isinstance(self.forwarded_props, dict) else {}
-        replaces = _message_named(props, "replaces")
+        replaces = _message_named(props, "replaces", check_id)
         if not replaces:  # the other two may be the application's own
             return Intent(dismiss=props.get("dismiss") is True)
-        return Intent(replaces, _message_named(props, "through"), props.get("force") is True)
+        return Intent(replaces, _message_named(props, "through", check_through), props.get("force") is True)
 
 
-def _message_named(props: dict[str, Any], name: str) -> str:
+def _message_named(props: dict[str, Any], name: str, check: Callable[[str, str], str]) -> str:
     if (named := props.get(name)) is None:
         return ""
     if not isinstance(named, str):
         raise invalid_field(f"forwardedProps.{name}", "write the id of a user's message")
-    return message_id_of(check_id(f"forwardedProps.{name}", named))
+    return message_id_of(check(f"forwardedProps.{name}", named))
 
 
 class RunStarter(TurnStarter):
@@ -120,7 +122,7 @@ class RunStarter(TurnStarter):
 
     async def _retry_of(self, last: ThreadMessage) -> Job | None:
         """Retry the failed message whose finished tool ends the page. Any other such run only reads the thread."""
-        _, failure = await self._chat.history_and_failure(0)
+        failure = (await self._chat.history_and_failure(0)).failure
         if not failure or failure[0].answers is not None or not last.id.startswith(f"{failure[0].turn_id}:"):
             return None
         turn = await failed_turn(self._chat, self._history)

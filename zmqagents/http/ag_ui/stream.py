@@ -113,10 +113,11 @@ class RunStream(ThreadStream[Thread]):
     async def _begin_turn(self, job: Job, *, has_failed: bool = False) -> bytes:
         message = await job.message()
         given, replaces = input_in(message), getattr(message, "replaces", "")
-        history, failure = await self._chat.history_and_failure()
+        history, failure, dropped = await self._chat.history_and_failure()
         is_own_failure = bool(failure) and failure[0].turn_id == job.id
         self._has_unkept = bool(failure) and failure[0].stopped and not is_own_failure and not replaces
-        self._earlier = _before([*history, *failure] if self._has_unkept else history, job.id, replaces)
+        earlier = [*_before(history, dropped), *failure] if self._has_unkept else history
+        self._earlier = _before(earlier, job.id, replaces)
         self._announced.clear()
         self._streamed = []
         thread = Thread(self._earlier)
@@ -130,10 +131,10 @@ class RunStream(ThreadStream[Thread]):
 
     async def _stored_thread(self) -> Thread:
         """Return the history's thread, with the finished tools of a failed turn after it."""
-        history, failure = await self._chat.history_and_failure()
-        thread = Thread(history)
+        history, failure, dropped = await self._chat.history_and_failure()
+        thread = Thread(_before(history, dropped))
         # A message that the next one drops is no part of the thread.
-        if failure and (failure[0].stopped or failure[0].answers is not None):
+        if failure and (dropped or failure[0].stopped or failure[0].answers is not None):
             thread.add_failed(*failure)
         return thread
 

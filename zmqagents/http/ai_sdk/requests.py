@@ -22,7 +22,7 @@ from zmqagents.http.pending import PendingTurn, is_own, make_way
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.threads.files import FileLinks
 from zmqagents.http.threads.starter import Intent, TurnStarter, message_id_of
-from zmqagents.http.turns import ConversationService, MaskedConversation
+from zmqagents.http.turns import ConversationService, MaskedConversation, check_through
 
 _PARTS = "messages[-1].parts"
 
@@ -97,10 +97,15 @@ class ChatRequest(Struct, rename="camel"):
         return next((message for message in self.messages if message.id == self.message_id), self.messages[-1])
 
     @property
+    def replaced_id(self) -> str:
+        """The id of the message in ``replaces``, or an empty text. Raises ProblemError."""
+        return message_id_of(check_id("replaces", self.replaces)) if self.replaces else ""
+
+    @property
     def earliest_id(self) -> str | None:
         """The id of the earliest user's message that it refers to; None for a plain new one. Raises ProblemError."""
         if self.is_new_message:
-            return _message_named("replaces", self.replaces) if self.replaces and self.through else None
+            return self.replaced_id if self.replaces and self.through else None
         return self.message.exchange_id
 
     @property
@@ -153,14 +158,15 @@ class ChatStarter(TurnStarter):
 
     async def _take_message(self, body: ChatRequest, given: TurnInput) -> Exchange:
         message_id = body.message.exchange_id
-        replaces = _message_named("replaces", body.replaces)
+        replaces = body.replaced_id
         # `regenerate` also retries a message that has never arrived.
         if not body.is_new_message and await self._was_used(message_id):
             replaces = message_id
             attempt = await self._attempt_at(message_id)
             if attempt is not None and attempt.is_superseded(self._history):
                 raise ReplaceRefusedError(message_id)  # a retry would follow the messages that the page has dropped
-        intent = Intent(replaces, _message_named("through", body.through), body.force, body.dismiss)
+        through = message_id_of(check_through("through", body.through)) if replaces and body.through else ""
+        intent = Intent(replaces, through, body.force, body.dismiss)
         job = await self.send(message_id, given, body.context or {}, intent, secrets.token_hex(8))
         if job is None:
             raise ProblemError("id-reused", "this id was used for another message")
@@ -186,10 +192,6 @@ class ChatStarter(TurnStarter):
         job = await self.answer(digest_of(json.dumps(answers, sort_keys=True)), answers)
         exchange.pending = running if job is None else [*running, PendingTurn(job, TurnInput(answers=answers))]
         return exchange
-
-
-def _message_named(field_name: str, named: str | None) -> str:
-    return message_id_of(check_id(field_name, named)) if named else ""
 
 
 def _answers_in(message: UIMessage) -> dict[str, Any]:

@@ -160,6 +160,17 @@ def test_error_of_another_tool_is_masked_before_the_cut_divides_it():
     assert abridged([f"It said: {error}"] * 500, MessageLog(errors))[0] == f"It said: {MASK}"
 
 
+def test_text_of_json_stays_json():
+    rows = [{"id": number, "text": "x" * 100} for number in range(1_000)]
+    log = MessageLog(ToolErrors())
+    for call_id, text in (("rows", json.dumps(rows)), ("other", "[" * 100_000)):
+        log.add(ToolResult(call_id, "search", text))
+    stored, other = (message["result"] for message in log.within())
+    assert json.loads(stored) == abridged(rows) != rows
+    assert other.endswith("[abridged from 100,000 characters]")
+    assert log.results() == {"rows": f"{stored} [abridged]", "other": other}
+
+
 def test_model_is_told_that_a_list_is_abridged():
     results = logged(ToolResult("1", "find", [1]), ToolResult("2", "find", [1] * 5_000)).results()
     assert (results["1"], results["2"][-16:]) == ([1], "1, 1] [abridged]")
