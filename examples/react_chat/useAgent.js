@@ -20,13 +20,13 @@ const inputParts = ({role, parts}) => role === "user" ? parts
   : parts.slice(parts.findLastIndex(part => part.type === "step-start")).filter(part => part.type === "tool-question");
 
 function showHistory(chat, history) {
-  // The page's copy of an unchanged answer has more: unsent decisions, custom events and whole tool values.
-  const answers = chat.error ? [] : chat.messages.filter(message => message.role === "assistant");
   const last = history.at(-1), isPending = last && isUnfinished(last);
   const needsRetry = isPending && chat.error && !refusalIn(chat.error) && chat.messages.some(({id}) => id === last.id);
+  if (needsRetry) return;  // the history lacks the tools that the failed turn has finished
+  // The page's copy of an unchanged answer has more: unsent decisions, custom events and whole tool values.
+  const answers = chat.error ? [] : chat.messages.filter(message => message.role === "assistant");
   chat.messages = history.map(stored =>
     answers.find(answer => answer.id === stored.id && versionOf(answer) === versionOf(stored)) ?? stored);
-  if (needsRetry) return;
   chat.clearError();
   if (isPending) chat.resumeStream();
 }
@@ -64,7 +64,8 @@ export function useAgent(id, history, callbacks = {}) {
       }
       const parts = isRegeneration ? [] : inputParts(message);
       const text = parts.flatMap(part => part.text ?? part.output ?? []).join("\n");
-      latest.callbacks.onRefused?.({...refusalIn(error), force, text, files: parts.filter(ai.isFileUIPart)});
+      const refusal = {...refusalIn(error), force, text, files: parts.filter(ai.isFileUIPart)};
+      setTimeout(() => latest.callbacks.onRefused?.(refusal));  // the SDK must end this request before any other
     },
   }), [id]);
   const page = useChat({chat, resume: history.slice(-1).some(isUnfinished)});
@@ -88,11 +89,15 @@ export function useAgent(id, history, callbacks = {}) {
 
   const through = page.messages.findLast(message => message.role === "user")?.id;  // before an edit drops any
   const extend = options => ({...options, body: {through, dismiss: true, ...options?.body}});
+  function retry(options) {
+    const unsent = page.error?.isUnsent && latest.sent?.body;  // it has an edit's `through`
+    // Without the id, version 7 may retry an earlier approval instead.
+    return chat.sendMessage(undefined, {messageId: chat.lastMessage?.id, ...extend({body: unsent, ...options})});
+  }
   return {
     ...page,
     ...(isRefused && {status: "ready", error: undefined}),
-    sendMessage: (message, options) =>  // without the id, version 7 may retry an earlier approval instead
-      chat.sendMessage(message, {...(!message && {messageId: chat.lastMessage?.id}), ...extend(options)}),
+    sendMessage: (message, options) => message ? chat.sendMessage(message, extend(options)) : retry(options),
     regenerate: options => chat.regenerate(extend(options)),
     async stop() {
       await Promise.allSettled([latest.response]);  // or Stop could overtake the message

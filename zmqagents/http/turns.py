@@ -130,6 +130,14 @@ class MaskedConversation(Conversation):
         """Return the shared state as it would be after a client has sent this one; None if there is none."""
         return (await self._query(ConversationQuery(client_state=sent or {}))).shared_state
 
+    async def shared_state_if_outdated(self, *, is_busy: bool) -> dict[str, Any]:
+        """Return the shared state if it may change before a new message runs, and otherwise nothing.
+
+        Unfinished turns do that, and so does keeping a failed turn or one with open requests.
+        """
+        view = await self._query(ConversationQuery(client_state={}, failure=True))
+        return (view.shared_state or {}) if is_busy or view.failure or view.requests else {}
+
     async def jobs(self, states: tuple[str, ...] = UNFINISHED) -> list[Job]:
         """Return the jobs of the turns in these states, oldest first."""
         return [job async for job in self._runtime.jobs(await self.agent_id(), state=states) if is_turn(job)][::-1]

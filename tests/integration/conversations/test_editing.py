@@ -173,6 +173,23 @@ async def test_failed_edit_drops_nothing_and_its_retry_drops_no_later_message(op
     assert log.lines().count("did mail") == 1
 
 
+async def test_failed_edit_that_cannot_be_replayed_is_kept_in_place_of_the_dropped_turns(open_chat, log):
+    failures = []
+
+    def options(turn):
+        if failures:
+            raise failures.pop()
+        return {}
+
+    chat = await open_chat("", "", "", keep_failed=True, options=options)
+    with pytest.raises(ConnectionError):
+        await submitted(chat, "<m4 mail fail>", turn_id="m4", replaces="m2", through="m3")
+    failures.append(KeyError("options"))
+    await chat.send("<m5>", turn_id="m5")
+    assert messages_in(log) == await live_ids(chat) == ["m1", "m4", "m5"]
+    assert "mail (1 call)" in log.lines()[-1]
+
+
 @pytest.mark.parametrize("keep_failed", [False, True])
 async def test_force_covers_the_tools_of_a_failed_last_turn(open_chat, log, keep_failed):
     chat = await open_chat("", "", keep_failed=keep_failed)

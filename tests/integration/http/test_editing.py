@@ -155,6 +155,14 @@ async def test_edit_is_refused_at_once_behind_a_message_that_its_page_lacks(clie
 
 @each_chat_protocol
 @pytest.mark.usefixtures("slow_model")
+async def test_running_edit_of_an_earlier_message_cannot_be_edited(client, open_chat, send):
+    chat = await open_chat("<m1>", "<m2>")
+    await chat.submit("<m3 slow>", turn_id="m3", replaces="m1", through="m2")
+    assert refusal(await send(client, "<m4>", "m3", through="m3")) == "refused"
+
+
+@each_chat_protocol
+@pytest.mark.usefixtures("slow_model")
 async def test_queued_edit_that_lacks_force_is_refused_and_can_be_sent_with_it(client, open_chat, log, send):
     chat = await open_chat("<m1>", "<m2>")
     await chat.submit("<m3 mail slow>", turn_id="m3")
@@ -197,18 +205,23 @@ async def test_ag_ui_page_ends_with_the_edit(client, open_chat):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("last", "is_expired"), [("<m3>", False), ("<m3>", True), ("<m3 refund>", False)])
+@pytest.mark.parametrize("case", ["plain", "expired", "waiting"])
 async def test_ag_ui_shows_a_failed_edit_with_a_finished_tool_as_it_is_kept(
-    worker, client, open_chat, log, last, is_expired
+    worker, client, open_chat, log, caplog, case
 ):
-    chat = await open_chat("<m1>", "<m2>", last)
+    chat = await open_chat("<m1>", "<m2>", "<m3 refund>" if case == "waiting" else "<m3>")
     await by_ag_ui(client, "<m4 mail fail>", "m2", through="m3")
     async with door_of("ag_ui", client) as door:
         assert messages_in(await door.reload()) == ["m1", "m4"]
-        if is_expired:  # then only its short form is kept
+        earlier = ["m1"]
+        if case == "expired":  # useChat then shows the old turns again, so they must stay
             await expire(worker, await anext(chat.turns(state="failed")))
+            assert (earlier := await shown(client)) == ["m1", "m2", "m3"]
         await door.send("<m5 mail>")
-        assert prompted(log) == messages_in(await door.page()) == await shown(client) == ["m1", "m4", "m5"]
+        assert prompted(log) == messages_in(await door.page()) == await shown(client) == [*earlier, "m4", "m5"]
+        ids = [message["id"] for message in door.report["messages"]]
+    assert len(set(ids)) == len(ids)
+    assert ("forgets the finished tools of the failed edit" in caplog.text) == (case == "waiting")
     assert log.lines().count("did mail") == 1
 
 

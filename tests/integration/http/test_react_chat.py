@@ -356,6 +356,15 @@ async def test_stale_tab_replaces_nothing_and_keeps_the_text(ann):
     await stale.set_hidden(False)
     await stale.shows(*current[:4], alert=CHANGED)
 
+    await tab.send("say five")
+    await tab.shows(*current)
+    next_held = await tab.hold_messages()
+    await tab.edit("say 2", "say II")
+    await (await next_held()).abort()
+    await tab.click("Retry")  # the page no longer has the message that `through` names
+    await (await next_held()).continue_()
+    await tab.shows("say one", "one", "say II", "II")
+
 
 @version_6_in_soaks
 async def test_typing_dismisses_an_approval_or_returns_to_the_input_box(ann):
@@ -404,7 +413,7 @@ async def test_change_spares_an_unsent_decision_a_draft_an_edit_and_retry(ann):
     async with tab.reloading():
         await chat.update(title="Crashed")
         await tab.lists("Crashed")
-    await tab.shows(*bought, "say news", "news", "crash", alert=FAILURE)
+    await tab.shows(*bought, "say news", "news", "crash", "Well", alert=FAILURE)
     await tab.send("say on")
     await tab.shows(*bought, "say news", "news", "say on", "on")
 
@@ -499,8 +508,13 @@ async def test_recipe_for_assistant_ui_edits_dismisses_and_recovers_from_refusal
     refund = ["say one", "one", "refund", "refund again", "Refunded."]
     await tab.shows(*refund)
     tab.page.on("dialog", lambda dialog: dialog.accept())
-    async with tab.page.expect_event("dialog"):
-        await edit("say one", "say 1")
+    next_held = await tab.hold_messages()
+    await edit("say one", "say 1")
+    await (await next_held()).continue_()
+    forced = await next_held()
+    await tab.shows("say 1", busy=True)  # the reload after the refusal must not bring the old messages back
+    await forced.continue_()
+    await tab.page.unroute_all()
     await tab.shows("say 1", "1")
 
     await chat.send("say two")

@@ -71,8 +71,8 @@ def cook(failures=()):
         last = messages[-1].parts[-1]
         if last.part_kind == "user-prompt" and last.content != "look":
             return ModelResponse([ToolCallPart(last.content)])
-        if failures:
-            raise failures.pop()
+        if failures and (failure := failures.pop()):
+            raise failure
         return ModelResponse([TextPart(info.instructions)])
 
     def mutate(ctx: RunContext):
@@ -185,6 +185,13 @@ async def test_editing_an_earlier_message_restores_the_state_that_came_with_it(w
     await run(state={"items": ["tea"]}, add={"id": "later", "content": "mutate"})
     edited = await run(until="mutate", forwardedProps={"replaces": "mutate", "through": "later", "force": True})
     assert edited["state"] == {"items": ["rice", "salt"]}
+
+
+async def test_message_after_a_kept_failure_leaves_that_turns_changes(worker, run):
+    await host(worker, cook([ConnectionError(), None]), name="cook", shared_state=["items"])
+    await run(open="c", state={"items": ["rice"]}, add={"id": "first", "content": "look"})
+    assert (await run(add=say("mutate")))["state"] == {"items": ["rice"]}
+    assert (await run(add=say("look")))["state"] == {"items": ["rice", "salt"]}
 
 
 @needs_3_11

@@ -643,9 +643,9 @@ def _turn(given: TurnInput, turn_id: str | None, context: Any, replaces: Any, th
     if not context and replaces is None:  # workers of release 0.3.0 can take this one
         return ConversationTurn(written, turn_id)
     if replaces is not None:
-        validation.check("replaces", replaces, str, "the id of the last turn")
+        validation.check("replaces", replaces, str, "the id of a turn")
         if replaces in ("", turn_id):
-            raise ValueError(f"replaces={replaces!r}: write the id of the last turn, and give the new one another id")
+            raise ValueError(f"replaces={replaces!r}: write the id of a turn, and give the new one another id")
     if through is not None:
         validation.check("through", through, str, "the id of the last turn")
     try:

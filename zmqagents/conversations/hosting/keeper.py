@@ -74,6 +74,10 @@ SHORT_CLOSING = (
 )
 _NOTES_ON_FAILURE = ("is_job", "adds_suspicion", "outages", "replaces")
 _FORGETS_TOOLS = "%s forgets the tools that a failed answer to turn %r has finished, and its model may repeat them: %s"
+_MAY_FORGET_EDIT = (
+    "%s forgets the finished tools of the failed edit %r if its open requests are answered or expire before that is"
+    " retried or kept"
+)
 _LOST_STEPS = "that answer's steps are no longer stored"
 _DROPS_FAILED = (
     "a new message has dropped the failed turn %r of %s, so the model may repeat that turn's finished tools. %s;"
@@ -156,6 +160,8 @@ class TurnKeeper(TurnTaker):
         failure["outages"] = outages
         if request.replaces and start.transcript.revision != transcript.revision:  # it has begun with a rollback
             failure["replaces"] = request.replaces
+            if has_tools and not isinstance(transcript.phase, Idle):
+                logger.warning(_MAY_FORGET_EDIT, self.id, turn_id)
         await self._commit_snapshot(self._state, replace(transcript, failure=failure))
 
     async def _settle_failure(self, request: TurnRequest, ctx: MessageContext) -> None:

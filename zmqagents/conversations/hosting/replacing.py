@@ -77,6 +77,8 @@ class ReplaceCheck:
                 return turns
         if may_be_earlier and transcript.undos_back_to(turn_id):
             return [turn for turn in transcript.turns[index:] if not turn.get("cancelled")]
+        if index is None:
+            raise ReplaceRefusedError(f"{turn_id!r} is not in the history: only the last failed turn can be replaced")
         if index == len(transcript.turns) - 1:
             raise ReplaceRefusedError(
                 f"turn {turn_id!r} can't be replaced, because the state before it is not stored: it ran on zmqagents"

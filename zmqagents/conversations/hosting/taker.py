@@ -122,7 +122,8 @@ class TurnTaker(LoadedConversation):
         try:
             status = await self._cluster.job(self.id, failure["id"]).status()
         except JobNotFoundError:  # it has expired
-            return failure
+            # Pages show an edit only while it has a job. It now drops nothing, and so is no version of another message.
+            return {**failure, "id": f"{failure['id']}~expired", "replaces": ""} if "replaces" in failure else failure
         return failure if status.state == "failed" else None
 
     async def _earlier_work(

@@ -148,7 +148,6 @@ class TurnStarter(ABC):
             if turn_id in self._finished:  # the same click was sent twice
                 return None
         if not intent.replaces:
-            await self._make_way("", force=intent.force)
             return await self._append(turn_id, given, context, dismiss=intent.dismiss)
         if (old := self._recorded(intent.replaces)) is not None and (old.text, old.files) == (given.text, given.files):
             given = replace(given, notice=old.notice)
@@ -159,6 +158,9 @@ class TurnStarter(ABC):
     ) -> Job:
         if through and self._queued_ids and message_id_of(self._queued_ids[-1]) != intent.through:
             raise ReplaceRefusedError(intent.replaces)  # the host would say so only once that message has run
+        running = await self._attempt_at(intent.replaces)
+        if running is not None and not running.is_over and running.through not in ("", running.replaces):
+            raise ReplaceRefusedError(intent.replaces)  # if that edit failed, this one would drop none of the turns
         replaces = await self._turn_to_replace(intent.replaces)
         try:
             await self._make_way(intent.replaces, force=intent.force)
@@ -169,9 +171,10 @@ class TurnStarter(ABC):
         return await self._service.submit(self._chat, turn_id, given, context=context, **options)
 
     async def _append(self, turn_id: str, given: TurnInput, context: dict[str, Any], *, dismiss: bool) -> Job:
-        if self.unfinished and isinstance(context.get("state"), dict):  # unedited values would undo the turns ahead
-            stored = await self._chat.shared_state()
+        if isinstance(context.get("state"), dict):  # its unedited values would undo the turns ahead
+            stored = await self._chat.shared_state_if_outdated(is_busy=bool(self.unfinished))
             context["state"] = dict(item for item in context["state"].items() if item not in stored.items())
+        await self._make_way("", force=False)
         try:
             return await self._service.submit(self._chat, turn_id, given, context=context)
         except UnsupportedError:  # workers of release 0.3.0 take no context, and many pages always send one
