@@ -33,14 +33,15 @@ class Failovers:
         """The processes whose lost writes have yet to be replayed, as its keys."""
         self._posters = {}
         """By the key of a posted log: its process."""
-        self._is_oracle_ahead = False
+        self._taken_over = None
+        """What the replica had when it took over, for as long as the oracle is ahead of it."""
         self._times_s = []
         self.has_given_up = False
         """Whether users have stopped waiting for the effects of lost writes."""
 
     def took_place(self, losers):
         oracle = self._oracle
-        self._is_oracle_ahead = True
+        self._taken_over = self._world.database.contents()
         self._times_s.append(self._world.kernel.now_s)
         self._unrepaired.update(dict.fromkeys(losers))
         for process in losers:
@@ -63,11 +64,13 @@ class Failovers:
             self._unrepaired.pop(self._posters[key], None)
         if self._unrepaired:  # this write or replay has not waited for them
             self._oracle.has_lost_writes |= self._is_hindered()
-        if logs or self._is_oracle_ahead:
-            self._is_oracle_ahead = False
+        taken_over, self._taken_over = self._taken_over, None
+        if logs:  # a replay, of writes that the oracle has checked
             self._oracle.reload(*self._world.database.contents())
-        else:
-            self._oracle.committed(process, transaction)
+            return
+        if taken_over is not None:  # the store as it was before this write, which is new to the oracle
+            self._oracle.reload(*taken_over)
+        self._oracle.committed(process, transaction)
 
     def clear_up(self, idle_s):
         """Cancel the work that only a signal or a cancellation can end, if those may have been lost."""
