@@ -11,7 +11,7 @@ export const loadFileUrl = async url =>  // an <img> can't send the token
 export const openRequests = ({parts}) =>
   parts.filter(part => part.type === "data-request" && part.data.state === "open");
 
-const refusalIn = error => /^{.*"status":(403|409|413|422),/.test(error?.message) && JSON.parse(error.message);
+const refusalIn = error => error?.message.match(/^{.*"status":(403|409|413|422),/) && JSON.parse(error.message);
 const isUnfinished = ({role, parts, metadata}) =>
   role === "user" || (parts.at(-1).type === "step-start" && !metadata.stopped);
 const versionOf = answer =>

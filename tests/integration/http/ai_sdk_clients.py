@@ -11,6 +11,8 @@ from tests.integration.http.node_clients import node_client
 OLDEST, NEWEST = "6.0.250", "7.1.5"
 BETWEEN = "6.0.347", "7.0.70"
 VERSIONS = [OLDEST, NEWEST, *soak(*BETWEEN)]
+newest_in_ci = pytest.mark.parametrize("page", [NEWEST, *soak(OLDEST, *BETWEEN)], indirect=True)
+"""For a test of the server's rules rather than of its chunks."""
 
 
 def alternating(name, values, first=OLDEST):

@@ -11,7 +11,14 @@ from sse_starlette.sse import AppStatus
 
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.http import shop
-from tests.integration.http.ai_sdk_clients import VERSIONS, ai_sdk_page, chat_request, outline
+from tests.integration.http.ai_sdk_clients import (
+    VERSIONS,
+    ai_sdk_page,
+    alternating,
+    chat_request,
+    newest_in_ci,
+    outline,
+)
 from tests.integration.http.servers import BOB, problem, stream
 from zmqagents import Retry, User
 from zmqagents.conversations import (
@@ -278,6 +285,7 @@ async def test_user_and_manager_decide_in_any_order(page, clerk, is_manager_firs
     assert await page.reload() == shown
 
 
+@newest_in_ci
 async def test_call_shows_the_arguments_that_a_manager_has_edited(page, clerk):
     chat = await clerk(asking(approval("m", "managers")))
     await page.send("Go")
@@ -288,6 +296,7 @@ async def test_call_shows_the_arguments_that_a_manager_has_edited(page, clerk):
 
 
 @pytest.mark.parametrize("approved", [True, False])
+@newest_in_ci
 async def test_answer_from_a_second_tab_is_harmless_if_it_agrees(page, clerk, approved):
     chat = await clerk(payer := Payer())
     await page.send("ask")
@@ -319,7 +328,7 @@ async def test_resuming_fetches_an_expiry(page, clerk, respond, adapter, expecte
 # -- Retry, Regenerate and edits ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("retry", [("regenerate",), ("regenerate", {"body": {"force": True}}), ("sendMessage",)])
+@alternating("retry", [("regenerate",), ("sendMessage",), ("regenerate", {"body": {"force": True}})])
 @pytest.mark.parametrize("text", ["pay", "ask"])
 async def test_retry_continues_a_failed_turn_without_paying_again(page, clerk, text, retry):
     await clerk(payer := Payer(failures=2))
@@ -335,6 +344,7 @@ async def test_retry_continues_a_failed_turn_without_paying_again(page, clerk, t
     assert (await page.call(*retry), page.error, payer.payments) == (shown, None, 1)
 
 
+@newest_in_ci
 async def test_retry_leaves_a_managers_failed_decision_to_the_managers(page, clerk):
     chat = await clerk(payer := Payer(failures=1, approvers="managers"))
     assert await page.send("ask") == ["> ask", "pay: input-available", "[open]"]
@@ -347,6 +357,7 @@ async def test_retry_leaves_a_managers_failed_decision_to_the_managers(page, cle
     assert (await page.call("resumeStream"), payer.payments) == (["> ask", "pay: Paid.", "[approved]", "Done."], 1)
 
 
+@newest_in_ci
 async def test_only_the_last_turn_is_replaced_and_after_tools_only_by_force(page, clerk):
     await clerk(payer := Payer())
     first = await page.send("Hi")
@@ -363,6 +374,7 @@ async def test_only_the_last_turn_is_replaced_and_after_tools_only_by_force(page
     assert await page.edit(2, "No", force=True) == await page.call("regenerate") == await page.reload() == edited
 
 
+@newest_in_ci
 async def test_tools_of_a_failed_turn_are_not_forgotten(page, clerk):
     await clerk(payer := Payer(failures=2))
     await page.send("Hi")
@@ -372,6 +384,7 @@ async def test_tools_of_a_failed_turn_are_not_forgotten(page, clerk):
     assert ((await page.send("And?"))[-1], payer.payments) == ("I remember ['pay'].", 1)
 
 
+@newest_in_ci
 async def test_message_after_a_failed_edit_follows_the_edit(page, clerk):
     async def respond(turn):
         if turn.input.text == "To Rome":
@@ -385,6 +398,7 @@ async def test_message_after_a_failed_edit_follows_the_edit(page, clerk):
 
 
 @pytest.mark.parametrize("adapter", [KeepingAdapter, PlainAdapter])
+@newest_in_ci
 async def test_approval_stands_after_its_turn_has_failed_and_the_chat_goes_on(page, clerk, adapter):
     await clerk(payer := Payer(failures=99), adapter)
     await page.send("ask")
@@ -396,6 +410,7 @@ async def test_approval_stands_after_its_turn_has_failed_and_the_chat_goes_on(pa
     assert (shown, payer.payments) == (kept if adapter.can_keep else ["> Hello?", "I remember None."], 1)
 
 
+@newest_in_ci
 async def test_edit_that_is_refused_behind_a_running_turn_leaves_no_trace(page, clerk, client, gate):
     async def respond(turn):
         await shop.think_until(turn, gate)
@@ -411,6 +426,7 @@ async def test_edit_that_is_refused_behind_a_running_turn_leaves_no_trace(page, 
     assert await page.edit(0, "No", force=True) == ["> No", "I remember None."]
 
 
+@newest_in_ci
 async def test_failed_message_is_not_retried_after_later_ones(page):
     await page.send("crash")
     await page.send("Hi")
