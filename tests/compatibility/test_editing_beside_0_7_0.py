@@ -31,7 +31,12 @@ async def test_rollback_names_the_release_and_no_later_edit_uses_an_outdated_und
         # What needs nothing of the worker goes on working.
         await by_use_chat(client, "<m3 mail refund>", "m2", through="m2")
         assert refusal(await by_use_chat(client, "<m9>", "m2", through="m2")) == "needs force"
-        await by_use_chat(client, "<m4>", "m4", is_new=True, dismiss=True)
+        response = await by_use_chat(client, "<m4>", "m4", is_new=True, dismiss=True)
+        can_keep = framework not in ("agentchat", "agent_framework")
+        if not can_keep:
+            assert problem(response) == (409, "input-required")
+            await door.decide(False)
+            await by_use_chat(client, "<m4>", "m4", is_new=True)
         await within((await chat.submit("<m5>", turn_id="m5", notice=True)).result())
         assert (await chat.history(1))[0].notice
 

@@ -44,6 +44,8 @@ class Failovers:
         self._taken_over = self._world.database.contents()
         self._times_s.append(self._world.kernel.now_s)
         self._unrepaired.update(dict.fromkeys(losers))
+        # The replica may have a log from an earlier failover, which lacks the writes that this one has lost.
+        self._posters = {key: process for key, process in self._posters.items() if process not in losers}
         for process in losers:
             process.on_death.append(self._note_deaths)
         self._note_deaths()
@@ -61,7 +63,7 @@ class Failovers:
             self._posters.update(dict.fromkeys(logs, process))
             return
         for key in logs:
-            self._unrepaired.pop(self._posters[key], None)
+            self._unrepaired.pop(self._posters.get(key), None)
         if self._unrepaired:  # this write or replay has not waited for them
             self._oracle.has_lost_writes |= self._is_hindered()
         taken_over, self._taken_over = self._taken_over, None
