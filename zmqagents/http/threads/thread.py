@@ -48,7 +48,7 @@ class Card:
     has_result: bool = False
     is_error: bool = False
     is_abridged: bool = False
-    """Whether the history has only the start of an argument, or of the result."""
+    """Whether the history has shortened an argument, or the result."""
     is_edited: bool = False
     """Whether it was approved with other arguments."""
     is_rejected: bool = False
