@@ -126,6 +126,11 @@ class RuntimeInternals:
         running.record.refresh()
         return frozenset(running.node.directory.hosts(agent_type))
 
+    def all_read_differences(self, agent_type: str) -> bool:
+        """Return whether every process that might read the type's journals and paused turns has release 0.8.0."""
+        running = self._lifecycle.running
+        return running is not None and running.view.all_read_differences(agent_type)
+
     # -- for crash tests -----------------------------------------------------------------------------------------------
 
     async def ensure_started(self) -> set[str]:

@@ -7,8 +7,6 @@ from itertools import compress
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from zmqagents.conversations.history.stored_turns import entries_of
 from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcript
 from zmqagents.runtime.api.records import (
@@ -17,7 +15,7 @@ from zmqagents.runtime.api.records import (
     MESSAGE,
     REMINDER_ROWS,
     DurableMessage,
-    Entry,
+    entry_in,
     label_of,
     message_of,
     messages_in,
@@ -70,8 +68,7 @@ def _parts_of(transaction: Transaction) -> Iterator[str]:
             if status != "running" or not has_entries:
                 yield f"{kind} {name!r} of {agent} as {status}"
         elif record and record.queue == ENTRIES.name:
-            fields = msgspec.msgpack.decode(record.header)
-            entry = msgspec.convert(fields.get("entry", fields), Entry)  # see ``entry_write`` for the envelope
+            entry = entry_in(record)
             yield _NOTE if entry.kind == "note" else f"{label_of(entry)} as {entry.outcome or 'started'}"
         elif record and record.body and key.endswith(MAILBOX):
             yield "a signal"

@@ -199,6 +199,8 @@ class TurnTaker(LoadedConversation):
             client_state=self._shared(start.state, start.transcript).to_write(sent_state),
             persisted_fields=self.hosting.persisted_fields,
         )
+        if isinstance(self.runtime, ZmqAgentRuntime):
+            turn.recording.may_store_differences = internals_of(self.runtime).all_read_differences(self.id.type)
         if isinstance(start.phase, Paused):
             turn.paused_messages = [said for old in start.transcript.exchange for said in messages_of(old["response"])]
         return turn

@@ -42,6 +42,12 @@ class TurnJournal:
     def __init__(self, revision: int, answered: dict[str, Any] | None = None) -> None:
         self.revision = revision
         self.answered = answered
+        self.mark_differences = current_job.marker_of_differences()
+        """Call this, in any thread, before a step or note stores a value as a difference."""
+
+    def has_differences(self) -> bool:
+        """Return whether a replay may come upon a value that is stored as a difference."""
+        return current_job.has_differences()
 
     def stored_name(self, name: str) -> str:
         """Return the name of a turn's step in the journal."""

@@ -19,6 +19,7 @@ from zmqagents.runtime.api.serialization import dump_failure, load_failure
 
 ORDER_S = 1.0  # how long a replayed step waits for one that ended before it, which changed code may never ask for
 CANCELLED_S = 1.0  # added to the time after which a step was cancelled; if that doesn't happen again, the step runs
+_STEPS_WITH_DIFFERENCES = "steps_with_differences"
 
 
 def warn_of_unread_refusal(place: str) -> None:
@@ -56,6 +57,8 @@ class TurnNotes(RecordedSteps):
     """The questions whose answer False has been returned to the code that asked."""
     prompt_sizes: dict[str, int] = field(default_factory=dict)
     """The number of messages in each model call of a recorded function."""
+    has_differences: bool = False
+    """Whether a step or the log may store a value as a difference, which release 0.7.0 would misread."""
 
     def __post_init__(self) -> None:
         self.due = dict.fromkeys(self.order)
@@ -69,20 +72,22 @@ class TurnNotes(RecordedSteps):
     @classmethod
     def of(cls, stored: Mapping[str, Any], answers: Mapping[str, Any]) -> TurnNotes:
         """Load stored notes, and add the next answers. Release 0.3.0 stored only the first three fields."""
+        steps = stored[_STEPS_WITH_DIFFERENCES if stored.get("has_differences") else "steps"]
         notes = cls(
-            dict(stored["steps"]),
+            dict(steps),
             {**stored["answers"], **answers},
             list(stored["sent"]),
             dict(stored.get("failures", {})),
             dict(stored.get("cancelled", {})),
             list(stored.get("order", ())),
             list(stored.get("keys", ())),
-            stored.get("has_tools", bool(stored["steps"])),
+            stored.get("has_tools", bool(steps)),
             list(stored.get("log", ())),
             stored.get("is_legacy", True),
             unrecorded=dict(stored.get("unrecorded", {})),
             read_refusals=list(stored.get("read_refusals", stored["answers"])),  # earlier releases don't say
             prompt_sizes=dict(stored.get("prompt_sizes", {})),
+            has_differences=stored.get("has_differences", False),
         )
         notes.newest_answers = frozenset(answers)
         notes.messages = stored.get("messages", [])
@@ -93,6 +98,10 @@ class TurnNotes(RecordedSteps):
         stored = {name: getattr(self, name) for name in self.__dataclass_fields__}
         if not self.prompt_sizes:
             del stored["prompt_sizes"]
+        if self.has_differences:  # an earlier release then fails on the answer, before it runs anything
+            stored[_STEPS_WITH_DIFFERENCES] = stored.pop("steps")
+        else:
+            del stored["has_differences"]
         ended = (*self.failures, *self.cancelled)  # a replay never asks for the steps inside these
         stored["order"] = [
             key

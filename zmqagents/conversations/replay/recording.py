@@ -41,6 +41,7 @@ T = TypeVar("T")
 
 NO_RESULT = "The user stopped the turn before this call returned a result."
 LOST_RESULT = "The tool has finished, but its result is no longer available."
+MIN_SAVED_BYTES = 16 << 10  # by one difference; a turn that would save less stays readable to release 0.7.0
 
 
 @dataclass(eq=False)
@@ -163,6 +164,19 @@ class Recording:
         """Whether the work is only a part of its job."""
         self.is_catching_up = bool(notes.steps)
         self._catch_up = CatchUp(notes.due)
+        self.may_store_differences = False
+        """Whether every process that might continue the turn reads differences. The host sets it."""
+
+    def allow_difference(self) -> bool:
+        """Return whether the caller, in any thread, may store a value as a difference from an earlier one.
+
+        Earlier releases can't continue the turn afterwards, so ask only if that saves ``MIN_SAVED_BYTES``.
+        """
+        if self.may_store_differences:
+            self._notes.has_differences = True
+            if self._journal is not None:
+                self._journal.mark_differences()
+        return self.may_store_differences
 
     async def run(self, work: Callable[[], Awaitable[T]]) -> T:
         """Run the turn, with what earlier attempts have left."""
@@ -171,6 +185,7 @@ class Recording:
         self._notes.unrecorded |= self._ledger.unrecorded
         self._notes.read_refusals += self._ledger.read_refusals
         self._notes.prompt_sizes |= self._ledger.prompt_sizes
+        self._notes.has_differences |= self._journal is not None and self._journal.has_differences()
         self._names.restore(self._notes.keys)
         for names in self._ledger.fatal:
             self._notes.forget_failure(names)

@@ -7,10 +7,12 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from zmqagents._tasks import setting
 from zmqagents.errors import MessageTooLargeError
+from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime import validation
 from zmqagents.runtime.durable.attempt.handler import (
     current_attempt,
@@ -48,6 +50,12 @@ def all_hosts_read_notes() -> bool:
     """
     attempt = current_job_handler()
     return attempt is not None and attempt.all_hosts_replay()
+
+
+def all_read_differences() -> bool:
+    """Return whether a job is calling, and every process that might read its journal has release 0.8.0 or later."""
+    attempt = current_job_handler()
+    return attempt is not None and attempt.view.all_read_differences(agent_type_of(attempt.agent))
 
 
 def begin_turn() -> None:
@@ -244,6 +252,18 @@ def add_note(note: Any) -> None:
     """
     if (steps := current_steps()) is not None:
         steps.notes.add(note, None if steps.attempt.is_turn else steps.current_scope())  # a turn can't be redone
+
+
+def has_differences() -> bool:
+    """Return whether the calling job's journal may store a value as a difference."""
+    steps = current_steps()
+    return steps is not None and steps.journal.has_differences
+
+
+def marker_of_differences() -> Callable[[], None]:
+    """Return a function to call, in any thread, before a step or note of the calling job stores a difference."""
+    steps = current_steps()
+    return (lambda: None) if steps is None else partial(setattr, steps.journal, "has_differences", True)
 
 
 def notes() -> list[Any]:

@@ -1,9 +1,9 @@
 """The stored form of jobs and reminders, for the layers that read a store or commit records with a state."""
 
-from zmqagents.runtime.durable.core.entries import Entry, label_of
+from zmqagents.runtime.durable.core.entries import label_of
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, Payload, RetryPolicy
 from zmqagents.runtime.durable.reminders import new_reminder
-from zmqagents.runtime.durable.store.journal_records import Signal
+from zmqagents.runtime.durable.store.journal_records import Signal, entry_in
 from zmqagents.runtime.durable.store.reports import OutcomeReport, reporter_type
 from zmqagents.runtime.durable.store.storage import Clock, Codec, MessageStore, by_prefix, message_of, messages_in
 from zmqagents.runtime.schema import (
@@ -27,7 +27,6 @@ __all__ = [
     "Clock",
     "Codec",
     "DurableMessage",
-    "Entry",
     "Kind",
     "MessageStore",
     "OutcomeReport",
@@ -35,6 +34,7 @@ __all__ = [
     "RetryPolicy",
     "Signal",
     "by_prefix",
+    "entry_in",
     "key_of",
     "label_of",
     "message_of",

@@ -14,6 +14,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import (
     BACKLOGS,
     CHUNKED_STATES,
+    DIFFERENCES,
     LONG_POLLS,
     REPLAYS,
     RUNS_JOBS,
@@ -175,7 +176,7 @@ class ClusterView:
     def has_unindexed_writers(self) -> bool:
         """Return whether a member of 0.4.0 or earlier has a store, to which it writes no tallies and summaries."""
         older = (record for record in self._membership.live() if USER_INDEXES not in record.features)
-        return any(feature.startswith(STORES_EVENTS) for record in older for feature in record.features)
+        return any(map(_has_store, older))
 
     async def current_host(self, agent: AgentKey, feature: str) -> NodeId:
         """Return the agent's home, or another host if the home runs 0.3.0 or earlier. Raises UnsupportedError."""
@@ -208,6 +209,11 @@ class ClusterView:
         """Return whether a host of the type reads reminders only as rows."""
         return any(self.lacks_jobs(host) and not self.is_quiet(host) for host in self.claimants(agent_type))
 
+    def all_read_differences(self, agent_type: str) -> bool:
+        """Return whether every process that might run or purge the type's jobs has release 0.8.0 or later."""
+        older = (record for record in self._membership.live() if DIFFERENCES not in record.features)
+        return not any(agent_type in record.types or _has_store(record) for record in older)
+
     def hosts_read_chunks(self, agent: AgentKey) -> bool:
         """Return whether every process that might load the agent's state can read it in chunks, which 0.1.0 can't."""
         older = (record for record in self._membership.live() if CHUNKED_STATES not in record.features)
@@ -218,3 +224,7 @@ class ClusterView:
         label = self.node.label(node_id)
         text = f"{label} hosts {agent!r} but can't run jobs: that takes zmqagents 0.2.0 or later, in Python"
         return StateError(f"{text}. Host the agent in such a process, or use send_message", peer=label, lacks_jobs=True)
+
+
+def _has_store(record: Record) -> bool:
+    return any(feature.startswith(STORES_EVENTS) for feature in record.features)

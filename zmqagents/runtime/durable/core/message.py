@@ -248,6 +248,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     warnings: tuple[JobWarning, ...] = ()
     rerun: tuple[int, ...] = ()
     """The journal indexes of the failures that ``resume()`` has marked to run again."""
+    has_differences: bool = False
+    """Whether an entry of the journal has this mark."""
     version: int = 0
     """The version of the message's record, used for compare-and-set; 0 before the message is stored."""
     body: bytes | None = None
@@ -459,6 +461,8 @@ _FINISHED = {"succeeded": JobPhase.SUCCEEDED, "failed": JobPhase.FAILED, "cancel
 _WORK = {Kind.JOB: Work.JOB, Kind.REMINDER: Work.REMINDER, Kind.EVENT: Work.STORED_EVENT}
 _decode_plain = msgspec.msgpack.Decoder(DurableMessage).decode
 _WRAPPER = b"\x91"  # a msgpack array of one item
+NEEDS_0_8_0 = b"\x92\x08"
+"""Makes a header unreadable to earlier releases, as the second item of a msgpack array whose first is 8."""
 
 
 def encode_body(body: Body) -> bytes:
@@ -471,6 +475,9 @@ def encode_header(message: DurableMessage) -> bytes:
     if message.cleanup is not None:  # release 0.3.0 would run it as if nobody had cancelled it
         return encode(replace(message, body=None, state="cancelled", cleanup=message.state))
     header = encode(replace(message, body=None))
+    # Release 0.7.0 can't read such a journal. It may see the job once that has ended, and then can't retry it.
+    if message.has_differences and message.is_pending:
+        return NEEDS_0_8_0 + header
     # Release 0.3.0 would deliver a cron reminder only once, and take anybody's signal as an approval. It skips a header
     # that is wrapped twice.
     needs_release_0_4_0 = message.cron is not None or (message.has_approvals and message.is_pending)
@@ -482,5 +489,5 @@ def encode_header(message: DurableMessage) -> bytes:
 
 def decode_header(header: bytes) -> DurableMessage:
     """Deserialize a header written by ``encode_header``. Raises msgspec.DecodeError if it is unreadable."""
-    message = _decode_plain(header.lstrip(_WRAPPER))
+    message = _decode_plain(header.removeprefix(NEEDS_0_8_0).lstrip(_WRAPPER))
     return message if message.cleanup is None else replace(message, state=message.cleanup)

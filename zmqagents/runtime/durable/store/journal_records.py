@@ -28,6 +28,7 @@ from zmqagents.runtime.durable.core.entries import Entry, Path, outlasts_requeue
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import (
     MAX_LISTED_WAITS,
+    NEEDS_0_8_0,
     DurableMessage,
     JobPhase,
     JobReference,
@@ -164,7 +165,17 @@ def entry_write(prefix: str, entry: Entry, body: bytes | None) -> Write:
     is_known_to_0_3_0 = (is_plain_step or entry.is_wait or entry.kind == "job") and not entry.released
     key = f"{prefix}{entry.index}"
     header = encode(entry if is_known_to_0_3_0 else _Envelope(entry))
+    if entry.has_differences:  # earlier releases then refuse the whole journal
+        header = NEEDS_0_8_0 + header
     return Write(key, None, StoredRecord(key, 1, ENTRIES.name, 0, header, body))
+
+
+def entry_in(record: StoredRecord) -> Entry:
+    """Decode the entry that ``entry_write`` has stored. Raises msgspec.DecodeError."""
+    header = record.header.removeprefix(NEEDS_0_8_0)
+    entry = _decode_entry(header)
+    # An empty path marks an ``_Envelope``, which hides the real entry from release 0.3.0.
+    return entry if entry.path else _decode_envelope(header).entry or entry
 
 
 def owned_write(key: str, job: DurableMessage, now_ms: int, expected: int | None, body: bytes | None = None) -> Write:
@@ -199,10 +210,7 @@ async def read_all_entries(store: RecordStore, job: DurableMessage) -> tuple[lis
     for index, record in enumerate(records[1:]):
         if record is None:
             continue
-        entry = _decode_entry(record.header)
-        # An empty path marks an ``_Envelope``, which hides the real entry from release 0.3.0.
-        if not entry.path:
-            entry = _decode_envelope(record.header).entry or entry
+        entry = entry_in(record)
         entry.index = index  # release 0.3.0 doesn't store it
         stored.append((entry, record.body or b""))
     return stored, mailbox_of(job, records[0])
