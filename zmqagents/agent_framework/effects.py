@@ -88,6 +88,7 @@ class StepEffects:
     """The changes that one step makes. Create it before the step, also in a replay."""
 
     def __init__(self, turn: TurnContext, session: AgentSession | None, holders: Mapping[str, Holder]) -> None:
+        self._turn = turn
         self._attempt = _attempts.setdefault(turn, _Attempt())
         self._session = Holder({} if session is None else session.state)
         self._holders = holders
@@ -118,6 +119,8 @@ class StepEffects:
                 self.lose(f"session.state[{name!r}]", error)
         for label in self._holders:
             self._dump_holder(record, label)
+        has_own_objects = any(not self._holders[label].is_shared for label in record.get("tokens", ()))
+        self._turn.recording.scope().has_changes = bool(changed or dropped or has_own_objects)
         return record | ({"lost": self._lost} if self._lost else {})
 
     def _dump_holder(self, record: dict[str, Any], label: str) -> None:

@@ -51,6 +51,7 @@ from zmqagents.conversations.replay.recorded import text_of
 from zmqagents.conversations.replay.recording import Recording, StepArguments
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
+from zmqagents.errors import MessageTooLargeError
 from zmqagents.runtime.api.approvals import check_group
 from zmqagents.runtime.api.current_job import allow_waits, warn_of_tool_change
 
@@ -310,14 +311,23 @@ class TurnContext(metaclass=_HidesHostMembers):
         if is_repeat:
             return None
         if self._send is not None and not isinstance(part, TextEdit):
-            try:
-                await self._send(part)
-            except asyncio.CancelledError:
-                if isinstance(part, ToolResult):  # Stop has come just after the tool's end, and must keep its result
-                    self.messages.add(part, self.recording.scope().names)
-                raise
-        # Only now: if a part is too large to send, the adapter emits another in its place.
+            part = await self._sent(self._send, part)
         return self.messages.add(part, self.recording.scope().names)
+
+    async def _sent(self, send: Callable[[TurnPart], Awaitable[None]], part: TurnPart) -> TurnPart:
+        """Send a part, and return what the caller has got."""
+        try:
+            await send(part)
+        except MessageTooLargeError:  # as the failure of a tool's step, this would make a retry repeat the tool
+            if not isinstance(part, ToolResult):
+                raise
+            await send(substitute := replace(part, result="The result is too large to be streamed."))
+            return substitute
+        except asyncio.CancelledError:
+            if isinstance(part, ToolResult):  # Stop has come just after the tool's end, and must keep its result
+                self.messages.add(part, self.recording.scope().names)
+            raise
+        return part
 
     async def share(self, values: Mapping[str, Any]) -> None:
         """Stream the current values of ``shared_keys``, if they have changed. Other keys are ignored."""
@@ -542,7 +552,11 @@ class TurnContext(metaclass=_HidesHostMembers):
 
     def log(self, entry: Any) -> None:
         """Store JSON data for ``read_log``, as a framework's own checkpoints. Call it in the turn's event loop."""
-        self._ledger.add_entry(entry)
+        try:
+            self._ledger.add_entry(entry)
+        except MessageTooLargeError:
+            self.recording.note_if_full()
+            raise
         self.notes.log.append(entry)
 
     async def log_from_any_loop(self, entry: Any) -> None:

@@ -19,6 +19,7 @@ from typing_extensions import is_typeddict
 
 from zmqagents.conversations import TurnContext
 from zmqagents.conversations.replay.deps import DepsWatcher
+from zmqagents.conversations.replay.recording import Recording
 from zmqagents.conversations.replay.values import add_services
 from zmqagents.langgraph.tasks import Graph, Task
 from zmqagents.langgraph_log.entries import Entry
@@ -84,8 +85,8 @@ class ContextLog:
     ``task_started`` and ``task_ended`` are thread-safe.
     """
 
-    def __init__(self, context: Any) -> None:
-        self._watcher = DepsWatcher({"context": context})
+    def __init__(self, context: Any, recording: Recording) -> None:
+        self._watcher = DepsWatcher({"context": context}, recording=recording)
         self._lock = threading.Lock()
         self._running: set[Task] = set()
         self._suspects: set[Task] = set()

@@ -35,7 +35,7 @@ from zmqagents.conversations.replay.deps import DepsWatcher, watcher_for
 from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.conversations.replay.values import add_services, fields_of, pack, unpack
 from zmqagents.conversations.threads import ThreadedCalls
-from zmqagents.errors import ConfigError, MessageTooLargeError
+from zmqagents.errors import ConfigError
 from zmqagents.pydantic_ai import delegates, effects
 from zmqagents.pydantic_ai.approvals import ask_for
 from zmqagents.pydantic_ai.compat import STATE_CLASS, is_synchronous
@@ -284,14 +284,8 @@ class StepRecorder(AbstractCapability[Any]):
         await self.turn.emit(ToolCall(call.tool_call_id, call.tool_name, call.args_as_dict()))
         outcome = await function()
         if not isinstance(outcome.raised, ApprovalRequired | CallDeferred):
-            await self._show(_result_of(call, outcome))
+            await self.turn.emit(_result_of(call, outcome))
         return outcome
-
-    async def _show(self, result: ToolResult) -> None:
-        try:
-            await self.turn.emit(result)
-        except MessageTooLargeError:  # as the step's failure, this would make a retry repeat the tool
-            await self.turn.emit(replace(result, result="The result is too large to be streamed."))
 
     async def _after_replays(self, own: asyncio.Future[None]) -> None:
         """Wait until the calls beside this one have begun or been replayed.

@@ -22,6 +22,11 @@ def langgraph(tools):
     return module.create_agent(module.Model(), tools)
 
 
+def openai_agents(tools):
+    module = scripted("openai_agents")
+    return module.Agent("shop", model=module.Scripted(), tools=list(map(module.function_tool, tools)))
+
+
 def agentchat(tools):
     return scripted("agentchat").assistant(tools=tools)
 

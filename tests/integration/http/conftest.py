@@ -34,8 +34,9 @@ def stored(tmp_path, worker):
 def pass_a_day(monkeypatch):
     """Advances the stores' clocks. Request it before `worker`, so that unused agents expire promptly."""
     monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.MAX_AGENT_EXPIRY_S", 0.02)
-    now_us = StoreClock.now_us
-    return lambda: monkeypatch.setattr(StoreClock, "now_us", lambda clock: now_us(clock) + 86_400 * 10**6)
+    now_us, days = StoreClock.now_us, []
+    monkeypatch.setattr(StoreClock, "now_us", lambda clock: now_us(clock) + sum(days) * 86_400 * 10**6)
+    return lambda: days.append(1)
 
 
 @pytest.fixture

@@ -81,8 +81,13 @@ async def test_page_learns_that_requests_and_the_conversation_have_expired(pass_
     async with open_page(client, "/conversations/brief/c") as page:
         await Conversation(worker, "brief", user_key("ann", "c")).send("refund")
         await page.shows(lambda shown: "Declined." in str(shown["history"]))
-        pass_a_day()
-        await page.shows_turns(0)
+
+        async def expire():
+            while page.shown[-1]["history"]:  # a late reload, or the deadline's reminder, is a use on the new day
+                pass_a_day()
+                await polls(worker)
+
+        await within(expire())
 
 
 @pytest.mark.slow

@@ -29,7 +29,7 @@ BLOCK_ITEMS = 32  # a change costs so many items; so does the end of the list, w
 _IMMUTABLE = frozenset({str, int, float, bool, NoneType, bytes, dt.datetime, dt.date, dt.timedelta, Decimal, UUID})
 
 
-class _Fingerprint:
+class Fingerprint:
     """What the mutable containers within some items held at one moment."""
 
     __slots__ = ("_collections", "_containers", "_copies", "_referents")
@@ -43,7 +43,7 @@ class _Fingerprint:
         self._copies: list[Any] = []
 
     @classmethod
-    def of(cls, items: list[Any]) -> _Fingerprint | None:
+    def of(cls, items: list[Any]) -> Fingerprint | None:
         """Return the items' fingerprint; None if something in them could change unnoticed."""
         fingerprint = cls()
         seen: set[int] = set()
@@ -104,7 +104,7 @@ class Block(Generic[FormT]):
     def __init__(self, items: list[Any], serialize: Callable[[list[Any]], FormT]) -> None:
         self.items = items
         # A short block is yet to be filled. The fingerprint comes first, since a thread may change an item meanwhile.
-        self._fingerprint = _Fingerprint.of(items) if len(items) >= BLOCK_ITEMS else None
+        self._fingerprint = Fingerprint.of(items) if len(items) >= BLOCK_ITEMS else None
         self.form = serialize(items)
 
     def is_unchanged(self) -> bool:

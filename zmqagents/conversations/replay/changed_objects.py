@@ -32,7 +32,7 @@ class ChangedObjects:
     def __init__(self) -> None:
         self._boxes: list[_Box] = []
         self.failure: Exception | None = None
-        """Why a persisted field lacks a replayed change. The attempt must fail, even if its agent catches that."""
+        """Why a change that must be replayed can't be. The attempt must fail, even if its agent catches that."""
 
     def raise_failure(self) -> None:
         """Raise the ``failure``, if there is one."""

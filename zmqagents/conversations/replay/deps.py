@@ -16,13 +16,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, reduce
 from types import ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from pydantic import BaseModel
 
+from zmqagents.conversations.history.blocks import Fingerprint
 from zmqagents.conversations.persisted_fields import loaded_field, saved_field
 from zmqagents.conversations.replay.aliases import aliases_in, restore_alias
 from zmqagents.conversations.replay.changed_objects import (
@@ -30,6 +31,7 @@ from zmqagents.conversations.replay.changed_objects import (
     attempt_changed_objects,
     current_changed_objects,
 )
+from zmqagents.conversations.replay.large_changes import LargeChanges
 from zmqagents.conversations.replay.recording import Recording
 from zmqagents.conversations.replay.values import (
     MAX_ITEMS,
@@ -53,6 +55,7 @@ from zmqagents.runtime.api.serialization import decode_state, encode_state
 
 MAX_LEVELS = 4  # of attributes that are compared one by one, so that their opaque siblings don't matter
 MAX_MEMBERS = 1_000  # of a dictionary that is compared item by item
+LEFT_ALONE = 2  # snapshots in a row that find a value unchanged, and so include one at a tool's end
 
 _ABSENT = object()
 _SETTLED: dict[str, Any] = {"path": []}
@@ -68,11 +71,16 @@ class _Snapshot:
     """The packed value, if its members are not compared one by one."""
     attributes: Packed | None = None
     """The public attributes of the opaque objects in ``packed``."""
+    repeats: int = 0
+    """The number of snapshots in a row that have found the value unchanged."""
+    fingerprint: Fingerprint | None = None
+    """A cheaper check than packing, for a value that tools leave alone. Taking it costs as much as packing."""
 
     @classmethod
     def of(cls, value: Any, level: int = 0, earlier: _Snapshot | None = None, *, extended: bool = True) -> _Snapshot:
-        if earlier is not None and earlier.value is value and earlier.is_too_large:  # finding that out is slow
-            return earlier
+        same = earlier if earlier is not None and earlier.value is value else None
+        if same is not None and (same.is_too_large or (same.fingerprint and same.fingerprint.matches())):
+            return same  # finding out that it is too large is slow, too
         members = _members_of(value, level)
         if members is not None:
             known = (earlier and earlier.members) or {}
@@ -80,11 +88,19 @@ class _Snapshot:
                 name: cls.of(member, level + 1, known.get(name), extended=extended) for name, member in members.items()
             }
             return cls(value, snapshots, None)
+        # The fingerprint comes first, since a thread may change the value meanwhile.
+        fingerprint = Fingerprint.of([value]) if same is not None and same.repeats == LEFT_ALONE else None
         packed = Packed(value, extended=extended)
+        repeats = same.repeats + 1 if same is not None and same.plain and not same.plain.differs_from(packed) else 0
         attributes = Packed(
             [_public_attributes(opaque) for opaque in packed.opaque if _is_plain_object(opaque)], extended=True
         )
-        return cls(value, None, packed, attributes)
+        return cls(value, None, packed, attributes, repeats, fingerprint)
+
+    @property
+    def plain(self) -> Packed | None:
+        """The packed value, unless it holds opaque objects."""
+        return None if self.packed is None or self.packed.opaque else self.packed
 
     @property
     def is_too_large(self) -> bool:
@@ -122,10 +138,20 @@ class DepsWatcher:
         roots: The objects, by name.
         is_own: Whether they belong to this turn. An assignment to a root's field is then always made again.
         persisted: The first root's persisted fields. A change within one is made again, or else the attempt fails.
+        recording: The attempt whose steps store the changes. Without one, large values are stored whole.
     """
 
-    def __init__(self, roots: dict[str, Any], *, is_own: bool = False, persisted: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        roots: dict[str, Any],
+        *,
+        is_own: bool = False,
+        persisted: Collection[str] = (),
+        recording: Recording | None = None,
+    ) -> None:
         self._roots = roots
+        self._recording = recording
+        self._large = LargeChanges()
         self._is_own = is_own
         self._persisted = [[next(iter(roots)), name] for name in persisted]
         self._first_changed_objects = current_changed_objects()
@@ -157,6 +183,8 @@ class DepsWatcher:
             remedy = "give each concurrent run its own, or return the data from the tool" if self.is_shared else remedy
             warn_of_tool_change(f"a tool that runs again may change {paths} twice: {remedy}")
         if not self._running:
+            if self._untaken:  # their tool has raised
+                self._large.forget()
             self._untaken = []
             self._skip_changes()
         self._running += 1
@@ -187,6 +215,9 @@ class DepsWatcher:
     def take_changes(self) -> list[dict[str, Any]]:
         """Return the changes since the last call, as JSON data, for a tool that has finished."""
         changes = self._take_changes()
+        if changes and self._recording is not None:
+            self._large.step = self._recording.scope()
+            self._large.step.has_changes = True
         self._unfinished -= 1
         self._has_taken_uncertain |= self.is_shared and any(change["is_uncertain"] for change in changes)
         if self._has_taken_uncertain and not self._unfinished:
@@ -197,15 +228,27 @@ class DepsWatcher:
     def _take_changes(self) -> list[dict[str, Any]]:
         self._changed_objects.raise_failure()  # a tool that has caught it from its delegate must not count as finished
         before, self._last = self._last, _Snapshot.of(self._roots, earlier=self._last)
-        changes = [
-            _record_of(difference, self._changed_objects, is_persisted=difference.path[:2] in self._persisted)
-            for difference in _differences(before, self._last, [])
-        ]
+        changes = [self._record_of(difference) for difference in _differences(before, self._last, [])]
         self._note(changes)
         if changes and (aliases := aliases_in(self._roots, {tuple(change["path"]) for change in changes})):
             changes[-1]["aliases"] = [list(map(list, places)) for places in aliases]
         earlier, self._untaken = self._untaken, []
         return earlier + [{**change, "is_uncertain": self._running > 1 and "lost" not in change} for change in changes]
+
+    def _record_of(self, difference: _Difference) -> dict[str, Any]:
+        change = _record_of(difference, self._changed_objects, is_persisted=self._is_persisted(difference.path))
+        if self._recording is None or not self._recording.may_store_differences:
+            return change
+        found = None if difference.old is None or self._overwrites(change) else difference.old.plain
+        return self._large.shortened(change, found, self._recording.allow_difference)
+
+    def _is_persisted(self, path: list[str]) -> bool:
+        return path[:2] in self._persisted
+
+    def _overwrites(self, change: dict[str, Any]) -> bool:
+        """Return whether a replay makes the change even if it finds another value than the tool did."""
+        path = change["path"]
+        return self._is_persisted(path) or (self._is_own and len(path) == 2 and not change["is_in_place"])
 
     def apply(self, changes: list[dict[str, Any]]) -> None:
         """Make the changes of a replayed tool. Raises SerializationError if one in a persisted field can't be made."""
@@ -225,8 +268,9 @@ class DepsWatcher:
     def _apply_or_report(self, change: dict[str, Any]) -> None:
         path = change["path"]
         # Every tool records a field that is too large to compare, whether or not it has changed it.
-        is_persisted = path[:2] in self._persisted and change.get("lost") != _TOO_LARGE
-        overwrites = is_persisted or (self._is_own and len(path) == 2 and not change["is_in_place"])
+        is_persisted = self._is_persisted(path) and change.get("lost") != _TOO_LARGE
+        change = self._large.expanded(change, reduce(_member, path, self._roots))
+        overwrites = self._overwrites(change)
         try:
             _apply(self._roots, change, self._changed_objects, overwrites=overwrites, is_persisted=is_persisted)
         except (LookupError, ValueError) as error:
@@ -254,7 +298,7 @@ def watcher_for(recording: Recording, roots: dict[str, Any], **options: Any) -> 
     In recorded functions, the runs beside each other share one if they have the same objects. Each would otherwise
     record the others' changes too. A run inside a step has another, since a replay of that step skips it.
     """
-    watcher = DepsWatcher(roots, **options)
+    watcher = DepsWatcher(roots, recording=recording, **options)
     watcher.is_shared = recording.function() is not None
     place = id(running_handler()), current_step.get(), recording.scope().path
     return _shared.setdefault((*place, *roots, *map(id, roots.values())), watcher) if watcher.is_shared else watcher
@@ -332,9 +376,7 @@ def _apply(
 ) -> None:
     """Apply a recorded change to ``roots``. Raises LookupError or ValueError if it can't."""
     *outer, name = change["path"]
-    owner: Any = roots
-    for part in outer:
-        owner = _member(owner, part)
+    owner: Any = reduce(_member, outer, roots)
     current = _member(owner, name)
     if changed_objects.has_survived(change["object"], current if change["is_in_place"] else owner):
         return
@@ -344,7 +386,8 @@ def _apply(
     if change["after"] in digests:
         return
     has_place = owner is not None and (isinstance(current, MUTABLE_CONTAINERS) or not change["is_in_place"])
-    if owner is _ABSENT or not (change["before"] in digests or (overwrites and has_place)):
+    lacks_base = "difference" in change
+    if owner is _ABSENT or lacks_base or not (change["before"] in digests or (overwrites and has_place)):
         raise LookupError("its value is not the one that the tool had found")
     value = _persisted_value(change, owner) if is_persisted else _packed_value(change)
     if change["is_in_place"]:

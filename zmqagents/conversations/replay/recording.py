@@ -5,7 +5,8 @@ memory, for ``ask``. A replay looks at the notes first, since the turn that answ
 
 A tool may finish without a record. If its result can't be stored, it still counts as finished, and a replay gets a
 placeholder. If the adapter has declined it, since the run can't continue without it, it runs again. Both
-give a warning.
+give a warning. A replay fails instead if it would lack that tool's changes to the run's data, or if the job's
+journal has become full: it would go on with other data, or repeat the tools that followed.
 """
 
 from __future__ import annotations
@@ -34,13 +35,14 @@ from zmqagents.conversations.replay.recorded import Path, text_of
 from zmqagents.conversations.replay.step_names import StepNames
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.errors import JobError, MessageTooLargeError, SerializationError
-from zmqagents.runtime.api.current_job import wait_for_replay, warn_of_tool_change
+from zmqagents.runtime.api.current_job import journal_limit_reached, wait_for_replay, warn_of_tool_change
 from zmqagents.runtime.api.replay import CatchUp, ReplayMark, note_new_work, note_replayed, replay_mark, step_prefix
 
 T = TypeVar("T")
 
 NO_RESULT = "The user stopped the turn before this call returned a result."
 LOST_RESULT = "The tool has finished, but its result is no longer available."
+_FULL_JOURNAL = "full journal"  # among the paths of unrecorded tools
 MIN_SAVED_BYTES = 16 << 10  # by one difference; a turn that would save less stays readable to release 0.7.0
 
 
@@ -61,6 +63,10 @@ class StepScope:
     """Whether it is declined, but its effects belong into steps of its own."""
     has_placeholder: bool = False
     """Whether it is declined, but a replay gets a placeholder instead of running it."""
+    has_changes: bool = False
+    """Whether its record has changes to ``deps``, a context or a session."""
+    may_lack_record: bool = False
+    """Whether it has ended in such a way that a replay may not get its record."""
     sources: dict[str, str] = field(default_factory=dict)
     """The source under which it streams, by the source that the adapter gave."""
 
@@ -183,6 +189,8 @@ class Recording:
         await self._ledger.load()
         self._notes.keys += self._ledger.keys
         self._notes.unrecorded |= self._ledger.unrecorded
+        if (full := self._notes.unrecorded.get(_FULL_JOURNAL)) is not None:
+            raise JobError(f"the finished calls can't be replayed, since some were not stored: {full['why']}")
         self._notes.read_refusals += self._ledger.read_refusals
         self._notes.prompt_sizes |= self._ledger.prompt_sizes
         self._notes.has_differences |= self._journal is not None and self._journal.has_differences()
@@ -350,10 +358,18 @@ class Recording:
         if not is_unfinished:
             self._account_for(scope, call, result, earlier, is_noted=is_noted)
         if scope.kind == "tool" and scope.why_declined is not None and not scope.is_repeatable:
-            entry = {scope.path: {"why": scope.why_declined, "is_lost": scope.has_placeholder}}
-            self._notes.unrecorded |= entry
-            self._ledger.add_unrecorded(entry)
+            changes = {"has_changes": True} if scope.has_changes else {}
+            self._add_unrecorded(scope.path, why=scope.why_declined, is_lost=scope.has_placeholder, **changes)
         return result, scope
+
+    def _add_unrecorded(self, path: str, **entry: Any) -> None:
+        self._notes.unrecorded[path] = entry
+        self._ledger.add_unrecorded({path: entry})
+
+    def note_if_full(self) -> None:
+        """Make every replay fail if the step or note that has just been refused has found the journal full."""
+        if _FULL_JOURNAL not in self._notes.unrecorded and (limit := journal_limit_reached()) is not None:
+            self._add_unrecorded(_FULL_JOURNAL, why=limit, is_lost=False)
 
     def _meet_unrecorded(self, scope: StepScope, call: StepArguments[T]) -> Callable[[str], T] | None:
         """Warn if this tool has finished before, without a record. Returns its placeholder, unless it runs again."""
@@ -361,7 +377,14 @@ class Recording:
         if entry is None:
             return None
         placeholder = call.placeholder if entry["is_lost"] else None
-        sequel = "runs again" if placeholder is None else "is replayed without its result and its changes"
+        if placeholder is not None and entry.get("has_changes"):
+            changed_objects = current_changed_objects()
+            changed_objects.failure = SerializationError(
+                f"the changes that the finished {scope.names[-1]} has made to the run's data can't be restored:"
+                f" {entry['why']}. Store large or special values elsewhere, and return or keep a reference"
+            )
+            changed_objects.raise_failure()
+        sequel = "runs again" if placeholder is None else "is replayed without its result"
         warn_of_tool_change(f"the finished {scope.names[-1]} {sequel}: {entry['why']}")
         return placeholder
 
@@ -433,6 +456,7 @@ class Recording:
                 is_ordered=call.is_ordered,
             )
         except (SerializationError, MessageTooLargeError, JobError) as error:  # the last if the journal is full
+            self.note_if_full()
             if not call.results:  # the function has raised it
                 raise
             scope.lose_result(call, str(error))
@@ -451,6 +475,7 @@ class Recording:
             return self._dump(scope, call)
         finally:
             _scope.reset(previous)
+            scope.may_lack_record |= not call.results
             # A step that ends with its turn was not cancelled by the agent, and must run in the next attempt.
             is_cut_off = self._token.is_cancelled() and not call.results
             if self._journal is not None and (scope.is_declined or is_cut_off):
@@ -466,6 +491,7 @@ class Recording:
         if call.usage is not None and not has_no_result:
             scope.add_content("model")
             self._ledger.add_usage(call.usage(result))
+        scope.may_lack_record = scope.is_declined or (call.is_failure is not None and call.is_failure(result))
         if scope.is_declined:
             return None
         try:

@@ -30,6 +30,7 @@ from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.jobs import effects
 from zmqagents.runtime.durable.jobs.steps import run_step, take_step
 from zmqagents.runtime.durable.replay.digests import Arguments
+from zmqagents.runtime.durable.replay.journal import journal_limits
 from zmqagents.runtime.durable.replay.outcomes import StepPolicy, StoredJournal
 from zmqagents.runtime.durable.store.approvals import JobRun
 from zmqagents.runtime.schema import split_key
@@ -252,6 +253,12 @@ def add_note(note: Any) -> None:
     """
     if (steps := current_steps()) is not None:
         steps.notes.add(note, None if steps.attempt.is_turn else steps.current_scope())  # a turn can't be redone
+
+
+def journal_limit_reached() -> str | None:
+    """Return the journal's limits for an error, if it has had no room for a step or note of the calling attempt."""
+    steps = current_steps()
+    return journal_limits() if steps is not None and steps.journal.is_full else None
 
 
 def has_differences() -> bool:

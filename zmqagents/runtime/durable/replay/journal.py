@@ -16,8 +16,9 @@ from typing import Any, TypeAlias, TypeVar
 from msgspec import DecodeError, Struct
 
 from zmqagents._tasks import create_task, try_set_result
-from zmqagents.errors import StateError, StoreError
+from zmqagents.errors import JobError, StateError, StoreError
 from zmqagents.runtime.durable.core.entries import (
+    MAX_STEPS,
     Entry,
     EntryIndex,
     Path,
@@ -50,6 +51,15 @@ from zmqagents.state.records import Transaction, Write
 T = TypeVar("T")
 
 MAX_JOURNAL_BYTES = 256 << 20  # each attempt reads all results
+SMALL_BODY_BYTES = 1 << 10  # these always fit, so that a job can still record that its journal is full
+
+
+def journal_limits() -> str:
+    """Return the limits of a journal, and the way out, for an error."""
+    return (
+        f"a job can have {MAX_STEPS:,} steps and waits with {MAX_JOURNAL_BYTES >> 20} MiB in all. Continue in another"
+        " job, or store large results elsewhere"
+    )
 
 
 _Callbacks: TypeAlias = list[Callable[[], object]]
@@ -116,6 +126,8 @@ class Journal:
         """The error from a failed commit of the agent's state by a ``commit=True`` step, if any."""
         self.has_differences = False
         """Whether to give each new entry this mark. Any thread may set it."""
+        self.is_full = False
+        """Whether a body has been refused for lack of room."""
         self.writes_begun = 0
         self.entries = EntryIndex()
         self._has_published = False
@@ -203,6 +215,19 @@ class Journal:
         return request
 
     # -- changing ----------------------------------------------------------------------------------------------
+
+    def check_capacity(self, entry: Entry, size_bytes: int = 0) -> None:
+        """Raise JobError if the journal has no room for ``size_bytes``, or for one more entry if that is 0."""
+        has_too_many = not size_bytes and self.entries.count >= MAX_STEPS
+        is_too_large = size_bytes > self.free_bytes
+        self.is_full |= is_too_large
+        if has_too_many or is_too_large:
+            raise JobError(f"{entry.path[-1][0]!r} can't be stored: {journal_limits()}")
+
+    @property
+    def free_bytes(self) -> int:
+        """The size of the largest body that still fits."""
+        return max(MAX_JOURNAL_BYTES - self.entries.size_bytes, SMALL_BODY_BYTES)
 
     def append(self, entry: Entry, body: bytes = b"") -> None:
         """Append an entry to the journal in memory, and assign its index. The next write stores it."""

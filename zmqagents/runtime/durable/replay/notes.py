@@ -10,12 +10,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from zmqagents.errors import MessageTooLargeError
 from zmqagents.runtime.durable.core.entries import Entry, Path, unused_failures
 from zmqagents.runtime.durable.core.handler_life import (
     CLOSED,
 )
 from zmqagents.runtime.durable.replay.control import Control
-from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
+from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.outcomes import OutcomeCodec
 from zmqagents.runtime.durable.replay.scopes import Scope
 from zmqagents.runtime.serialization import json_text
@@ -59,7 +60,10 @@ class AdapterNotes:
         With its ``writer``, the note says which step it is in or has followed. A redo discards it with that step.
         """
         if self._control.phase not in CLOSED:
-            body = self._outcomes.encode_note(note, MAX_JOURNAL_BYTES - self._journal.entries.size_bytes)
+            body = self._outcomes.encode_note(note)
+            if len(body) > self._journal.free_bytes:
+                self._journal.is_full = True
+                raise MessageTooLargeError(len(body), self._journal.free_bytes)
             earlier = self._journal.entries.names_in(()).get(("note", ""), {})
             count = next(reversed(earlier), -1) + 1  # a redo leaves gaps
             entry = Entry("note", (("", count),), self._journal.now_ms())

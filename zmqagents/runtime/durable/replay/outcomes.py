@@ -125,11 +125,10 @@ class OutcomeCodec:
         """Return the exception stored in the body of a failed entry."""
         return load_failure(json_text.decode(decode_output(body).result[2]))
 
-    def encode_note(self, note: Any, free_bytes: int) -> bytes:
-        """Serialize an adapter's note as JSON. Raises MessageTooLargeError if it exceeds either size limit."""
+    def encode_note(self, note: Any) -> bytes:
+        """Serialize an adapter's note as JSON. Raises MessageTooLargeError."""
         body = json_text.encode(note)
-        max_bytes = min(self._codec.max_bytes, free_bytes)
-        check_fits(len(body), max_bytes)
+        check_fits(len(body), self._codec.max_bytes)
         return body
 
 

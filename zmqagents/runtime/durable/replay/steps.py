@@ -17,9 +17,8 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmqagents.errors import JobError, StateError
+from zmqagents.errors import StateError
 from zmqagents.runtime.durable.core.entries import (
-    MAX_STEPS,
     Entry,
     EntryKind,
     Path,
@@ -44,7 +43,7 @@ from zmqagents.runtime.durable.replay.catch_up import note_new_work
 from zmqagents.runtime.durable.replay.control import AttemptView, Control
 from zmqagents.runtime.durable.replay.digests import Arguments, is_self_contained
 from zmqagents.runtime.durable.replay.identities import Identities
-from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
+from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.notes import AdapterNotes
 from zmqagents.runtime.durable.replay.order import Order
 from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, OutcomeCodec, StepPolicy, raised_from
@@ -205,7 +204,7 @@ class StepRunner:
         if scope is self.root:
             self.control.check_may_begin(task)
         await self.control.admit(is_between_steps=self._has_finished_step and self.is_outermost(scope))
-        self.check_capacity(entry)
+        self.journal.check_capacity(entry)
         self.control.begin_effect()
 
     async def _try(
@@ -299,7 +298,7 @@ class StepRunner:
     ) -> bytes:
         body = self.outcomes.encode(entry, result, error, parts)
         if entry.kind == "step":
-            self.check_capacity(entry, len(body))
+            self.journal.check_capacity(entry, len(body))
         return body
 
     def _ended(self, scope: Scope, entry: Entry, error: BaseException | None) -> Entry:
@@ -542,15 +541,6 @@ class StepRunner:
         """Store the journal's pending changes. Raises CancelledError if the attempt has ended by then."""
         await self.journal.flush()
         self.control.check_running()
-
-    def check_capacity(self, entry: Entry, size_bytes: int = 0) -> None:
-        """Raise JobError if the journal has no room for ``size_bytes``, or for one more entry if that is 0."""
-        is_full = not size_bytes and self.journal.entries.count >= MAX_STEPS
-        if is_full or self.journal.entries.size_bytes + size_bytes > MAX_JOURNAL_BYTES:
-            raise JobError(
-                f"{entry.path[-1][0]!r} can't be stored: a job can have {MAX_STEPS:,} steps and waits with"
-                f" {MAX_JOURNAL_BYTES >> 20} MiB in all. Continue in another job, or store large results elsewhere"
-            )
 
     # -- releasing failures ------------------------------------------------------------------------------------
 

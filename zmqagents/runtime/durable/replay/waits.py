@@ -118,7 +118,7 @@ class WaitRunner:
             entry.started_ms = stored.started_ms
             entry.deadline_ms = stored.deadline_ms
         else:
-            self._steps.check_capacity(entry)
+            self._journal.check_capacity(entry)
             entry.deadline_ms = deadline_of(entry.started_ms)
         self._journal.append(entry)
         return entry

@@ -27,7 +27,6 @@ from zmqagents import (
 )
 from zmqagents.runtime.durable import retention
 from zmqagents.runtime.durable.jobs import handle
-from zmqagents.runtime.durable.replay import steps
 
 QUICKLY = Retry(attempts=3, on=OSError, backoff_s=0.001)
 
@@ -204,7 +203,7 @@ async def test_step_beyond_the_limit_does_not_run(host, monkeypatch):
         while True:
             await step("ask", paid, "a")
 
-    monkeypatch.setattr(steps, "MAX_STEPS", 3)
+    monkeypatch.setattr("zmqagents.runtime.durable.replay.journal.MAX_STEPS", 3)
     with pytest.raises(JobError, match="can have 3 steps"):
         await run(host, endless)
     assert calls["a"] == 3
