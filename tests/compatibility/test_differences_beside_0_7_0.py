@@ -5,6 +5,7 @@ import pytest
 from tests.integration.clusters import eventually, within
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.conversations.notebooks import COUNT, FILE, FRAMEWORKS, effects, host_notebook, notes_then
+from zmqagents import JobNotFoundError
 from zmqagents.conversations import Conversation
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -73,17 +74,21 @@ async def test_turns_survive_a_rollback_untouched(workers, tmp_path):
     with pytest.raises(Exception, match="the model is down"):
         await within(failed.result())
     [request] = (await (await workers.chat("paused").submit(notes_then(NOTES, FILE))).result()).requests
+    await (await workers.chat("other").submit(notes_then(NOTES, FILE))).result()
     await end()
     open_gate("held", "go")
     open_gate("failed", "repaired")
     logs = {key: Log(tmp_path / key).lines() for key in ("held", "failed", "paused")}
 
     end = await workers.start(is_old=True)
+    with pytest.raises(JobNotFoundError):
+        await (await held.job()).status()
     await (await failed.job()).retry()
-    with pytest.raises(Exception, match="journal"):
+    with pytest.raises(Exception, match="journal is damaged"):
         await within(failed.result())
     with pytest.raises(Exception, match="steps"):
         await within((await workers.chat("paused").submit(answers={request.id: True})).result())
+    await workers.chat("other").dismiss()
     assert (await (await workers.chat("other").submit(notes_then(NOTES, COUNT))).result()).text == ANSWER
     await end()
     assert logs == {key: Log(tmp_path / key).lines() for key in logs}
