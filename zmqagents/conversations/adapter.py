@@ -174,6 +174,10 @@ class Adapter(ABC, Generic[AgentT]):
         """Name the model and tool calls that don't become steps. ``host`` logs them once."""
         return ()
 
+    def caveats(self) -> Iterable[str]:
+        """Say what else the agent loses by being hosted. ``host`` logs each as a warning."""
+        return ()
+
     def resources(self) -> Iterable[Resource]:
         """Return what must be closed with the agent. The host closes only what a factory has created for it alone."""
         return ()

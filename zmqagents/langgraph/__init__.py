@@ -1,8 +1,10 @@
 """Hosts compiled LangGraph graphs. ``zmqagents.conversations.host`` selects this adapter automatically for a graph.
 
-**Checkpoints.** Of the graph's own checkpointer, only ``serde`` is used. ``TranscriptChannel`` is not supported. An
-in-place edit of the state is persisted, as with ``durability="exit"``, but a retry loses it. The host's ``migrate``
-gets the graph's state as a dictionary, without subgraphs and the keys that use a ``DeltaChannel``.
+**Checkpoints.** Of the graph's own checkpointer, only ``serde`` is used, and only for the graph's own values. So an
+``EncryptedSerializer`` leaves the history, the title, attached files and the turns' jobs readable, and ``host`` warns
+of that. ``TranscriptChannel`` is not supported. An in-place edit of the state is persisted, as with
+``durability="exit"``, but a retry loses it. The host's ``migrate`` gets the graph's state as a dictionary, without
+subgraphs and the keys that use a ``DeltaChannel``.
 
 **Options.** The host's ``options`` can return ``context``, ``config``, ``interrupt_before`` and ``interrupt_after``.
 Without a ``context``, the graph gets the defaults of its ``context_schema``, or None if that has required fields.

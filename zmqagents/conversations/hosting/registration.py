@@ -193,6 +193,8 @@ async def host(
         raise ConfigError(f"frontend_tools=: {name!r} can't be given tools for one turn; agents of Pydantic AI can")
     if keep_failed and not source.first.can_keep:
         logger.warning("keep_failed=True has no effect on %r, whose adapter can't keep a turn", name)
+    for caveat in source.first.caveats():
+        logger.warning("hosting %r: %s", name, caveat)
     _check_keys(source.first, name, checked)
     for tool in checked.approvers:
         if (why := source.first.why_unguarded(tool)) is not None:
