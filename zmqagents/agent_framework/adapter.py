@@ -153,6 +153,10 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         self._saved = saved
         return True
 
+    def state_after_reset(self, state: Any) -> Any:  # noqa: ARG002
+        """Return a state with a new session."""
+        return new_state()
+
     async def recover(self) -> bool:
         """Drop the cached session, and return whether the agent can be reused. A workflow then needs ``rewind``."""
         self._cached = None

@@ -42,6 +42,7 @@ from zmqagents.conversations.hosting.source import AgentSource, Loss
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationQuery,
+    ConversationReset,
     ConversationResponse,
     ConversationStop,
     ConversationTurn,
@@ -296,7 +297,8 @@ class FrameworkAgent(HostedAgent):
         | ExtendedConversationTurn
         | ConversationQuery
         | ConversationDismissal
-        | ConversationStop,
+        | ConversationStop
+        | ConversationReset,
         ctx: MessageContext,
     ) -> ConversationResponse | ConversationView | bool:
         """Relay what a ``Conversation`` has sent before it had discovered which type holds the conversations."""

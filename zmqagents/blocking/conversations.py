@@ -116,6 +116,10 @@ class BlockingConversation:
         """Drop the open requests, as ``Conversation.dismiss`` does. Returns False if none was open."""
         return self._run(lambda chat: chat.dismiss(keep=keep, turn_id=turn_id))
 
+    def reset(self, *, timeout_s: float | None = None) -> bool:
+        """Make the agent start afresh, as ``Conversation.reset`` does. Returns False for an unknown conversation."""
+        return self._run(lambda chat: chat.reset(timeout_s=timeout_s))
+
     def history(self, last: int | None = None, *, before: str | None = None) -> list[HistoryEntry]:
         """Return the input and the response of each finished turn, or of the ``last`` ones ``before`` a turn."""
         return self._run(lambda chat: chat.history(last, before=before))

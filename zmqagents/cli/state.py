@@ -10,6 +10,7 @@ import typer
 
 from zmqagents.cli.options import AsJson, Verbose
 from zmqagents.cli.session import run
+from zmqagents.cli.target import Target, takes_target
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 
@@ -31,6 +32,10 @@ Examples:
   zmqagents state forget cart/4711
   zmqagents state forget --user ann
   zmqagents state list old/ --json | jq -r '.agents[].agent' | xargs zmqagents state forget
+"""
+_RESET_EXAMPLES = """\b
+Examples:
+  zmqagents state reset support/c1 --cluster shop
 """
 _CLAIM_EXAMPLES = """\b
 Examples:
@@ -139,6 +144,26 @@ def forget(
     else:
         work = state_actions.forget_user(target, user, as_json=as_json)
     run(work, as_json=as_json, verbose=verbose)
+
+
+@app.command(epilog=_RESET_EXAMPLES)
+@takes_target
+def reset(
+    *,
+    agent: Annotated[str, typer.Argument(metavar="TYPE/KEY", help="The conversation, as `state list` shows it.")],
+    target: Target,
+    timeout: Annotated[float, typer.Option(metavar="S", min=0.001, help="Seconds to wait for a running turn.")] = 60.0,
+    as_json: AsJson = False,
+    verbose: Verbose = False,
+) -> None:
+    """Make a conversation's agent start afresh.
+
+    The history, the title, the metadata and the persisted fields stay, and open requests are dismissed. This command
+    joins the cluster, so a host of the agent must be running.
+    """
+    from zmqagents.cli import state_actions
+
+    run(state_actions.reset_conversation(target, agent, timeout, as_json=as_json), as_json=as_json, verbose=verbose)
 
 
 @app.command(epilog=_CLAIM_EXAMPLES)

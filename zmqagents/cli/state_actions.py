@@ -1,4 +1,4 @@
-"""``zmqagents state list``, ``show``, ``forget`` and ``claim``: the persisted states of agents, and their owner.
+"""``zmqagents state list``, ``show``, ``forget``, ``reset`` and ``claim``: agents' persisted states, and their owner.
 
 ``forget`` waits up to 8 seconds for running jobs, or 30 seconds after a backlog. An active agent can't undo the
 deletion, but its next call may fail.
@@ -18,9 +18,12 @@ from zmqagents.cli.messages import read_id
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
+from zmqagents.cli.target import Target
 from zmqagents.config import make_config
+from zmqagents.conversations import Conversation
 from zmqagents.runtime.api import administration
 from zmqagents.runtime.api.administration import CLAIM_KEY, live_clusters, owner_in, owns_anything, reminders, set_owner
+from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.records import REMINDER_ROWS, DurableMessage, Kind, MessageStore, by_prefix, reminder_row_of
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.store import Store, read_value
@@ -153,6 +156,18 @@ async def forget_agents(target: StoreTarget, agents: Sequence[str], *, as_json: 
         print_json({"forgotten": keys})
     else:
         typer.echo(f"forgot {len(keys):,} agents" if len(keys) > 1 else f"forgot {keys[0]}")
+
+
+async def reset_conversation(target: Target, agent: str, timeout_s: float, *, as_json: bool) -> None:
+    """Have its host reset a conversation. Raises typer.Exit for an unknown one, typer.BadParameter for a bad id."""
+    key = read_id(parse_agent, agent, "AGENT")
+    async with ZmqAgentRuntime(**target.guest_settings()) as runtime:
+        if not await Conversation(runtime, key.type, key.key).reset(timeout_s=timeout_s):
+            raise CommandError(f"there is no conversation {key}")
+    if as_json:
+        print_json({"reset": str(key)})
+    else:
+        typer.echo(f"reset {key}")
 
 
 async def claim_store(target: StoreTarget, cluster: str | None, *, release: bool, as_json: bool) -> None:

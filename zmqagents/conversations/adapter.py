@@ -186,6 +186,13 @@ class Adapter(ABC, Generic[AgentT]):
         """Return a state of an earlier version, converted. Override it to show ``migrate`` a more readable form."""
         return await convert(state)
 
+    def state_after_reset(self, state: Any) -> Any:  # noqa: ARG002
+        """Return a state like that before the first turn, but with the persisted fields of this one.
+
+        An adapter with ``persistable_fields`` must override it.
+        """
+        return None
+
     async def recover(self) -> bool:
         """Return whether this adapter can take another turn, after one that was aborted or rolled back.
 

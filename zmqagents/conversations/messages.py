@@ -557,6 +557,11 @@ class ConversationStop:
     """Whether to roll the turn back unless a tool has finished. Workers before release 0.8.0 keep it in any case."""
 
 
+@dataclass
+class ConversationReset:
+    """Makes the agent start afresh. Workers before release 0.8.0 refuse this class, but would skip a field."""
+
+
 RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [
     JsonSerializer(ConversationPart),
     JsonSerializer(ConversationResponse),

@@ -80,6 +80,11 @@ async def migrate_without_fields(state: Any, convert: Callable[[Any], Awaitable[
     return {**await convert(shown), PERSISTED: state[PERSISTED]}
 
 
+def with_only_fields(state: Any, empty: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the adapter's ``empty`` state with the persisted fields of this one; None if it has none."""
+    return {**empty, PERSISTED: state[PERSISTED]} if PERSISTED in (state or ()) else None
+
+
 def fields_in(cls: Any) -> Collection[str] | None:
     """Return the fields of a dataclass or a Pydantic model, and None for any other class."""
     return getattr(cls, "model_fields", None) or getattr(cls, "__dataclass_fields__", None)

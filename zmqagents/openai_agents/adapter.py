@@ -22,7 +22,7 @@ from agents.sandbox import SandboxAgent
 from zmqagents._tasks import setting
 from zmqagents.conversations import Adapter, File, InputRequest, TurnContext, TurnInput, TurnResponse, TurnResult
 from zmqagents.conversations.messages import base64_of, to_json
-from zmqagents.conversations.persisted_fields import PERSISTED, migrate_without_fields
+from zmqagents.conversations.persisted_fields import PERSISTED, migrate_without_fields, with_only_fields
 from zmqagents.openai_agents import copies
 from zmqagents.openai_agents.history import TurnSession, closed, kept_items
 from zmqagents.openai_agents.parts import RootRun, parsed
@@ -162,6 +162,10 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
         """Return True, since a turn runs only copies of the agents."""
         self._run = None
         return True
+
+    def state_after_reset(self, state: Any) -> Any:
+        """Return a state that has only the persisted fields."""
+        return with_only_fields(state, {"items": [], "agent": self.agent.name})
 
     async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
         """Return the converted state. ``migrate`` doesn't get the persisted fields, so it can't drop them."""

@@ -43,7 +43,7 @@ from zmqagents.conversations import (
 )
 from zmqagents.conversations.history.blocks import Block, blocks_of
 from zmqagents.conversations.messages import to_json
-from zmqagents.conversations.persisted_fields import PERSISTED, fields_in, migrate_without_fields
+from zmqagents.conversations.persisted_fields import PERSISTED, fields_in, migrate_without_fields, with_only_fields
 from zmqagents.conversations.replay.values import Packed, pack, unpack
 from zmqagents.conversations.shared_state import check_fields
 from zmqagents.errors import ConfigError
@@ -211,6 +211,10 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         self._state = self._deps = None
         self._blocks = ()
         return True
+
+    def state_after_reset(self, state: Any) -> Any:
+        """Return a state that has only the persisted fields."""
+        return with_only_fields(state, {"messages": []})
 
     async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
         """Return the converted state. ``migrate`` doesn't get the persisted fields, so it can't drop them."""

@@ -22,6 +22,7 @@ from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationPart,
     ConversationQuery,
+    ConversationReset,
     ConversationResponse,
     ConversationStop,
     ConversationTurn,
@@ -60,7 +61,7 @@ class Conversation:
     """A conversation with a hosted agent. It holds no state: any process that uses the same names continues it.
 
     Turns run in order, with one exception: a call with a plain string, or from a ``RemoteAgent``, overtakes a turn that
-    waits for a retry. A turn from before a ``migrate`` can't be replaced.
+    waits for a retry. A turn from before a ``migrate`` or a ``reset`` can't be replaced.
 
     Args:
         runtime: The runtime that makes the calls.
@@ -347,6 +348,33 @@ class Conversation:
         if answering is not None and await self.turn(answering.id).cancel(keep=True):
             return True
         return bool(await self._runtime.send_message(ConversationStop(turn_id or ""), agent))
+
+    async def reset(self, *, timeout_s: float | None = None) -> bool:
+        """Make the agent start afresh. The history, the title, the metadata and the persisted fields stay.
+
+        This waits for a running turn, and dismisses open requests. Turns that are queued or wait for a retry then run
+        on the fresh agent, but one that has finished a tool fails with ``JobError``. The shared state is emptied, and
+        earlier messages can no longer be replaced.
+
+        Args:
+            timeout_s: The call's deadline; by default the setting ``call_timeout_s``.
+
+        Returns:
+            False if the conversation doesn't exist.
+
+        Raises:
+            UnsupportedError: The agent's worker runs a release before 0.8.0. Nothing has changed.
+        """
+        await self._hosted_key()  # only a host knows whether it exists
+        agent = await self.agent_id()
+        if not await internals_of(self._runtime).may_exist(agent):  # a call would create it
+            return False
+        try:
+            return bool(await self._runtime.send_message(ConversationReset(), agent, timeout_s=timeout_s))
+        except SerializationError as error:
+            if ConversationReset.__name__ in str(error):
+                raise needs_upgrade("reset()", self.name, "0.8.0") from error
+            raise
 
     async def history(self, last: int | None = None, *, before: str | None = None) -> list[HistoryEntry]:
         """Return the input and the response of each finished turn, oldest first.

@@ -158,7 +158,7 @@ class Move(Enum):
     ROLL_BACK = auto()
     """The last exchange is dismissed or replaced."""
     RESET = auto()
-    """A ``RemoteAgent`` resets the agent."""
+    """The agent starts afresh, at the request of a ``Conversation`` or a ``RemoteAgent``."""
 
     @property
     def leaves_requests_open(self) -> bool:

@@ -259,9 +259,13 @@ class Transcript:
         turns = [*self.turns[:-1], {**self.turns[-1], "failed": True}] if is_final else self.turns
         return replace(self, turns=turns, undo=self.undo and {**self.undo, "is_suspect": True})
 
+    def after_reset(self) -> Transcript:
+        """Return the transcript after the agent was reset. No undo is left that could bring its state back."""
+        return replace(self, earlier_undos=()).moved(Move.RESET)
+
     def emptied(self) -> Transcript:
-        """Return the transcript after the agent was reset."""
-        return replace(self, turns=[], earlier_undos=()).moved(Move.RESET)
+        """Return the transcript after a ``RemoteAgent`` has reset the agent, which also deletes the history."""
+        return replace(self.after_reset(), turns=[])
 
     # -- size ----------------------------------------------------------------------------------------------------------
 

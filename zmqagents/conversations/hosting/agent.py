@@ -30,6 +30,7 @@ from zmqagents.conversations.admission import (
 )
 from zmqagents.conversations.context import PausedError, TurnContext
 from zmqagents.conversations.history.phases import AnsweringJob, Idle, Move
+from zmqagents.conversations.history.transcript import is_to_be_kept
 from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.base import TurnOutcome, is_job
 from zmqagents.conversations.hosting.deadlines import is_reminder, may_decline, stored_retry
@@ -41,6 +42,7 @@ from zmqagents.conversations.hosting.taker import stored_turn
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationQuery,
+    ConversationReset,
     ConversationResponse,
     ConversationStop,
     ConversationTurn,
@@ -56,6 +58,7 @@ from zmqagents.errors import (
     JobNotFoundError,
     ReplaceRefusedError,
     StateError,
+    UnsupportedError,
 )
 from zmqagents.runtime.api.agents import concurrency, interleave, persistent
 from zmqagents.runtime.api.client import internals_of
@@ -158,6 +161,25 @@ class ConversationAgent(TurnKeeper):
             return known is not None and known.get("stopped", False)
         return await self._keep_ended_turn(message.turn_id, ctx, needs_tools=message.needs_tools)
 
+    @rpc
+    async def on_conversation_reset(self, message: ConversationReset, ctx: MessageContext) -> bool:  # noqa: ARG002
+        """Replace the agent and its state, and retain the history.
+
+        It overtakes a turn that waits for a retry, since that may be unable to succeed before the reset.
+        """
+        self._check_not_in_turn()
+        if self._options.persisted_fields and type(self._source.first).state_after_reset is Adapter.state_after_reset:
+            raise UnsupportedError(f"{self._name!r} would lose its persisted fields: override state_after_reset")
+        # Finished tools first reach the history and the persisted fields, so that no later message has them to keep.
+        if not isinstance(self._transcript.phase, Idle):
+            await self._dismiss(ctx, keep=True)
+        elif (failure := await self._standing_failure()) is not None and is_to_be_kept(failure):
+            await self._keep_failed_message(failure, TurnRequest({}), ctx)
+        adapter: Adapter[Any] = await self._current_adapter()
+        self._replace_snapshot(adapter.state_after_reset(self._state), self._transcript.after_reset())
+        await self.close()  # an agent from a factory may remember more than its state has
+        return True
+
     @rpc(match=is_reminder)  # AutoGen tries the handlers in alphabetical order
     async def on_deadline(self, message: ConversationQuery, ctx: MessageContext) -> None:
         """Take the next step toward closing the expired requests; see ``deadlines.py``."""
@@ -218,16 +240,19 @@ class ConversationAgent(TurnKeeper):
 
     async def _wait_in_line(self, request: TurnRequest, ctx: MessageContext) -> str:
         """Wait for earlier turns if this is a job. For a call, return the id of a turn that its caller must await."""
-        if self._is_in_turn:  # the runtime lets a call chain re-enter its own agent
-            raise RuntimeError(
-                f"{self.id} is called by its own turn, and could never respond: use another conversation"
-            )
+        self._check_not_in_turn()
         if is_recording():
             await self._order.wait_as_job(self._cluster, self.id, ctx.message_id)
         elif request.can_wait and not is_job(ctx):
             with suppress(StateError, JobError):  # the store has no jobs, or fails; a call doesn't depend on them
                 return await self._order.ahead_of_call(self._cluster, self.id)
         return ""
+
+    def _check_not_in_turn(self) -> None:
+        if self._is_in_turn:  # the runtime lets a call chain re-enter its own agent
+            raise RuntimeError(
+                f"{self.id} is called by its own turn, and could never respond: use another conversation"
+            )
 
     def _collect(self, request: TurnRequest, tally: AnswerTally, ctx: MessageContext) -> TurnOutcome:
         """End a turn that brings only some answers. Its response has the requests that are still open."""

@@ -18,6 +18,8 @@ from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.errors import JobNotFoundError, ReplaceRefusedError
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 
+_OUT_OF_REACH = "No message from before a reset or a migration can be replaced"
+
 
 @dataclass(frozen=True)
 class ReplaceCheck:
@@ -82,16 +84,16 @@ class ReplaceCheck:
         if index == len(transcript.turns) - 1:
             raise ReplaceRefusedError(
                 f"turn {turn_id!r} can't be replaced, because the state before it is not stored: it ran on zmqagents"
-                " 0.3.0, or the state was migrated since, or is near its size limit"
+                " 0.3.0, or the state was reset or migrated since, or is near its size limit"
             )
         if transcript.undos_back_to(turn_id):
             raise ReplaceRefusedError(f"turn {turn_id!r} is not the last: name the last turn that you know in through=")
         if len(transcript.replaceable) > 1:
             reach = f"only the last {len(transcript.replaceable)} messages can be replaced, and {turn_id!r} is none"
-            raise ReplaceRefusedError(f"{reach} of them: see max_replaceable= of host()")
+            raise ReplaceRefusedError(f"{reach} of them: see max_replaceable= of host(). {_OUT_OF_REACH}")
         raise ReplaceRefusedError(
             f"only the last turn can be replaced, and that is not {turn_id!r}: for earlier messages, pass"
-            " max_replaceable= to host()"
+            f" max_replaceable= to host(). {_OUT_OF_REACH}"
         )
 
     async def _have_finished_tools(self, turns: Sequence[StoredTurn]) -> bool:

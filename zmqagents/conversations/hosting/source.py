@@ -30,7 +30,7 @@ class Loss(Enum):
 
     UNLOADED = "it is unloaded to bound memory", "pass idle_s=math.inf to host() to unload none"
     IDLE = "it is unloaded after idle_s", "pass idle_s=math.inf to host() to unload none"
-    RELOADED = "it was loaded from the store, as after a restart", "have the tools store what must last"
+    RELOADED = "it was reset, or loaded from the store, as after a restart", "have the tools store what must last"
     STILL_RUNNING = "an aborted turn is still running", "don't suppress CancelledError"
     NOT_RECOVERED = "its agent can't be rolled back", "see Adapter.recover, or a workflow's on_checkpoint_restore"
 
