@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, Iterator
-from contextlib import aclosing, contextmanager, suppress
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
 from typing import Any, get_args
 
 from autogen_core import UnknownPayload
@@ -29,7 +29,7 @@ from zmqagents.conversations import (
 )
 from zmqagents.conversations.client.labels import checked_metadata, checked_title
 from zmqagents.conversations.messages import TurnPart
-from zmqagents.errors import JobNotFoundError, UnsupportedError
+from zmqagents.errors import JobNotFoundError
 from zmqagents.http.access import check_id
 from zmqagents.http.bodies import invalid_field, json_response, read_struct
 from zmqagents.http.event_stream import EventStream
@@ -228,19 +228,17 @@ class ConversationRoutes:
 
     async def _update(self, request: Request) -> Response:
         chat, body = self._open(request), await read_struct(request, LabelsBody)
-        with _saying_what_is_lacking():
-            if not await chat.update(**body.options()):
-                raise ProblemError("not-found", "there is no such conversation")
+        if not await chat.update(**body.options()):
+            raise ProblemError("not-found", "there is no such conversation")
         return Response(status_code=204)
 
     async def _changes(self, request: Request) -> Response:
         chat = self._open(request)
 
         async def events() -> AsyncGenerator[bytes, None]:
-            with _saying_what_is_lacking():
-                async with aclosing(chat.changes()) as changes:
-                    async for _ in changes:
-                        yield event("changed", {})
+            async with aclosing(chat.changes()) as changes:
+                async for _ in changes:
+                    yield event("changed", {})
 
         # This gives an error its status. The stream starts anew, since a response may never read or close its events.
         async with aclosing(events()) as trial:
@@ -300,15 +298,6 @@ class ConversationRoutes:
         chat, turn_id = self._open_turn(request)
         job = await chat.turn(turn_id).job()
         return await job_events(request, job, _part_event, lambda: _turn_document(chat, turn_id))
-
-
-@contextmanager
-def _saying_what_is_lacking() -> Iterator[None]:
-    """Show the client the text of an UnsupportedError. Those of labels and changes name only the agent's type."""
-    try:
-        yield
-    except UnsupportedError as error:
-        raise ProblemError("not-implemented", str(error)) from None
 
 
 def _accepted(request: Request, turn: JobDocument) -> Response:

@@ -18,7 +18,7 @@ from tests.integration.http.servers import bearer_is_user, running
 from tests.integration.http.stories import facts_in
 from tests.internals import registry_of
 from tests.timeouts import DEADLINE_S, NEVER_S
-from zmqagents import JobCancelledError, JobError, ReplaceRefusedError, Retry
+from zmqagents import BlockingClient, JobCancelledError, JobError, ReplaceRefusedError, Retry
 from zmqagents.conversations import (
     Conversation,
     File,
@@ -106,6 +106,29 @@ async def test_refused_conversation_goes_on_with_its_history_and_title(open_chat
     assert (await say(chat, "<m4>", replaces="m3"), last_prompt(log)) == ("Answer-m4", ["<m4"])
 
 
+def team():
+    from autogen_agentchat.teams import RoundRobinGroupChat
+
+    return RoundRobinGroupChat([clerks.agentchat()], max_turns=1)
+
+
+def workflow():
+    framework = pytest.importorskip("agent_framework")
+    return framework.WorkflowBuilder(start_executor=clerks.agent_framework()).build().as_agent("clerk")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("make", [team, lambda: team, lambda: workflow], ids=["shared team", "team", "workflow"])
+async def test_members_start_afresh_too(there, log, make):
+    await host(there, make(), name="clerk")
+    chat = Conversation(there, "clerk", "ann")
+    await say(chat, "<m1>")
+    await say(chat, "<m2 refund>")
+    await within(chat.reset())
+    await say(chat, "<m3>")
+    assert last_prompt(log) == ["<m3"]
+
+
 async def test_function_has_nothing_to_forget(there):
     async def shout(text):
         return text.upper()
@@ -144,9 +167,12 @@ async def test_earlier_failure_neither_repeats_its_tool_nor_brings_the_state_bac
     await failed.retry()
     with pytest.raises(JobError, match="has finished tools"):
         await within(failed.result())
-    await within(failed.cancel(keep=True))
+    assert not await within(failed.cancel(keep=True))
     await say(chat, "<m3>")
-    assert ("<m1" in last_prompt(log), log.lines().count("did mail")) == (False, 1)
+    assert (last_prompt(log), log.lines().count("did mail")) == (["<m3"], 1)
+    await within((await fail(chat, "<m4 mail fail>")).cancel(keep=True))
+    await say(chat, "<m5>")
+    assert last_prompt(log) == ["<m3", "<m4", "Receipt-mail", "<m5"]
 
 
 @pytest.mark.parametrize("framework", marking_soak(CLERKS, "pydantic_ai"))
@@ -201,7 +227,7 @@ async def test_turn_that_waits_for_a_retry_is_overtaken_and_the_queue_goes_on(op
     queued = await chat.submit("<m3>")
     await within(chat.reset())
     await within(queued.result())
-    assert last_prompt(log) == ["<m2", "Answer-m2", "<m3"]
+    assert last_prompt(log) == ["<m2", "<m3"]
 
 
 async def test_turn_cant_reset_its_own_conversation(hosted, there):
@@ -305,10 +331,21 @@ async def test_page_goes_on_after_a_reset(open_chat, here, tmp_path, protocol, f
         await door.send("<m4>")
         assert (last_prompt(log), log.lines().count("did mail")) == (["<m4"], 1)
         for page in (await door.page(), await door.reload()):
-            assert {"Answer-m1", "Answer-m4"} <= set(facts_in(page))
+            assert ("Answer-m1" in page, "Answer-m4" in page) == (True, True)
 
 
-@pytest.mark.slow
+async def test_blocking_client_resets(hosted, there):
+    chat = await hosted()
+    await say(chat, "one")
+
+    def reset():
+        with BlockingClient(cluster=there.config.cluster, seeds=[endpoint_of(there)], discovery="none") as client:
+            return client.conversation("plain", "ann").reset()
+
+    assert (await within(asyncio.to_thread(reset)), await say(chat, "two")) == (True, "two")
+
+
+@pytest.mark.soak
 async def test_command_resets_a_conversation_as_the_list_shows_it(open_chat, there, log):
     chat = await open_chat("agent_framework")
     await say(chat, "<m1>")

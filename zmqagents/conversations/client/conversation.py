@@ -353,8 +353,8 @@ class Conversation:
         """Make the agent start afresh. The history, the title, the metadata and the persisted fields stay.
 
         This waits for a running turn, and dismisses open requests. Turns that are queued or wait for a retry then run
-        on the fresh agent, but one that has finished a tool fails with ``JobError``. The shared state is emptied, and
-        earlier messages can no longer be replaced.
+        on the fresh agent, but one that has finished a tool fails with ``JobError``. The shared state is emptied, a
+        factory creates another agent, and earlier turns can no longer be replaced or kept.
 
         Args:
             timeout_s: The call's deadline; by default the setting ``call_timeout_s``.

@@ -65,6 +65,8 @@ class Transcript:
 
     Each has the ``before`` and ``state`` of its ``undo``, the ``id`` of its message, and its size in ``bytes``. Release
     0.7.0 drops this member, so it is never out of date. In a stored turn it would be: that release preserves those."""
+    reset_revision: int = 0
+    """The ``revision`` that the latest reset has led to. Release 0.7.0 drops this member too."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Transcript:
@@ -72,7 +74,8 @@ class Transcript:
         turns = stored.get("latest_turns", [])[::-1]
         phase = load_phase(stored.get("waiting"))
         earlier_undos = tuple(stored.get("earlier_undos", ()))
-        return cls(stored.get("revision", 0), turns, phase, stored.get("undo"), stored.get("failure"), earlier_undos)
+        revision, reset_revision = stored.get("revision", 0), stored.get("reset_revision", 0)
+        return cls(revision, turns, phase, stored.get("undo"), stored.get("failure"), earlier_undos, reset_revision)
 
     def stored(self) -> dict[str, Any]:
         """Return the stored form.
@@ -84,6 +87,8 @@ class Transcript:
             members["failure"] = self.failure
         if self.earlier_undos:
             members["earlier_undos"] = list(self.earlier_undos)
+        if self.reset_revision:
+            members["reset_revision"] = self.reset_revision
         return {**members, "latest_turns": JsonList(reversed(self.turns))}
 
     @property
@@ -209,7 +214,7 @@ class Transcript:
         """Return the transcript after a move. ``members`` are the fields of the next phase."""
         # While the same requests are open the revision stays, so that a failed answer finds its steps again.
         revision = self.revision if move.leaves_requests_open else self.revision + 1
-        return Transcript(revision, self.turns, next_phase(self.phase, move, **members), undo, None, self.earlier_undos)
+        return replace(self, revision=revision, phase=next_phase(self.phase, move, **members), undo=undo, failure=None)
 
     def rolled_back(self, turn_id: str = "") -> Transcript:
         """Return the transcript after ``exchange``, or all since an earlier message, was dismissed or replaced."""
@@ -261,7 +266,7 @@ class Transcript:
 
     def after_reset(self) -> Transcript:
         """Return the transcript after the agent was reset. No undo is left that could bring its state back."""
-        return replace(self, earlier_undos=()).moved(Move.RESET)
+        return replace(self, earlier_undos=(), reset_revision=self.revision + 1).moved(Move.RESET)
 
     def emptied(self) -> Transcript:
         """Return the transcript after a ``RemoteAgent`` has reset the agent, which also deletes the history."""

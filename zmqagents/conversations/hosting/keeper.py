@@ -47,6 +47,7 @@ from zmqagents.conversations.hosting.taker import TurnTaker, stored_turn
 from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, TurnInput, TurnPart, TurnResponse, dump
 from zmqagents.conversations.order import UNFINISHED
 from zmqagents.conversations.replay.ledger import is_outage
+from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn
 from zmqagents.errors import (
@@ -372,7 +373,8 @@ class TurnKeeper(TurnTaker):
         job = self._cluster.job(self.id, turn_id)
         try:
             message, status = await job.message(), await job.status()
-            if status.state == "succeeded":  # so long ago that it has left the history
+            # One that has succeeded did that so long ago that it has left the history.
+            if status.state == "succeeded" or await self._has_run_before_reset(job):
                 return False
             # The replay works for the turn's user, whoever has stopped the turn.
             request = replace(TurnRequest.of(message), user=await internals_of(self._cluster).user_of(job))
@@ -408,6 +410,13 @@ class TurnKeeper(TurnTaker):
         if has_failed or was_awaiting_retry:
             self._transcript = self._transcript.after_kept_failure(is_final=has_failed)
         return True
+
+    async def _has_run_before_reset(self, job: Job) -> bool:
+        """Return whether a turn's steps belong to a state that a reset has dropped. A graph's would restore that."""
+        if not self._transcript.reset_revision:
+            return False
+        steps = StoredSteps(await internals_of(self._cluster).journal_of(job))
+        return not steps.is_empty and steps.revision < self._transcript.reset_revision
 
     async def _progress_of(
         self, job: Job, request: TurnRequest, start: TurnStart, ctx: MessageContext, closing: str | None

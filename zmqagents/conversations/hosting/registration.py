@@ -193,8 +193,6 @@ async def host(
         raise ConfigError(f"frontend_tools=: {name!r} can't be given tools for one turn; agents of Pydantic AI can")
     if keep_failed and not source.first.can_keep:
         logger.warning("keep_failed=True has no effect on %r, whose adapter can't keep a turn", name)
-    for caveat in source.first.caveats():
-        logger.warning("hosting %r: %s", name, caveat)
     _check_keys(source.first, name, checked)
     for tool in checked.approvers:
         if (why := source.first.why_unguarded(tool)) is not None:
@@ -358,6 +356,8 @@ async def register(
     await cls.register(runtime, type_name, lambda: cls(source, name, options.max_history))
     if unrecorded := list(source.first.unrecorded()):
         logger.warning("a retried turn of %r repeats what is not recorded: %s", name, "; ".join(unrecorded))
+    for caveat in source.first.caveats():
+        logger.warning("hosting %r: %s", name, caveat)
 
 
 def limited(base: AgentClassT, limits: Concurrency) -> AgentClassT:

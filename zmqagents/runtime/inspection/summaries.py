@@ -205,7 +205,8 @@ class StateSummaries:
 
         async def ask(home: NodeId) -> T:
             if any(self._view.lacks(host, LABELS) for host in (home, *self._view.hosts(agent_type))):
-                raise UnsupportedError(f"{feature} needs zmqagents 0.8.0 or later in all hosts of {agent_type!r}")
+                text = f"{feature} needs zmqagents 0.8.0 or later in all hosts of {agent_type!r}"
+                raise UnsupportedError(text, needs_release="0.8.0")
             return await self._operations.ask(home, spec, request, timeout_s=timeout_s)
 
         return await self._read_at(self._view.home_of, agent, ask)
