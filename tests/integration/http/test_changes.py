@@ -197,10 +197,10 @@ async def test_stalled_host_does_not_hold_up_the_pages_of_other_hosts(cluster, s
 
 
 @pytest.mark.parametrize("store", [None, MemoryRecordStore(RecordData())], ids=["none", "custom"])
-async def test_stream_is_refused_without_a_built_in_store(client):
+async def test_stream_is_refused_without_a_built_in_store(client, caplog):
     response = await client.get(f"{CHAT}/events")
     assert problem(response) == (501, "not-implemented")
-    assert "built-in store" in response.json()["detail"]
+    assert ("store" in response.json()["detail"], "built-in store" in caplog.text) == (True, True)
 
 
 async def test_agent_that_is_no_conversation_is_refused(worker):
