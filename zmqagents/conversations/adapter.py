@@ -174,6 +174,10 @@ class Adapter(ABC, Generic[AgentT]):
         """Name the model and tool calls that don't become steps. ``host`` logs them once."""
         return ()
 
+    def caveats(self) -> Iterable[str]:
+        """Say what else the agent loses by being hosted. ``host`` logs each as a warning."""
+        return ()
+
     def resources(self) -> Iterable[Resource]:
         """Return what must be closed with the agent. The host closes only what a factory has created for it alone."""
         return ()
@@ -181,6 +185,13 @@ class Adapter(ABC, Generic[AgentT]):
     async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
         """Return a state of an earlier version, converted. Override it to show ``migrate`` a more readable form."""
         return await convert(state)
+
+    def state_after_reset(self, state: Any) -> Any:  # noqa: ARG002
+        """Return a state like that before the first turn, but with the persisted fields of this one.
+
+        An adapter with ``persistable_fields`` must override it.
+        """
+        return None
 
     async def recover(self) -> bool:
         """Return whether this adapter can take another turn, after one that was aborted or rolled back.

@@ -356,6 +356,8 @@ async def register(
     await cls.register(runtime, type_name, lambda: cls(source, name, options.max_history))
     if unrecorded := list(source.first.unrecorded()):
         logger.warning("a retried turn of %r repeats what is not recorded: %s", name, "; ".join(unrecorded))
+    for caveat in source.first.caveats():
+        logger.warning("hosting %r: %s", name, caveat)
 
 
 def limited(base: AgentClassT, limits: Concurrency) -> AgentClassT:
