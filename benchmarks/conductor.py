@@ -81,7 +81,7 @@ class Conductor:
         if contender.name not in self._stages:
             self._stages[contender.name] = await open_stage(self._workers, contender)
         if row.prepare is not None:
-            await row.prepare(self._stages[contender.name])
+            await row.prepare(self._stages[contender.name], self._settings.seconds)
 
     async def _one(self, row: Row, contender: Contender, result: Result) -> None:
         if row.how is not None:

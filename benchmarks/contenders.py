@@ -106,9 +106,13 @@ def _token_streams(name: str, title: str, streams: int, *framework: str, protoco
     return _behind_gateway(_on_server(name, title, "zmqagents_tokens", "postgresql", "uvloop", *framework, **options))
 
 
-def _graph_turns(name: str, title: str, *imports: str, **options: object) -> Contender:
-    contender = _on_server(name, title, "langgraph_turns", "postgresql", "langgraph", *imports, **options)
+def _beside_postgresql(name: str, title: str, module: str, *imports: str, **options: object) -> Contender:
+    contender = _on_server(name, title, module, "postgresql", *imports, *_HTTP, **options)
     return dataclasses.replace(contender, roles=("host", "caller"))
+
+
+def _graph_turns(name: str, title: str, *imports: str, **options: object) -> Contender:
+    return _beside_postgresql(name, title, "langgraph_turns", "langgraph", *imports, **options)
 
 
 def _restate(name: str, title: str, **options: object) -> Contender:
@@ -138,6 +142,7 @@ STORES = tuple(f"store-{engine}" for engine in _STORES)
 STEPS = 10
 STATEFUL_JOBS = {"postgresql": "jobs-postgresql", "sqlite": "zmqagents-job", "redis": "jobs-redis"}
 TURN_HOSTS = ("turns-pydantic-ai", "turns-langgraph")
+USER_JOBS = ("jobs-own-agent", "jobs-shared-agent")
 PHOTO_HOSTS = ("photos-pydantic-ai", "photos-langgraph")
 TOKEN_STREAMS = ("tokens-1", "tokens-50", "tokens-1000", "open-turns", "tokens-pydantic-ai")
 DISTANCE_S = 0.02  # a round trip to a database in another region
@@ -189,6 +194,11 @@ _ALL = (
     _graph_turns("hosted-langgraph", "zmqagents, hosted", hosted=True),
     _graph_turns("langgraph", "AsyncPostgresSaver", "langgraph.checkpoint.postgres"),
     _graph_turns("langgraph-delta", "AsyncPostgresSaver, DeltaChannel", "langgraph.checkpoint.postgres", delta=True),
+    _beside_postgresql("openai-chat", "OpenAI's SDK, hosted", "openai_chats", "agents", hosted=True),
+    Contender("openai-run-state", "RunState as JSON", "openai_chats", {}, _ALONE, imports=("agents", *_HTTP)),
+    _beside_postgresql("calls-pydantic-ai", "Pydantic AI", "pydantic_ai_calls", "pydantic_ai", delay_s=0),
+    _beside_postgresql("calls-langgraph", "LangGraph", "langgraph_calls", "langgraph", delay_s=0),
+    _beside_postgresql("calls-lz4", "LangGraph, lz4", "langgraph_calls", "langgraph", delay_s=0, compression="lz4"),
     Contender("hosted-openai", "zmqagents, hosted", "openai_turns", {"hosted": True}, imports=("agents",)),
     Contender("recorded-openai", "zmqagents, recorded", "openai_turns", {"recorded": True}, imports=("agents",)),
     Contender("openai-agents", "Runner.run_streamed with a SQLiteSession", "openai_turns", imports=("agents",)),
@@ -219,6 +229,8 @@ _ALL = (
     _on_server("zmqagents-postgresql", "zmqagents on PostgreSQL", _JOBS, "postgresql"),
     _on_server("zmqagents-redis", "zmqagents on Redis", _JOBS, "redis"),
     _on_server("jobs-postgresql", "zmqagents on PostgreSQL", _JOBS, "postgresql", type="kept"),
+    _on_server("jobs-own-agent", "to the user's agent", "zmqagents_user_jobs", "postgresql", *_HTTP, own=True),
+    _on_server("jobs-shared-agent", "to a shared agent", "zmqagents_user_jobs", "postgresql", *_HTTP, own=False),
     _on_server("jobs-redis", "zmqagents on Redis", _JOBS, "redis", type="kept"),
     _behind_gateway(
         _on_server(
@@ -333,6 +345,10 @@ _ALL = (
 
 _IN_LATEST = (
     "ag-ui-page",
+    "calls-langgraph",
+    "calls-pydantic-ai",
+    "hosted-langgraph",
+    "openai-chat",
     "turns-counted",
     "zmqagents",
     "zmqagents-import",
@@ -343,6 +359,7 @@ _IN_LATEST = (
     *STORES,
     *TOKEN_STREAMS,
     *TURN_HOSTS,
+    *USER_JOBS,
 )
 
 CONTENDERS: dict[str, Contender] = {contender.name: contender for contender in _ALL}

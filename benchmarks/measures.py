@@ -64,7 +64,7 @@ class Bench(NamedTuple):
     """The cached measurement of idle processes."""
 
 
-Prepare: TypeAlias = Callable[[Stage], Awaitable[None]]
+Prepare: TypeAlias = Callable[[Stage, float], Awaitable[None]]
 """Runs before the first round, on all stages of a row at once."""
 
 Measure: TypeAlias = Callable[[Stage, float], Awaitable[Sample]]
@@ -132,7 +132,7 @@ async def echo(stage: Stage, seconds: float) -> Sample:
     return Sample(got["calls"] * ECHO_SIZE / 1e6 / got["seconds"], {})
 
 
-async def prepare_publish(stage: Stage) -> None:
+async def prepare_publish(stage: Stage, _seconds: float) -> None:
     """An event goes to more processes than a call does."""
     await stage.have_event_servers()
 
@@ -184,7 +184,7 @@ async def idle_latency(stage: Stage, seconds: float) -> Sample:
     return Sample(max(ms), {"p50": statistics.median(ms)})
 
 
-async def prepare_publish_cost(stage: Stage) -> None:
+async def prepare_publish_cost(stage: Stage, _seconds: float) -> None:
     """Fill the table."""
     await stage.caller.ask("subscribe", others=stage.contender.options["others"])
 

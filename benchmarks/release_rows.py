@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from . import chat_measures, job_measures, measures, memory_measures, stores, token_measures
-from .contenders import LATEST, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS
+from . import chat_measures, job_measures, measures, memory_measures, stores, token_measures, turn_measures
+from .contenders import LATEST, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS, USER_JOBS
 from .measures import ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT
 from .results import Better, Goal
 from .row import Row
@@ -21,12 +21,28 @@ _NO_SLOWER = (1.05, 1.0)
 
 
 def _time_row(name: str, title: str, unit: str, goals: _Goals, peers: Sequence[str] = (), **measuring: Any) -> Row:
-    """Return a row of CPU time or latency, with ``goals`` against the latest release."""
+    """Return a row of a cost, such as CPU time, with ``goals`` against the latest release."""
     contenders = (*(one + suffix for one in goals for suffix in ("", f"-{LATEST}")), *peers)
     against = tuple(Goal(one, f"{one}-{LATEST}", must, aim) for one, (must, aim) in goals.items())
     return Row(name, f"{title}, beside release {LATEST}", unit, LESS, contenders, goals=against, **measuring)
 
 
+def _growth_row(name: str, title: str, own: str, work: str) -> Row:
+    """Return a row that tells whether the bytes of a turn grow in proportion to its tool calls."""
+    return Row(
+        name,
+        f"bytes sent to PostgreSQL by a turn of {turn_measures.MANY_CALLS} calls {title}, beside release {LATEST}",
+        f"x those of {turn_measures.FEW_CALLS}",
+        LESS,
+        (own, f"{own}-{LATEST}"),
+        partial(turn_measures.growth_of_bytes, work),
+        goals=(Goal(own, "", must=5, aim=4),),
+        most_rounds=1,
+    )
+
+
+_LONG = 1_000  # turns
+_LONG_HISTORY = partial(turn_measures.have_history, _LONG)
 _ON_POSTGRESQL = STATEFUL_JOBS["postgresql"]
 _TOKEN_RATE = f"{token_measures.TOKENS_PER_S:,} a second"
 
@@ -175,6 +191,70 @@ RELEASE_ROWS = (
         "µs",
         {"zmqagents-hosted": _NO_SLOWER},
         how=chat_measures.submitted_turn,
+    ),
+    _growth_row("notes-bytes", "that add to deps", "calls-pydantic-ai", "notes"),
+    _time_row(
+        "cpu-unchanged-deps",
+        f"CPU of a turn of {turn_measures.FEW_CALLS} calls beside 2,000 unchanged rows in deps",
+        "ms",
+        {"calls-pydantic-ai": (0.6, 0.4)},
+        how=partial(turn_measures.cpu_of_calls, "rows", turn_measures.FEW_CALLS),
+    ),
+    _growth_row("edits-bytes", "whose results are shortened", "calls-langgraph", "edits"),
+    _time_row(
+        "window-wal",
+        f"write-ahead log of a turn of {turn_measures.WINDOW_CALLS} calls with a sliding window",
+        "MB",
+        {"calls-langgraph": (0.5, 0.35)},
+        how=turn_measures.wal_of_window,
+        most_rounds=1,
+    ),
+    _time_row(
+        "cpu-first-turns",
+        "CPU of a turn with a tool, on PostgreSQL, at 10 turns",
+        "ms",
+        dict.fromkeys(("hosted-langgraph", "openai-chat"), (1.05, 0.9)),
+        how=partial(turn_measures.cost_per_turn, 10),
+    ),
+    _time_row(
+        "cpu-long-graph",
+        f"CPU of a LangGraph turn with a tool, on PostgreSQL, at {_LONG:,} turns",
+        "ms",
+        {"hosted-langgraph": (0.9, 0.7)},
+        how=partial(turn_measures.cost_per_turn, _LONG, turns=8),
+        prepare=_LONG_HISTORY,
+    ),
+    _time_row(
+        "long-graph-calls",
+        f"function calls of a LangGraph turn with a tool, at {_LONG:,} turns",
+        "calls",
+        {"hosted-langgraph": (0.5, 0.4)},
+        how=partial(turn_measures.function_calls, _LONG),
+        prepare=_LONG_HISTORY,
+        most_rounds=1,
+    ),
+    _time_row(
+        "cpu-long-openai",
+        f"CPU of a turn of OpenAI's SDK with a trimmed prompt, on PostgreSQL, at {_LONG:,} turns",
+        "ms",
+        {"openai-chat": (0.92, 0.8)},
+        how=partial(turn_measures.cost_per_turn, _LONG, turns=10),
+        prepare=_LONG_HISTORY,
+    ),
+    _time_row(
+        "cpu-long-ag-ui",
+        f"CPU of that turn over AG-UI, at {_LONG:,} turns",
+        "ms",
+        {"openai-chat": (0.7, 0.4)},
+        how=partial(turn_measures.cpu_over_ag_ui, _LONG),
+        prepare=_LONG_HISTORY,
+    ),
+    _time_row(
+        "cpu-user-jobs",
+        f"CPU of a job with a user, on PostgreSQL, {IN_FLIGHT} in flight",
+        "µs",
+        dict.fromkeys(USER_JOBS, _NO_SLOWER),
+        how=job_measures.cpu_per_job,
     ),
     Row(
         "store-calls",

@@ -14,6 +14,7 @@ from . import (
     step_measures,
     stores,
     token_measures,
+    turn_measures,
 )
 from .checkpointer_rows import CHECKPOINTER_ROWS
 from .contenders import DISTANCE_S, MODEL_LIMIT, PHOTO_HOSTS, STEPS, STORES
@@ -647,6 +648,24 @@ _ALL = (
                 1,
             ),
         )
+    ),
+    Row(
+        "openai-approvals",
+        f"CPU of a run of OpenAI's SDK whose {turn_measures.APPROVALS} calls are approved one by one",
+        "ms",
+        LESS,
+        ("openai-chat", "openai-run-state"),
+        turn_measures.cpu_of_approvals,
+        goals=(Goal("openai-chat", "openai-run-state", aim=1),),
+    ),
+    Row(
+        "lz4",
+        f"CPU of a LangGraph turn of {turn_measures.FEW_CALLS} calls, with PostgreSQL's lz4 and with its default",
+        "ms",
+        LESS,
+        ("calls-lz4", "calls-langgraph"),
+        partial(turn_measures.cpu_of_calls, "plain", turn_measures.FEW_CALLS),
+        goals=(Goal("calls-lz4", "calls-langgraph", aim=1),),
     ),
     Row(
         "idle-agents",

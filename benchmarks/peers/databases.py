@@ -40,12 +40,18 @@ class ServerProcesses(Side):
 class Database(ServerProcesses):
     """PostgreSQL and SQLite flush each commit; Redis flushes its log once a second.
 
-    With the option ``delay_s``, PostgreSQL is behind a proxy that adds this time to each round trip.
+    With the option ``delay_s``, PostgreSQL is behind a proxy that adds this time to each round trip. The option
+    ``compression`` is that of its large values.
     """
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
-        return super().commands() | {"round_trips": self.round_trips, "wal_bytes": self.wal_bytes}
+        own: dict[str, Command] = {
+            "round_trips": self.round_trips,
+            "sent_bytes": self.sent_bytes,
+            "wal_bytes": self.wal_bytes,
+        }
+        return super().commands() | own
 
     async def start(self, address: Address) -> Address:
         """See Side."""
@@ -62,6 +68,8 @@ class Database(ServerProcesses):
             server.command = lambda: command
         self._stack.enter_context(servers.running(server))
         self._url = url = server.fresh_url()
+        if "compression" in self.options:  # the URL ends with its `options`
+            url += f"%20-cdefault_toast_compression%3D{self.options['compression']}"
         if "delay_s" not in self.options:
             return {**address, "store": url}
         self._proxy = DelayingProxy(f"{server.folder}/.s.PGSQL.5432", self.options["delay_s"])
@@ -73,6 +81,10 @@ class Database(ServerProcesses):
     async def round_trips(self) -> int:
         """The round trips through the proxy so far."""
         return self._proxy.round_trips
+
+    async def sent_bytes(self) -> int:
+        """What clients have sent through the proxy so far."""
+        return self._proxy.sent_bytes
 
     async def wal_bytes(self) -> int:
         """What PostgreSQL has written to its write-ahead log so far."""
@@ -91,6 +103,7 @@ class DelayingProxy:
         self._delay_s = delay_s
         self.round_trips = 0
         """How often a client has begun to send, after connecting or after it had received something."""
+        self.sent_bytes = 0
 
     async def serve(self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
         """Forward one connection until both sides have closed it."""
@@ -103,8 +116,9 @@ class DelayingProxy:
             delivering = asyncio.create_task(_deliver(in_transit, writer))
             with suppress(ConnectionError):
                 while data := await reader.read(1 << 20):
-                    if reader is client_reader and last_reader is not client_reader:
-                        self.round_trips += 1
+                    if reader is client_reader:
+                        self.sent_bytes += len(data)
+                        self.round_trips += last_reader is not client_reader
                     last_reader = reader
                     in_transit.put_nowait((time.monotonic() + self._delay_s / 2, data))
             in_transit.put_nowait((0.0, b""))

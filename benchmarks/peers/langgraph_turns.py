@@ -2,39 +2,38 @@
 
 A turn has four messages: a question, a tool call, its result and the answer. The texts are English prose, since
 PostgreSQL compresses large values. With the option ``delta``, the messages are in a ``DeltaChannel``.
+
+A long history is built with the messages set aside: each turn's input removes those of the turn before, and a later
+input brings them all back. So every contender has the checkpoints, jobs and history entries of all turns, and the same
+messages as if it had kept them. The last turns are ordinary ones, which fill the caches.
 """
 
 from __future__ import annotations
 
-import itertools
 import os
-import textwrap
 import uuid
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
-from pydoc_data.topics import topics
 from typing import Annotated, Any, TypedDict
 
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AIMessageChunk, HumanMessage
+from langchain_core.messages import AIMessageChunk, HumanMessage, RemoveMessage
 from langchain_core.outputs import ChatGenerationChunk
 from langgraph.channels.delta import DeltaChannel
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import _messages_delta_reducer
 from langgraph.prebuilt import ToolNode, tools_condition
 
-from benchmarks.serving import Command
 from benchmarks.wire import BenchError
-from zmqagents.conversations import Conversation, host
+from zmqagents.conversations import host
+from zmqagents.langgraph import LangGraphAdapter
 
-from .base import Adapter, Address, Side
+from .base import Adapter, Address
 from .databases import Database
-from .zmqagents_runtime import make_runtime
+from .http_readers import NAME
+from .long_chats import LongChat, texts
 
 MESSAGES_PER_TURN = 4
-TEXT_CHARS = 200
-
-_texts = itertools.cycle(textwrap.wrap(" ".join(" ".join(topics.values()).split()), TEXT_CHARS))
+ORDINARY_TURNS = 30  # a DeltaChannel writes a snapshot every 25 turns, and reads nothing before it
 
 
 class DeltaState(TypedDict):
@@ -45,7 +44,7 @@ class DeltaState(TypedDict):
 
 async def look_up() -> str:
     """Look up the answer."""
-    return next(_texts)
+    return next(texts)
 
 
 def _tool_call() -> dict[str, Any]:
@@ -69,66 +68,73 @@ class ScriptedModel(BaseChatModel):
         if messages[-1].type == "human":
             yield ChatGenerationChunk(message=AIMessageChunk("", tool_calls=[_tool_call()]))
             return
-        for word in next(_texts).split():
+        for word in next(texts).split():
             yield ChatGenerationChunk(message=AIMessageChunk(f"{word} "))
 
 
-class Turns(Side):
-    """Runs the graph, and takes the turns of one conversation at a time."""
-
-    def commands(self) -> dict[str, Command]:
-        """Return the commands that the conductor can send."""
-        return super().commands() | {"have_history": self.have_history, "take_turns": self.take_turns}
+class Turns(LongChat):
+    """Runs the graph."""
 
     async def start(self, address: Address) -> Address:
         """Compile the graph, and connect to the database."""
         os.environ.update(LANGSMITH_TRACING="false", LANGCHAIN_TRACING_V2="false")
-        self._stack = AsyncExitStack()
         self._model = ScriptedModel()
-        self._id, self._turns = uuid.uuid4().hex, 0
+        self._latest: list[Any] = []  # the graph's last messages
+        self._edits: list[Any] = []  # what the next input has before its question
         builder = StateGraph(DeltaState if self.options.get("delta") else MessagesState)
         builder.add_node("model", self._respond).add_node("tools", ToolNode([look_up]))
         builder.add_edge(START, "model").add_conditional_edges("model", tools_condition).add_edge("tools", "model")
         if self.options.get("hosted"):
-            self._runtime = make_runtime({"settings": {"state": address["store"]}}, address)
-            await host(self._runtime, builder.compile(), name="clerk")
-            await self._stack.enter_async_context(self._runtime)
+            input_with = self._input_with
+
+            class EditingAdapter(LangGraphAdapter):
+                def input_of(self, turn: Any) -> Any:
+                    return input_with(super().input_of(turn)["messages"])
+
+            await host(await self.open_runtime(address), builder.compile(), name=NAME, adapter=EditingAdapter)
         else:
             from langgraph.checkpoint.postgres.aio import AsyncPostgresSaver  # noqa: PLC0415 - a host needs none
 
-            saver = await self._stack.enter_async_context(AsyncPostgresSaver.from_conn_string(address["store"]))
+            saver = await self.stack.enter_async_context(AsyncPostgresSaver.from_conn_string(address["store"]))
             await saver.setup()
             self._graph = builder.compile(checkpointer=saver)
         return address
 
-    async def stop(self) -> None:
-        """Close the runtime or the checkpointer."""
-        await self._stack.aclose()
+    async def lengthen(self, count: int) -> None:
+        """See LongChat."""
+        if self.turns == 0 and count > ORDINARY_TURNS:
+            aside: list[Any] = []
+            for _ in range(count - ORDINARY_TURNS):
+                await self._converse(earlier_messages=0)
+                aside += self._latest
+                self._edits = [RemoveMessage(message.id) for message in self._latest]
+            self._edits += [message.model_copy(update={"id": str(uuid.uuid4())}) for message in aside]
+            self.turns, count = count - ORDINARY_TURNS, ORDINARY_TURNS
+        await self.take_turns(count)
 
-    async def have_history(self, least: int, most: int) -> None:
-        """Make the conversation at least that many turns long. One with more than ``most`` is replaced first."""
-        if self._turns > most:
-            self._id, self._turns = uuid.uuid4().hex, 0
-        await self.take_turns(least - self._turns)
+    async def take_turn(self) -> None:
+        """See LongChat."""
+        await self._converse(self.turns * MESSAGES_PER_TURN)
 
-    async def take_turns(self, count: int) -> None:
-        """Take turns, and read their tokens. Raises BenchError unless the model gets the whole conversation."""
-        for _ in range(count):
-            if self.options.get("hosted"):
-                turn = await Conversation(self._runtime, "clerk", self._id).submit(next(_texts))
-                async for _part in turn.parts():
-                    pass
-                await turn.result()
-            else:
-                question = {"messages": [HumanMessage(next(_texts))]}
-                async for _chunk in self._graph.astream(question, {"thread_id": self._id}, stream_mode="messages"):
-                    pass
-            self._turns += 1
-            if self._model.messages_seen != self._turns * MESSAGES_PER_TURN - 1:
-                raise BenchError(f"in turn {self._turns}, the model has got {self._model.messages_seen} messages")
+    async def _converse(self, earlier_messages: int) -> None:
+        if self.options.get("hosted"):
+            if (answer := await self.submit()) != self._latest[-1].content:
+                raise BenchError(f"the graph has answered {answer!r:.80}")
+        else:
+            given = self._input_with([HumanMessage(next(texts))])
+            async for _chunk in self._graph.astream(given, {"thread_id": self.id}, stream_mode="messages"):
+                pass
+        if self._model.messages_seen != earlier_messages + MESSAGES_PER_TURN - 1:
+            raise BenchError(f"after {earlier_messages} messages, the model has got {self._model.messages_seen}")
+
+    def _input_with(self, messages: list[Any]) -> Any:
+        edits, self._edits = self._edits, []
+        return {"messages": [*edits, *messages]}
 
     async def _respond(self, state: Any) -> Any:
-        return {"messages": [await self._model.ainvoke(state["messages"])]}
+        response = await self._model.ainvoke(state["messages"])
+        self._latest = [*state["messages"][1 - MESSAGES_PER_TURN :], response]
+        return {"messages": [response]}
 
 
 ADAPTER = Adapter(Turns, host=Database)

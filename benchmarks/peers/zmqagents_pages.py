@@ -5,7 +5,6 @@ It counts bytes, so the worker, the web server and the page share one process.
 
 from __future__ import annotations
 
-import json
 import secrets
 import tempfile
 from collections.abc import AsyncIterator
@@ -23,6 +22,7 @@ from benchmarks.wire import BenchError
 from zmqagents.conversations import Conversation, host
 from zmqagents.http import create_app
 
+from .ag_ui_client import Message, events_in, run_ag_ui
 from .base import Adapter, Address, Caller
 from .http_readers import NAME, TOKEN, TOKENS, ai_sdk_body
 from .zmqagents_runtime import make_runtime
@@ -30,8 +30,6 @@ from .zmqagents_runtime import make_runtime
 QUESTION = "What else do you know about tea?"
 RESULT_CHARS = 3_000
 MEASURED_TURNS = 5
-
-Message = dict[str, Any]
 
 
 async def _model(messages: list[ModelMessage], _: AgentInfo) -> AsyncIterator[Any]:
@@ -50,30 +48,6 @@ async def search() -> str:
 async def _present_turn(messages: list[ModelMessage]) -> list[ModelMessage]:
     """The model's context is not what is measured, and a growing one would take minutes to build."""
     return messages[-3:] if messages[-1].parts[-1].part_kind == "tool-return" else messages[-1:]
-
-
-def _apply(page: list[Message], event: dict[str, Any]) -> None:
-    """As AG-UI's client does, for an agent that does one thing at a time."""
-    match event["type"]:
-        case "MESSAGES_SNAPSHOT":
-            page[:] = event["messages"]
-        case "TEXT_MESSAGE_START":
-            page.append({"id": event["messageId"], "role": "assistant", "content": ""})
-        case "TEXT_MESSAGE_CONTENT":
-            page[-1]["content"] += event["delta"]
-        case "TOOL_CALL_START":
-            function = {"name": event["toolCallName"], "arguments": ""}
-            call = {"id": event["toolCallId"], "type": "function", "function": function}
-            page.append({"id": event["parentMessageId"], "role": "assistant", "toolCalls": [call]})
-        case "TOOL_CALL_ARGS":
-            page[-1]["toolCalls"][0]["function"]["arguments"] += event["delta"]
-        case "TOOL_CALL_RESULT":
-            ids = {"id": event["messageId"], "toolCallId": event["toolCallId"]}
-            page.append({**ids, "role": "tool", "content": event["content"]})
-
-
-def _events_in(response: httpx.Response) -> list[dict[str, Any]]:
-    return [json.loads(line[5:]) for line in response.text.splitlines() if line.startswith("data: {")]
 
 
 class Page(Caller):
@@ -122,7 +96,7 @@ class Page(Caller):
         size_bytes = 0
         for _ in range(MEASURED_TURNS):
             response = (await self._client.post(path, json=ai_sdk_body(chat_id, QUESTION))).raise_for_status()
-            if not {"tool-output-available", "text-end", "finish"} <= {event["type"] for event in _events_in(response)}:
+            if not {"tool-output-available", "text-end", "finish"} <= {event["type"] for event in events_in(response)}:
                 raise BenchError(f"the answer is incomplete: {response.text[-300:]}")
             size_bytes += len(response.content)
         return size_bytes, [part.get("text") for message in history for part in message["parts"]]
@@ -130,23 +104,11 @@ class Page(Caller):
     async def _ag_ui_turns(self, thread_id: str) -> tuple[int, list[str | None]]:
         """Return the size of the responses, and the page's texts."""
         page: list[Message] = []
-        await self._run(thread_id, page)
+        await run_ag_ui(self._client, thread_id, page)
         size_bytes = 0
         for _ in range(MEASURED_TURNS):
-            page.append({"id": secrets.token_hex(16), "role": "user", "content": QUESTION})
-            size_bytes += await self._run(thread_id, page)
+            size_bytes += await run_ag_ui(self._client, thread_id, page, QUESTION)
         return size_bytes, [message.get("content") for message in page]
-
-    async def _run(self, thread_id: str, page: list[Message]) -> int:
-        """Return the size of the response. Raises BenchError unless the run finishes."""
-        run = {"threadId": thread_id, "runId": secrets.token_hex(16), "messages": page}
-        response = (await self._client.post(f"/ag-ui/{NAME}", json=run)).raise_for_status()
-        events = _events_in(response)
-        if events[-1]["type"] != "RUN_FINISHED":
-            raise BenchError(f"the run has not finished: {events[-1]}")
-        for event in events:
-            _apply(page, event)
-        return len(response.content)
 
 
 ADAPTER = Adapter(Page)
