@@ -107,7 +107,7 @@ def _token_streams(name: str, title: str, streams: int, *framework: str, protoco
 
 
 def _beside_postgresql(name: str, title: str, module: str, *imports: str, **options: object) -> Contender:
-    contender = _on_server(name, title, module, "postgresql", *imports, *_HTTP, **options)
+    contender = _on_server(name, title, module, "postgresql", *imports, **options)
     return dataclasses.replace(contender, roles=("host", "caller"))
 
 
@@ -194,7 +194,7 @@ _ALL = (
     _graph_turns("hosted-langgraph", "zmqagents, hosted", hosted=True),
     _graph_turns("langgraph", "AsyncPostgresSaver", "langgraph.checkpoint.postgres"),
     _graph_turns("langgraph-delta", "AsyncPostgresSaver, DeltaChannel", "langgraph.checkpoint.postgres", delta=True),
-    _beside_postgresql("openai-chat", "OpenAI's SDK, hosted", "openai_chats", "agents", hosted=True),
+    _beside_postgresql("openai-chat", "OpenAI's SDK, hosted", "openai_chats", "agents", *_HTTP, hosted=True),
     Contender("openai-run-state", "RunState as JSON", "openai_chats", {}, _ALONE, imports=("agents", *_HTTP)),
     _beside_postgresql("calls-pydantic-ai", "Pydantic AI", "pydantic_ai_calls", "pydantic_ai", delay_s=0),
     _beside_postgresql("calls-langgraph", "LangGraph", "langgraph_calls", "langgraph", delay_s=0),

@@ -10,8 +10,6 @@ import httpx
 
 from benchmarks.wire import BenchError
 
-from .http_readers import NAME
-
 Message = dict[str, Any]
 
 
@@ -40,12 +38,14 @@ def events_in(response: httpx.Response) -> list[dict[str, Any]]:
     return [json.loads(line[5:]) for line in response.text.splitlines() if line.startswith("data: {")]
 
 
-async def run_ag_ui(client: httpx.AsyncClient, thread_id: str, page: list[Message], question: str = "") -> int:
+async def run_ag_ui(
+    client: httpx.AsyncClient, name: str, thread_id: str, page: list[Message], question: str = ""
+) -> int:
     """Ask, or just load the thread, and return the size of the response. Raises BenchError unless the run finishes."""
     if question:
         page.append({"id": secrets.token_hex(16), "role": "user", "content": question})
     run = {"threadId": thread_id, "runId": secrets.token_hex(16), "messages": page}
-    response = (await client.post(f"/ag-ui/{NAME}", json=run)).raise_for_status()
+    response = (await client.post(f"/ag-ui/{name}", json=run)).raise_for_status()
     events = events_in(response)
     if events[-1]["type"] != "RUN_FINISHED":
         raise BenchError(f"the run has not finished: {events[-1]}")

@@ -29,8 +29,7 @@ from zmqagents.langgraph import LangGraphAdapter
 
 from .base import Adapter, Address
 from .databases import Database
-from .http_readers import NAME
-from .long_chats import LongChat, texts
+from .long_chats import NAME, LongChat, texts
 
 MESSAGES_PER_TURN = 4
 ORDINARY_TURNS = 30  # a DeltaChannel writes a snapshot every 25 turns, and reads nothing before it
@@ -104,11 +103,12 @@ class Turns(LongChat):
         """See LongChat."""
         if self.turns == 0 and count > ORDINARY_TURNS:
             aside: list[Any] = []
+            self._latest = []
             for _ in range(count - ORDINARY_TURNS):
-                await self._converse(earlier_messages=0)
                 aside += self._latest
                 self._edits = [RemoveMessage(message.id) for message in self._latest]
-            self._edits += [message.model_copy(update={"id": str(uuid.uuid4())}) for message in aside]
+                await self._converse(earlier_messages=0)
+            self._edits = aside
             self.turns, count = count - ORDINARY_TURNS, ORDINARY_TURNS
         await self.take_turns(count)
 

@@ -22,9 +22,9 @@ from zmqagents import ZmqAgentRuntime
 from zmqagents.conversations import Conversation
 
 from .base import Address, Side
-from .http_readers import NAME
 from .zmqagents_runtime import make_runtime
 
+NAME = "clerk"
 TEXT_CHARS = 200
 PAGE_CHARS = 10_000
 

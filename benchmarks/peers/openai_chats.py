@@ -24,8 +24,7 @@ from zmqagents.http import create_app
 from .ag_ui_client import Message, run_ag_ui
 from .base import Adapter, Address
 from .databases import Database
-from .http_readers import NAME
-from .long_chats import LongChat, page, response_to, summary, texts
+from .long_chats import NAME, LongChat, page, response_to, summary, texts
 
 PROMPT_ITEMS = 40
 ITEMS_PER_TURN = 4
@@ -119,12 +118,12 @@ class Chats(LongChat):
     async def load_page(self) -> None:
         """Open the conversation in a new page."""
         self._page: list[Message] = []
-        await run_ag_ui(self._client, self.id, self._page)
+        await run_ag_ui(self._client, NAME, self.id, self._page)
 
     async def take_page_turns(self, count: int) -> None:
         """Take turns from that page. Raises BenchError unless it shows each answer."""
         for _ in range(count):
-            await run_ag_ui(self._client, self.id, self._page, next(texts))
+            await run_ag_ui(self._client, NAME, self.id, self._page, next(texts))
             self._check(self._page[-1]["content"])
             self.turns += 1
 

@@ -104,10 +104,10 @@ class Page(Caller):
     async def _ag_ui_turns(self, thread_id: str) -> tuple[int, list[str | None]]:
         """Return the size of the responses, and the page's texts."""
         page: list[Message] = []
-        await run_ag_ui(self._client, thread_id, page)
+        await run_ag_ui(self._client, NAME, thread_id, page)
         size_bytes = 0
         for _ in range(MEASURED_TURNS):
-            size_bytes += await run_ag_ui(self._client, thread_id, page, QUESTION)
+            size_bytes += await run_ag_ui(self._client, NAME, thread_id, page, QUESTION)
         return size_bytes, [message.get("content") for message in page]
 
 
