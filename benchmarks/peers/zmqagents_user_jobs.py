@@ -23,7 +23,7 @@ class Personal(Counting):
     """Also names the user in its answer."""
 
     @message_handler
-    async def on_ask(self, message: Ask, ctx: MessageContext) -> Answer:
+    async def on_ask(self, message: Ask, ctx: MessageContext) -> Answer:  # type: ignore[override]
         """Answer one call."""
         self._count += 1
         return Answer(f"{current_user()}{message.text}")
