@@ -86,7 +86,7 @@ class Conductor:
     async def _one(self, row: Row, contender: Contender, result: Result) -> None:
         if row.how is not None:
             stage = self._stages[contender.name]
-            if not result.values and self._settings.warm_seconds:
+            if row.needs_warming and not result.values and self._settings.warm_seconds:
                 await row.how(stage, self._settings.warm_seconds)
             sample = await row.how(stage, self._settings.seconds)
             result.add(sample.value, sample.details)

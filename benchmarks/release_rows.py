@@ -38,6 +38,7 @@ def _growth_row(name: str, title: str, own: str, work: str) -> Row:
         partial(turn_measures.growth_of_bytes, work),
         goals=(Goal(own, "", must=5, aim=4),),
         most_rounds=1,
+        needs_warming=False,
     )
 
 
@@ -208,6 +209,7 @@ RELEASE_ROWS = (
         {"calls-langgraph": (0.5, 0.35)},
         how=turn_measures.wal_of_window,
         most_rounds=1,
+        needs_warming=False,
     ),
     _time_row(
         "cpu-first-turns",

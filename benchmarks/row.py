@@ -26,3 +26,5 @@ class Row:
     goals: tuple[Goal, ...] = ()
     most_rounds: int = 1_000
     """For workloads that take long and vary little."""
+    needs_warming: bool = True
+    """False if ``how`` counts something that doesn't depend on warm caches."""

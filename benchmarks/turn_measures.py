@@ -11,7 +11,7 @@ from .measures import Sample
 from .stages import Stage
 
 MEASURED_TURNS = 20  # of a round; their mean includes the snapshots that only some turns write
-AG_UI_TURNS = 4
+AG_UI_TURNS = 3
 COUNTED_TURNS = 3
 FEW_CALLS, WINDOW_CALLS, MANY_CALLS = 25, 50, 100
 APPROVALS = 24
@@ -68,6 +68,7 @@ async def cpu_over_ag_ui(length: int, stage: Stage, seconds: float) -> Sample:
 async def growth_of_bytes(work: str, stage: Stage, seconds: float) -> Sample:
     """The bytes that a turn with many calls sends to the database, as a multiple of those with few."""
     [database] = stage.hosts
+    await stage.caller.ask("read_pages", work=work, calls=1)  # what only a first turn sends would flatter the ratio
     sizes_mb = {}
     for calls in (_scaled(FEW_CALLS, seconds), _scaled(MANY_CALLS, seconds)):
         before_bytes = await database.ask("sent_bytes")
