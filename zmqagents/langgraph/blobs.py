@@ -6,25 +6,35 @@ same holds for a growing dictionary or string, and for a ``Send`` or subgraph in
 
 A plain byte search finds the repeats, so the technique works with any reducer. A value without repeats is stored whole,
 as happens with an encrypting serializer.
+
+After an edit or a trim, a value contains only parts of the earlier one. A turn's log then refers to ranges of bytes.
+Release 0.7.0 can't read those, so they never enter the conversation's state.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import Iterable, Mapping
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeAlias
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
+from zmqagents.conversations.replay.recording import MIN_SAVED_BYTES, Recording
 from zmqagents.langgraph import lists
+from zmqagents.langgraph.overlaps import overlaps
 from zmqagents.langgraph_log.entries import Stored, pieces_of
 
 HEADER_BYTES = 5  # the longest header of a MessagePack array, map or string
-MIN_SHARED_BYTES = 256  # a reference takes about 100
+REFERENCE_BYTES = 100  # roughly
+MIN_SHARED_BYTES = 256
 MAX_SEARCHES = 16  # per value; a superstep can have thousands of writes
+
+_Pieces: TypeAlias = list[bytes | list[Any]]
+"""A value's own bytes and its references, as ``Stored`` describes them."""
 
 
 @dataclass(eq=False)
@@ -78,13 +88,29 @@ class Blob:
 
     @classmethod
     def restored(cls, stored: Stored, known: Mapping[str, Blob]) -> Blob:
-        """Rebuild a blob from its JSON form, which may refer to the ``known`` blobs."""
+        """Rebuild a blob from its JSON form, which may refer to the ``known`` blobs.
+
+        Raises RuntimeError if a range of one has changed.
+        """
         kind, *pieces = pieces_of(stored)
         contents = [
-            base64.b64decode(piece) if isinstance(piece, str) else known[piece[0]].whole_content()[piece[1] :]
-            for piece in pieces
+            base64.b64decode(piece) if isinstance(piece, str) else known[piece[0]].part(piece[1]) for piece in pieces
         ]
         return cls(kind, b"".join(contents))
+
+    def part(self, where: int | list[int]) -> memoryview:
+        """Return the bytes that a reference with this offset or range stands for."""
+        content = memoryview(self.whole_content())
+        if isinstance(where, int):
+            return content[where:]
+        start, stop, checksum = where
+        # A deploy may have migrated the conversation's state since the turn failed or asked.
+        if zlib.crc32(content[start:stop]) != checksum:
+            raise RuntimeError(
+                f"the turn can't resume, since it had edited {self.key.partition(' ')[2]!r}, whose stored value has"
+                " changed since, as by migrate: send the message as a new turn"
+            )
+        return content[start:stop]
 
     def load(self, serde: SerializerProtocol) -> Any:
         """Return the deserialized value, or the original object if it could not be serialized."""
@@ -105,23 +131,42 @@ class Blob:
             self.blocks = [lists.as_loaded(value, self.content)]
         return value
 
-    def stored(self, known: Iterable[Blob] = ()) -> Stored:
+    def stored(self, known: Iterable[Blob] = (), recording: Recording | None = None) -> Stored:
         """Return the blob as JSON data, with references in place of the bytes of ``known`` blobs.
 
-        Raises the serializer's error if the value could not be serialized.
+        It refers to ranges only if ``recording`` allows that. Raises the serializer's error if the value could not be
+        serialized.
         """
         if self.error is not None:
             raise self.error
-        fitting = [blob for blob in known if blob.key and MIN_SHARED_BYTES <= blob.size_bytes <= len(self.content)]
-        # Large values go first, and files last: cutting a file out would break the match of a value that contains it.
-        fitting.sort(key=lambda blob: (blob.kind == "file", -blob.size_bytes))
-        files = [blob for blob in fitting[MAX_SEARCHES:] if blob.kind == "file"]
-        pieces: list[bytes | list[Any]] = [self.content]
-        for blob in [*fitting[:MAX_SEARCHES], *files]:
-            pieces = _with_references(pieces, blob)
+        usable = [blob for blob in known if blob.key and blob.size_bytes >= MIN_SHARED_BYTES]
+        pieces = self._with_wholes([self.content], usable)
+        if recording is not None and recording.may_store_differences and _size_of(pieces) >= MIN_SAVED_BYTES:
+            shorter = self._with_wholes(self._with_ranges(usable), usable)
+            if _size_of(pieces) - _size_of(shorter) >= MIN_SAVED_BYTES and recording.allow_difference():
+                pieces = shorter
         if pieces in ([], [self.content]):
             return f"{self.kind}:{_encoded(self.content)}"
         return [self.kind, *(_encoded(piece) if isinstance(piece, bytes) else piece for piece in pieces)]
+
+    def _with_wholes(self, pieces: _Pieces, known: list[Blob]) -> _Pieces:
+        """Return these pieces of the content with references to the blobs that they contain whole."""
+        fitting = [blob for blob in known if blob.size_bytes <= len(self.content)]
+        # Large values go first, and files last: cutting a file out would break the match of a value that contains it.
+        fitting.sort(key=lambda blob: (blob.kind == "file", -blob.size_bytes))
+        files = [blob for blob in fitting[MAX_SEARCHES:] if blob.kind == "file"]
+        for blob in [*fitting[:MAX_SEARCHES], *files]:
+            pieces = _with_references(pieces, blob)
+        return pieces
+
+    def _with_ranges(self, known: list[Blob]) -> _Pieces:
+        """Return the content with references to the ranges that it shares with other values."""
+        values = [blob for blob in known if blob.kind != "file"]
+        values.sort(key=lambda blob: abs(blob.size_bytes - self.size_bytes))  # its earlier version is likely first
+        pieces: _Pieces = [self.content]
+        for blob in values[:MAX_SEARCHES]:
+            pieces = [part for piece in pieces for part in _cut_at_ranges(piece, blob) if part]
+        return pieces
 
 
 def keys_in(stored: Stored) -> list[str]:
@@ -129,11 +174,25 @@ def keys_in(stored: Stored) -> list[str]:
     return [] if isinstance(stored, str) else [piece[0] for piece in stored if isinstance(piece, list)]
 
 
-def _with_references(pieces: list[bytes | list[Any]], blob: Blob) -> list[bytes | list[Any]]:
-    """Return ``pieces`` with the blob's bytes replaced by references, as ``Stored`` describes them."""
+def _size_of(pieces: _Pieces) -> int:
+    return sum(len(piece) if isinstance(piece, bytes) else REFERENCE_BYTES for piece in pieces)
+
+
+def _cut_at_ranges(piece: bytes | list[Any], blob: Blob) -> Iterator[bytes | list[Any]]:
+    """Yield the parts of a piece, with references in place of the ranges that it shares with the blob."""
+    covered = 0
+    for start, found, size in overlaps(piece, blob.content) if isinstance(piece, bytes) else ():
+        yield piece[covered:start]
+        yield [blob.key, [found, found + size, zlib.crc32(memoryview(blob.content)[found : found + size])]]
+        covered = start + size
+    yield piece[covered:]
+
+
+def _with_references(pieces: _Pieces, blob: Blob) -> _Pieces:
+    """Return ``pieces`` with the blob's bytes replaced by references."""
     offset = 0 if blob.kind == "file" else HEADER_BYTES
-    shared = blob.whole_content()[offset:]
-    result: list[bytes | list[Any]] = []
+    shared = blob.part(offset)
+    result: _Pieces = []
     for piece in pieces:
         if not isinstance(piece, bytes):
             result.append(piece)
@@ -145,7 +204,7 @@ def _with_references(pieces: list[bytes | list[Any]], blob: Blob) -> list[bytes 
     return [piece for piece in result if piece]
 
 
-def _split(content: bytes, shared: bytes) -> list[bytes]:
+def _split(content: bytes, shared: memoryview) -> list[bytes]:
     """Return the same result as ``content.split(shared)``, but faster if ``shared`` is large."""
     # Search for a short prefix first: just setting up a search for a 1 MB pattern takes milliseconds.
     start = content.find(shared[:MIN_SHARED_BYTES])

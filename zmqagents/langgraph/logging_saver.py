@@ -26,6 +26,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.constants import END, START
 from langgraph.types import Command
 
+from zmqagents.conversations.replay.recording import Recording
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.blobs import Blob
 from zmqagents.langgraph.recorder import Recorder
@@ -75,9 +76,10 @@ class _RecursionLimit(int):
 class LoggingSaver(TurnSaver):
     """A checkpointer that logs checkpoints and task results for a retry, and retains only what the next step needs."""
 
-    def __init__(self, recorder: Recorder, *, serde: SerializerProtocol | None = None) -> None:
+    def __init__(self, recorder: Recorder, recording: Recording, *, serde: SerializerProtocol | None = None) -> None:
         super().__init__(serde=serde, memos=recorder.memos)
         self._recorder = recorder
+        self._recording = recording
         self._resumptions: dict[Place, _Resumption] = {}
         self._replayed: set[str] = set()
         """The ids of the checkpoints that were restored from earlier attempts at this turn."""
@@ -264,7 +266,7 @@ class LoggingSaver(TurnSaver):
         entry = {
             "place": list(place),
             "enclosing": enclosing,
-            "record": record.stored(lambda value: value.stored(sources)),
+            "record": record.stored(lambda value: value.stored(sources, self._recording)),
         }
         _assign_keys(record)
         return entry

@@ -27,7 +27,8 @@ Stored: TypeAlias = str | list[Any]
 """The JSON form of a serialized value: either ``"<format>:<base64>"`` or ``[format, piece, piece, ...]``.
 
 The pieces are concatenated to get the bytes. Each piece is either Base64 text or a reference ``[key, offset]``, which
-stands for ``content[offset:]`` of the blob with that key.
+stands for ``content[offset:]`` of the blob with that key. In a log that is marked as having differences, a reference
+may also be ``[key, [start, stop, checksum]]``, for ``content[start:stop]`` with that CRC-32.
 """
 
 
