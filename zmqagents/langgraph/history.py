@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import filterfalse
 from typing import Any
 
 from langgraph.constants import START
@@ -32,7 +33,7 @@ from langgraph.constants import START
 from zmqagents.conversations import TurnContext, TurnResponse
 from zmqagents.conversations.history.message_log import StoredMessage
 from zmqagents.langgraph.logging_saver import SubgraphRun
-from zmqagents.langgraph.messages import as_message, id_of, messages_at, messages_in, reasoning_of, speech_of
+from zmqagents.langgraph.messages import as_message, by_id, id_of, messages_at, messages_in, reasoning_of, speech_of
 from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.tasks import Graph
 
@@ -58,14 +59,15 @@ class GainedMessages:
         """Follow the root graph's values between two steps. ``due`` names the nodes of the next one."""
         if START in due:  # the input has yet to be applied
             return
-        now = _by_identity(messages_in(values))
+        messages = messages_in(values)
+        now = by_id(messages) or _by_identity(messages)
         if self._earlier is None:
             self._earlier = set(now)
-        last_kept = max((index for index, key in enumerate(self._present) if key in now), default=-1)
+        last_kept = next((index for index in reversed(range(len(self._present))) if self._present[index] in now), -1)
         is_cleared = last_kept < 0 and not any(map(speech_of, now.values()))
         for key in () if is_cleared else self._present[last_kept + 1 :]:
             self._gained.pop(key, None)
-        self._gained |= {key: message for key, message in now.items() if key not in self._earlier}
+        self._gained |= {key: now[key] for key in filterfalse(self._earlier.__contains__, now)}
         self._present = list(now)
 
     def note_unfinished(self, subgraphs: Sequence[SubgraphRun]) -> None:

@@ -111,7 +111,7 @@ class LoggingSaver(TurnSaver):
         place, stored = Place(*entry["place"]), entry["record"]
         sources = self._sources(place, stored.get("parent") or stored["id"], entry["enclosing"])
         known = {blob.key: blob for blob in sources}
-        record = CheckpointRecord.restored(stored, known)
+        record = CheckpointRecord.restored(stored, lambda value: Blob.restored(value, known))
         _assign_keys(record)
         super()._put_record(place, record)
         self._prune(place, record)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import Any
 
 from langchain_core.messages import BaseMessage, convert_to_messages
@@ -44,6 +45,15 @@ def id_of(message: Any) -> str | None:
     """Return a message's id. It may have none, unless its channel uses the ``add_messages`` reducer."""
     given = message.get("id") if isinstance(message, dict) else getattr(message, "id", None)
     return given if given and isinstance(given, str) else None
+
+
+def by_id(messages: list[Any]) -> dict[object, Any] | None:
+    """Return the messages by id, without a Python call for each. None unless all are objects that have an id."""
+    try:
+        ids = list(map(attrgetter("id"), messages))
+    except AttributeError:
+        return None
+    return dict(zip(ids, messages, strict=True)) if set(map(type, ids)) == {str} and all(ids) else None
 
 
 def as_message(given: Any) -> BaseMessage:

@@ -23,12 +23,14 @@ from langgraph.types import Interrupt
 
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.blobs import Blob, keys_in
-from zmqagents.langgraph.lists import Blocks
+from zmqagents.langgraph.lists import KIND, Blocks, content_of
 from zmqagents.langgraph.memos import Memos
 from zmqagents.langgraph_log.entries import Stored
 
 LongLists: TypeAlias = Mapping[tuple[str, str], Blocks]
 """The blocks of the long lists in a graph's state, such as its messages, by checkpoint namespace and channel."""
+ExportedLists: TypeAlias = Sequence[tuple[str, Blocks]]
+"""The long lists in an exported state: the text that stands for each, and its blocks."""
 
 
 class Place(NamedTuple):
@@ -78,15 +80,15 @@ class CheckpointRecord:
     writes: list[TaskWrite] = field(default_factory=list)
 
     @classmethod
-    def restored(cls, stored: Mapping[str, Any], known: Mapping[str, Blob]) -> CheckpointRecord:
-        """Rebuild a record from JSON data, which may refer to the ``known`` blobs."""
+    def restored(cls, stored: Mapping[str, Any], restore: Callable[[Stored], Blob]) -> CheckpointRecord:
+        """Rebuild a record from JSON data, using ``restore`` to decode each value."""
         record = cls(stored["id"], stored.get("parent"))
         if "checkpoint" in stored:
-            record.checkpoint = Blob.restored(stored["checkpoint"], known)
-            record.metadata = Blob.restored(stored["metadata"], known)
-            record.values = {channel: Blob.restored(value, known) for channel, value in stored["values"].items()}
+            record.checkpoint = restore(stored["checkpoint"])
+            record.metadata = restore(stored["metadata"])
+            record.values = {channel: restore(value) for channel, value in stored["values"].items()}
         for write in stored["writes"]:
-            value = Blob.restored(write["value"], known)
+            value = restore(write["value"])
             record.writes.append(TaskWrite(write["path"], write["task"], write["index"], write["channel"], value))
         return record
 
@@ -126,6 +128,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         self.files: dict[str, Blob] = {}
         """The files attached to the conversation's messages, by content hash, so that each is stored only once."""
         self.memos = memos or Memos()
+        self.exported: builtins.list[tuple[str, Blocks]] = []
         self._places: dict[Place, dict[str, CheckpointRecord]] = {}
         # One lock for both: a commit forgets memos, and a subgraph's start reads checkpoints, each in its own thread.
         self._lock = self.memos.lock
@@ -148,19 +151,28 @@ class TurnSaver(BaseCheckpointSaver[int]):
         with self._lock:
             self._places.clear()
             self.files.clear()
+            self.exported.clear()
 
     def add_file(self, encoded: str) -> None:
         """Register an attached file's Base64 text, so that it is stored once however many messages contain it."""
         blob = Blob.of_file(encoded)
         self.files[blob.key] = blob
 
-    def restore(self, thread_id: str, state: Mapping[str, Any]) -> None:
-        """Load the checkpoints, files and memos of a stored state, replacing checkpoints in the same namespaces."""
+    def restore(self, thread_id: str, state: Mapping[str, Any], exported: ExportedLists = ()) -> None:
+        """Load the checkpoints, files and memos of a stored state, replacing checkpoints in the same namespaces.
+
+        A list that an earlier turn has ``exported`` needn't be decoded, if the state still has its text.
+        """
+
+        def restore(stored: Stored) -> Blob:
+            blocks = next((blocks for text, blocks in exported if text == stored), None)
+            return Blob.restored(stored, self.files) if blocks is None else Blob(KIND, content_of(blocks))
+
         self.memos.restore(state.get("memos", {}))
         for key, encoded in state.get("files", {}).items():
             self.files[key] = Blob.of_file(encoded, key)
         for namespace, stored in state.get("checkpoints", {}).items():
-            records = [CheckpointRecord.restored(record, self.files) for record in stored]
+            records = [CheckpointRecord.restored(record, restore) for record in stored]
             self._places[Place(thread_id, namespace)] = {record.id: record for record in records}
 
     def long_lists(self, thread_id: str) -> LongLists:
@@ -188,6 +200,8 @@ class TurnSaver(BaseCheckpointSaver[int]):
         def store(blob: Blob) -> Stored:
             stored = blob.stored(self.files.values())
             used.update(dict.fromkeys(keys_in(stored)))
+            if blob.blocks and isinstance(stored, str):  # unlike a list of pieces, it can't be changed in place
+                self.exported.append((stored, blob.blocks))
             return stored
 
         snapshot = {place.namespace: [record.stored(store) for record in self.needed(place)] for place in places}

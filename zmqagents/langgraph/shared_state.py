@@ -18,8 +18,9 @@ from zmqagents.conversations.objects import copied
 from zmqagents.conversations.shared_state import check_fields, refusal
 from zmqagents.errors import SharedStateError
 from zmqagents.langgraph import internals
+from zmqagents.langgraph.blobs import Blob
 from zmqagents.langgraph.inputs import input_keys_of
-from zmqagents.langgraph.saver import Place, TurnSaver
+from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.tasks import Graph
 
 
@@ -30,11 +31,12 @@ def shareable_keys_of(graph: Graph) -> set[str]:
 
 
 def values_in(graph: Graph, state: Any, keys: Collection[str]) -> dict[str, Any]:
-    """Return the values of these keys in a conversation's state. No other key is deserialized."""
+    """Return the values of these keys in a conversation's state. No other key is decoded."""
     saver: TurnSaver = internals.with_state_types(graph, TurnSaver(serde=getattr(graph.checkpointer, "serde", None)))
-    saver.restore("", state or {})
-    latest = saver.latest(Place("", ""))
-    return {} if latest is None else {key: saver.loaded(latest.values[key]) for key in keys if key in latest.values}
+    records = (state or {}).get("checkpoints", {}).get("", ())
+    values: Mapping[str, Any] = next((record["values"] for record in reversed(records) if "checkpoint" in record), {})
+    files = {key: Blob.of_file(encoded, key) for key, encoded in (state or {}).get("files", {}).items()}
+    return {key: saver.loaded(Blob.restored(values[key], files)) for key in keys if key in values}
 
 
 def with_client_state(graph: Graph, given: Any, turn: TurnContext) -> Any:
