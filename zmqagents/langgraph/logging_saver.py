@@ -241,6 +241,8 @@ class LoggingSaver(TurnSaver):
             if entry is not None:
                 untracked = _stored_values(self._dropped_by(stored, task_id, task_path, channels), self.serde)
                 entry |= {"task_id": task_id, "memories": memories, "untracked": untracked}
+            if (task := self._recorder.task_with(task_id)) is not None:
+                task.output = None  # the task is retained until the turn ends, and may have returned a whole document
             self._recorder.commit(task_id, entry)
             self._drop_subgraphs(place, task_id)
 
