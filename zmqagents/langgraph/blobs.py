@@ -25,7 +25,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from zmqagents.conversations.replay.recording import MIN_SAVED_BYTES, Recording
 from zmqagents.langgraph import lists
-from zmqagents.langgraph.overlaps import overlaps
+from zmqagents.langgraph.overlaps import OverlapSearch
 from zmqagents.langgraph_log.entries import Stored, pieces_of
 
 HEADER_BYTES = 5  # the longest header of a MessagePack array, map or string
@@ -165,7 +165,7 @@ class Blob:
         values.sort(key=lambda blob: abs(blob.size_bytes - self.size_bytes))  # its earlier version is likely first
         pieces: _Pieces = [self.content]
         for blob in values[:MAX_SEARCHES]:
-            pieces = [part for piece in pieces for part in _cut_at_ranges(piece, blob) if part]
+            pieces = list(filter(None, _cut_at_ranges(pieces, blob)))
         return pieces
 
 
@@ -178,14 +178,16 @@ def _size_of(pieces: _Pieces) -> int:
     return sum(len(piece) if isinstance(piece, bytes) else REFERENCE_BYTES for piece in pieces)
 
 
-def _cut_at_ranges(piece: bytes | list[Any], blob: Blob) -> Iterator[bytes | list[Any]]:
-    """Yield the parts of a piece, with references in place of the ranges that it shares with the blob."""
-    covered = 0
-    for start, found, size in overlaps(piece, blob.content) if isinstance(piece, bytes) else ():
-        yield piece[covered:start]
-        yield [blob.key, [found, found + size, zlib.crc32(memoryview(blob.content)[found : found + size])]]
-        covered = start + size
-    yield piece[covered:]
+def _cut_at_ranges(pieces: _Pieces, blob: Blob) -> Iterator[bytes | list[Any]]:
+    """Yield the pieces, with references in place of the ranges that they share with the blob."""
+    search = OverlapSearch(blob.content)
+    for piece in pieces:
+        covered = 0
+        for start, found, size in search.runs_in(piece) if isinstance(piece, bytes) else ():
+            yield piece[covered:start]
+            yield [blob.key, [found, found + size, zlib.crc32(memoryview(blob.content)[found : found + size])]]
+            covered = start + size
+        yield piece[covered:]
 
 
 def _with_references(pieces: _Pieces, blob: Blob) -> _Pieces:

@@ -18,24 +18,34 @@ NEAR_BYTES = 32 << 10
 FAR_SEARCHES = 32  # after so many misses, only one search in so many goes beyond NEAR_BYTES: edits can be thousands
 
 
-def overlaps(content: bytes, source: bytes) -> Iterator[tuple[int, int, int]]:
-    """Yield ``(start in content, start in source, size)`` for shared runs, in order. It may miss short ones."""
-    covered = position = expected = misses = 0
-    while position + PROBE_BYTES <= len(content):
-        probe = content[position : position + PROBE_BYTES]
-        reach = len(source) if misses < FAR_SEARCHES or misses % FAR_SEARCHES == 0 else NEAR_BYTES
+class OverlapSearch:
+    """The search for runs of one ``source`` in the consecutive pieces of a value."""
+
+    def __init__(self, source: bytes) -> None:
+        self._source = source
+        self._expected = 0
+        self._misses = 0
+
+    def runs_in(self, content: bytes) -> Iterator[tuple[int, int, int]]:
+        """Yield ``(start in content, start in source, size)`` for shared runs, in order. It may miss short ones."""
+        covered = position = 0
+        while position + PROBE_BYTES <= len(content):
+            found = self._find(content[position : position + PROBE_BYTES])
+            if found < 0:
+                self._misses += 1
+                position += max(PROBE_BYTES, (position - covered) // 2)
+                continue
+            before, after = _extent(content, position, memoryview(self._source), found, covered)
+            yield position - before, found - before, before + after
+            covered = position = position + after
+            self._expected = found + after
+
+    def _find(self, probe: bytes) -> int:
+        source, expected = self._source, self._expected
+        reach = len(source) if self._misses < FAR_SEARCHES or self._misses % FAR_SEARCHES == 0 else NEAR_BYTES
         # What follows the last run goes first, since a text that repeats itself also matches in many wrong places.
         found = source.find(probe, expected, expected + reach)
-        if found < 0:
-            found = source.find(probe, max(expected - reach, 0), expected + PROBE_BYTES)
-        if found < 0:
-            misses += 1
-            position += max(PROBE_BYTES, (position - covered) // 2)
-            continue
-        before, after = _extent(content, position, memoryview(source), found, covered)
-        yield position - before, found - before, before + after
-        covered = position = position + after
-        expected = found + after
+        return found if found >= 0 else source.find(probe, max(expected - reach, 0), expected + PROBE_BYTES)
 
 
 def _extent(content: bytes, position: int, source: memoryview, found: int, covered: int) -> tuple[int, int]:
