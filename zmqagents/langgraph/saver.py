@@ -306,20 +306,27 @@ class TurnSaver(BaseCheckpointSaver[int]):
         config: RunnableConfig,
         checkpoint: Checkpoint,
         metadata: CheckpointMetadata,
-        new_versions: ChannelVersions,  # noqa: ARG002
+        new_versions: ChannelVersions,
     ) -> RunnableConfig:
         """Store a checkpoint with the values of all its channels, and return the config that addresses it."""
-        # ``new_versions`` is ignored: a node may have mutated a value in place, which gives the channel no new version.
         parent_id = config["configurable"].get("checkpoint_id")
         parent = self._places.get(Place.of(config), {}).get(parent_id)
         earlier = {} if parent is None else parent.values
-        values = checkpoint["channel_values"]
+
+        def serialize(channel: str, value: Any) -> Blob:
+            old = earlier.get(channel)
+            # A node may have mutated a value in place, which gives the channel no new version. But none has run yet
+            # when the input is stored, so a long list is as it was loaded.
+            if old is not None and old.blocks and metadata.get("source") == "input" and channel not in new_versions:
+                return Blob(old.kind, old.content, blocks=old.blocks)
+            return Blob.of_channel(value, self.serde, old)
+
         record = CheckpointRecord(
             checkpoint["id"],
             parent_id,
             Blob.of({**checkpoint, "channel_values": {}}, self.serde),
             Blob.of(get_checkpoint_metadata(config, metadata), self.serde),
-            {channel: Blob.of_channel(value, self.serde, earlier.get(channel)) for channel, value in values.items()},
+            {channel: serialize(channel, value) for channel, value in checkpoint["channel_values"].items()},
         )
         with self._lock:
             self._put_record(Place.of(config), record)

@@ -233,3 +233,12 @@ async def test_long_list_of_the_last_turn_is_not_reused_after_a_rollback(hosted)
     await within(second.result())
     assert (await chat.send("three", replaces=second.id)).text == "one three"
     assert (await chat.send("four")).text == "one three four"
+
+
+async def test_change_in_place_to_a_long_list_of_an_earlier_turn_is_stored(hosted):
+    def mark(state):
+        state["messages"][0].content += "!"
+        return {"messages": [*[AIMessage("-") for _ in range(40)], AIMessage(state["messages"][0].content)]}
+
+    chat = await hosted(chain(MessagesState, mark=mark))
+    assert [(await chat.send("Hi")).text for _ in range(3)] == ["Hi!", "Hi!!", "Hi!!!"]
