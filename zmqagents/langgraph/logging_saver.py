@@ -26,6 +26,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.constants import END, START
 from langgraph.types import Command
 
+from zmqagents.conversations.replay.recording import Recording
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.blobs import Blob
 from zmqagents.langgraph.recorder import Recorder
@@ -75,9 +76,10 @@ class _RecursionLimit(int):
 class LoggingSaver(TurnSaver):
     """A checkpointer that logs checkpoints and task results for a retry, and retains only what the next step needs."""
 
-    def __init__(self, recorder: Recorder, *, serde: SerializerProtocol | None = None) -> None:
+    def __init__(self, recorder: Recorder, recording: Recording, *, serde: SerializerProtocol | None = None) -> None:
         super().__init__(serde=serde, memos=recorder.memos)
         self._recorder = recorder
+        self._recording = recording
         self._resumptions: dict[Place, _Resumption] = {}
         self._replayed: set[str] = set()
         """The ids of the checkpoints that were restored from earlier attempts at this turn."""
@@ -109,7 +111,7 @@ class LoggingSaver(TurnSaver):
         place, stored = Place(*entry["place"]), entry["record"]
         sources = self._sources(place, stored.get("parent") or stored["id"], entry["enclosing"])
         known = {blob.key: blob for blob in sources}
-        record = CheckpointRecord.restored(stored, known)
+        record = CheckpointRecord.restored(stored, lambda value: Blob.restored(value, known))
         _assign_keys(record)
         super()._put_record(place, record)
         self._prune(place, record)
@@ -239,6 +241,8 @@ class LoggingSaver(TurnSaver):
             if entry is not None:
                 untracked = _stored_values(self._dropped_by(stored, task_id, task_path, channels), self.serde)
                 entry |= {"task_id": task_id, "memories": memories, "untracked": untracked}
+            if (task := self._recorder.task_with(task_id)) is not None:
+                task.output = None  # the task is retained until the turn ends, and may have returned a whole document
             self._recorder.commit(task_id, entry)
             self._drop_subgraphs(place, task_id)
 
@@ -264,7 +268,7 @@ class LoggingSaver(TurnSaver):
         entry = {
             "place": list(place),
             "enclosing": enclosing,
-            "record": record.stored(lambda value: value.stored(sources)),
+            "record": record.stored(lambda value: value.stored(sources, self._recording)),
         }
         _assign_keys(record)
         return entry
