@@ -439,3 +439,20 @@ async def test_short_form_does_not_name_a_declined_tool(open_chat, log):
     await chat.dismiss()
     await say(chat, "<m2>")
     assert last_prompt(log) == ["<m1", "export (1 call)", "<m2"]
+
+
+@pytest.mark.parametrize("earlier", [[], ["<m0>"]])
+async def test_graph_refuses_to_keep_a_turn_that_would_undo_a_later_one(open_chat, log, earlier):
+    chat = await open_chat(clerks.langgraph(), keep_failed=False)
+    for text in earlier:
+        await say(chat, text)
+    failed = await fail(chat)
+    await say(chat, "<m2>")
+    with pytest.raises(UnsupportedError, match="once another has finished"):
+        await failed.cancel(keep=True)
+    await say(chat, "<m3>")
+    assert [fact for fact in last_prompt(log) if fact.startswith("<")] == [
+        *(text[:3] for text in earlier),
+        "<m2",
+        "<m3",
+    ]
