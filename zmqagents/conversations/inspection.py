@@ -6,7 +6,7 @@ The structs have only the members that are shown, so that decoding skips large f
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
@@ -60,20 +60,22 @@ class _ListedState(Struct, Generic[T]):
     transcript: T = msgspec.field(name=TRANSCRIPT_KEY)
 
 
-def _transcript_in(state: bytes, form: type[T]) -> T:
+def _transcript_in(state: bytes | Mapping[str, Any], form: type[T]) -> T:
     """Decode a part of ``Transcript.stored``. The result is empty for another agent's state, or a damaged one."""
     whole = _ListedState[form]  # type: ignore[valid-type]
-    try:
-        return msgspec.json.decode(state, type=whole).transcript
-    except msgspec.ValidationError:
-        return form()
-    except ValueError:  # it may have a lone surrogate or NaN, which only Python's parser takes
-        with suppress(ValueError):
-            return msgspec.convert(json.loads(state), whole).transcript
+    if not isinstance(state, Mapping):
+        try:
+            return msgspec.json.decode(state, type=whole).transcript
+        except msgspec.ValidationError:
+            return form()
+        except ValueError:  # it may have a lone surrogate or NaN, which only Python's parser takes
+            pass
+    with suppress(ValueError):
+        return msgspec.convert(state if isinstance(state, Mapping) else json.loads(state), whole).transcript
     return form()
 
 
-def summary_of(state: bytes) -> tuple[str, str]:
+def summary_of(state: bytes | Mapping[str, Any]) -> tuple[str, str]:
     """Return the time of a conversation's last turn, and the start of its user's first text. Both may be empty."""
     turns = _transcript_in(state, _ListedTranscript).latest_turns
     texts = (turn.input.text for turn in reversed(turns) if not (turn.cancelled or turn.input.notice))

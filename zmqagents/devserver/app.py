@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from functools import cache, partial
+from importlib import import_module
 from time import monotonic
 from typing import Any, cast
 from uuid import uuid4
@@ -44,6 +47,7 @@ from zmqagents.state.group_commit import GroupCommit
 MAX_BODY_BYTES = 32 << 20  # photos, in Base64
 GOSSIP_S = 5.0  # for a new worker's agent types to reach this process
 RETENTION_S = 30 * 86_400.0  # a turn's steps and traceback last as long as its job
+A2A_SEGMENTS = ("a2a", ".well-known")  # the first of each path that A2A serves
 
 
 class DevRuntime(InspectingRuntime):
@@ -111,6 +115,8 @@ class DevApp:
         refusal = route("/{path:path}", **dict.fromkeys(("GET", "POST", "PUT", "DELETE"), self._refuse))
         self._refusing = assemble(runtime, self._settings, [refusal])
         self._api = self._refusing
+        self._a2a_api: Callable[[], ASGIApp] = lambda: self._refusing
+        """Returns the app for A2A's paths. It is built on first use, since the SDK is slow to import."""
 
     def worker_started(self) -> None:
         """Serve what the new worker hosts, with none of the old one's schemas."""
@@ -123,7 +129,8 @@ class DevApp:
             Route("/dev/origins", self._origins),
             Route("/dev/input/{name}", self._input),
         ]
-        self._api = assemble(self._runtime, settings, routes)
+        self._api = assemble(self._runtime, settings, routes, with_a2a=False)
+        self._a2a_api = cache(partial(assemble, self._runtime, settings))
         self._starts += 1
         self._started_s = monotonic()
 
@@ -139,10 +146,15 @@ class DevApp:
             return self._pages
         if first_segment == "dashboard":
             return self._dashboard
+        if first_segment in A2A_SEGMENTS:
+            with suppress(ImportError):  # the app reports it
+                await asyncio.to_thread(import_module, "zmqagents.http.a2a.routes")
         await self._supervisor.wait_until_settled()
         if self._supervisor.phase == "failed":
             return self._refusing
         await self._wait_for_hosted_types()
+        if first_segment in A2A_SEGMENTS:
+            return self._a2a_api()
         return self._inbox if first_segment == "approvals" else self._api
 
     async def _wait_for_hosted_types(self) -> None:

@@ -114,12 +114,14 @@ def create_app(
     return assemble(runtime, settings)
 
 
-def assemble(runtime: ZmqAgentRuntime, settings: AppSettings, own_routes: Sequence[BaseRoute] = ()) -> Starlette:
+def assemble(
+    runtime: ZmqAgentRuntime, settings: AppSettings, own_routes: Sequence[BaseRoute] = (), *, with_a2a: bool = True
+) -> Starlette:
     """Build the app of ``create_app``. ``own_routes`` come first, and pass the same guard."""
     catalog = MessageCatalog(runtime)
     shares = UserShares(settings)
     service = ConversationService(runtime, settings, shares)
-    a2a_routes, refuse = _a2a(service) if settings.conversations else ([], _refuse)
+    a2a_routes, refuse = _a2a(service) if with_a2a and settings.conversations else ([], _refuse)
     routes = [
         *own_routes,
         *probe_routes(runtime, settings),

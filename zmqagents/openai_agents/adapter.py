@@ -13,6 +13,7 @@ import base64
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
+from operator import is_
 from typing import Any
 from weakref import ref
 
@@ -28,6 +29,7 @@ from zmqagents.openai_agents.history import TurnSession, closed, kept_items
 from zmqagents.openai_agents.parts import RootRun, parsed
 from zmqagents.openai_agents.runs import TRIPWIRES, TurnAttempt, current_run, guardrail_name
 from zmqagents.openai_agents.tools import flag_mcp_errors
+from zmqagents.runtime.api.serialization import JsonList, is_json
 
 _OWN_ARGUMENTS = ("input", "session", "conversation_id", "previous_response_id", "auto_previous_response_id")
 
@@ -188,7 +190,13 @@ def _state_after(turn: TurnContext, before: dict[str, Any], items: list[Any], ru
     if run is not None:
         run.attempt.warn_of_unreplayed()
     fields = turn.persisted_fields.state_members(run and run.context, before)
-    return {"items": items, "agent": (run and run.speaker) or before["agent"], **fields}
+    return {"items": _marked(items, before["items"]), "agent": (run and run.speaker) or before["agent"], **fields}
+
+
+def _marked(items: list[Any], earlier: list[Any]) -> list[Any]:
+    """Return the items as a ``JsonList`` if they are JSON. Those that an earlier turn has checked are skipped."""
+    is_continued = type(earlier) is JsonList and all(map(is_, earlier, items))
+    return JsonList(items) if is_json(items[len(earlier) if is_continued else 0 :]) else items
 
 
 async def _respond(run: RootRun, agent: agents.Agent[Any], options: dict[str, Any]) -> TurnResponse:

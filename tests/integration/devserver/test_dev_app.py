@@ -25,7 +25,7 @@ async def test_request_waits_for_the_types_of_a_new_worker(monkeypatch, inventor
     async def api(scope, receive, send):
         await PlainTextResponse("", 200 if has_arrived.is_set() else 503)(scope, receive, send)
 
-    monkeypatch.setattr(app, "assemble", lambda *_: api)
+    monkeypatch.setattr(app, "assemble", lambda *_, **__: api)
     monkeypatch.setattr(app, "GOSSIP_S", 3_600.0)
     runtime = mock.Mock(wait_for_agents=wait_for_agents)
     supervisor = mock.AsyncMock(phase="ready", inventory=inventory)

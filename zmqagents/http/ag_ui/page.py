@@ -14,6 +14,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from functools import cached_property
 from itertools import accumulate, dropwhile
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -67,9 +68,9 @@ class ClientPage:
         """Return whether the page has one of these messages, in any version."""
         return any(message["id"] in self.messages for message in messages)
 
-    def has_call(self, card: Card) -> bool:
-        """Return whether the page has a call with this one's id."""
-        return card.call_id in self._call_ids
+    def has_call(self, call_id: str) -> bool:
+        """Return whether the page has a call with this id."""
+        return call_id in self._call_ids
 
     def add(self, message: Message) -> None:
         """Note a message that events have begun or completed."""
@@ -80,19 +81,24 @@ class ClientPage:
     def update(self, thread: Thread, *, is_forced: bool = False) -> list[list[Message]]:
         """Return the snapshots after which the page shows this thread; none if it does already."""
         is_full = self._size_bytes > self.limits.full_bytes
-        snapshot = _Snapshot(self, is_reducing=is_full).of(thread)
+        snapshot = _Snapshot(self, is_reducing=is_full).of(thread.exchanges())
         if not is_full and _size_of(snapshot) > self.limits.full_bytes:  # with the messages that the page has missed
-            snapshot = _Snapshot(self, is_reducing=True).of(thread)
+            snapshot = _Snapshot(self, is_reducing=True).of(thread.exchanges())
         if not (is_forced or is_full) and self._shows(snapshot):
             return []
         snapshots = [*self._clearing_for(snapshot), snapshot]
         self._reset(snapshot, _size_of(snapshot))
         return snapshots
 
-    def _shows(self, snapshot: list[Message]) -> bool:
+    def shows_last_exchange(self, thread: Thread) -> bool:
+        """Return whether the page needs no ``update``, given that only the last exchange has changed since one."""
+        snapshot = _Snapshot(self, is_reducing=False).of(thread.exchanges(-1))
+        return self._size_bytes <= self.limits.full_bytes and self._shows(snapshot, is_end=True)
+
+    def _shows(self, snapshot: list[Message], *, is_end: bool = False) -> bool:
         own = list(self.messages.values())
         # The page may have turns beyond `max_history`. Before a thread's only turn, they are of a deleted conversation.
-        if sum(message["role"] == "user" for message in snapshot) > 1:
+        if is_end or sum(message["role"] == "user" for message in snapshot) > 1:
             own = list(dropwhile(lambda message: message["id"] != snapshot[0]["id"], own))
         # Clients choose the place of a result, and assistant-ui merges calls into the messages around them.
         common = {message["id"] for message in own} & {
@@ -123,17 +129,20 @@ class _Snapshot:
 
     def __init__(self, page: ClientPage, *, is_reducing: bool) -> None:
         self._page = page
-        self._contents = _contents_of(page.messages.values())
         self._limits = page.limits
         self._is_reducing = is_reducing
         self._left_file_bytes = self._left_detail_bytes = page.limits.details_bytes
         self._is_settled = False
         """Whether the page had a later message before this turn. What it lacks from here on was dropped, not missed."""
 
-    def of(self, thread: Thread) -> list[Message]:
+    @cached_property
+    def _contents(self) -> dict[_Key, str]:
+        return _contents_of(self._page.messages.values())
+
+    def of(self, exchanges: list[list[Item]]) -> list[Message]:
         snapshot: list[Message] = []
         size_bytes = 0
-        for items in reversed(thread.exchanges()):
+        for items in reversed(exchanges):
             messages = [message for item in reversed(items) for message in reversed(self._messages_of(item))][::-1]
             size_bytes += _size_of(messages)
             base64_bytes = (self._limits.details_bytes - self._left_file_bytes) * 4 // 3
@@ -162,7 +171,7 @@ class _Snapshot:
     def _as_on_page(self, card: Card) -> Card:
         """Return the call with the page's version of what the history has abridged."""
         # A reused id loses its suffix once its first use has left the history, which is not worth a snapshot.
-        if card.has_result and ("arguments", card.unique_id) in self._contents:
+        if card.has_result and self._page.has_call(card.unique_id):
             card = replace(card, call_id=card.unique_id)
         own = self._page.messages
         # Without the result, the page may have missed that an approver has edited the arguments.
@@ -210,7 +219,8 @@ def _contents_of(messages: Iterable[Message]) -> dict[_Key, str]:
             contents["result", str(message["toolCallId"])] = text
         elif text or message["role"] == "user":
             contents["text", message["id"]] = text
-        contents.update((("arguments", call_id), arguments) for call_id, arguments in _calls_in(message))
+        if message.get("toolCalls"):
+            contents.update((("arguments", call_id), arguments) for call_id, arguments in _calls_in(message))
     return contents
 
 

@@ -38,12 +38,13 @@ class AgUiRoutes:
         links = FileLinks(request, chat, "ag-ui", name, "threads", run.thread_id)
         limits = PageLimits.of(self._service.settings.max_body_bytes)
         page = ClientPage(run.messages, len(await request.body()), limits, links.url_of)
-        starter = RunStarter(self._service, chat, *await read_pending(chat, lambda _: chat.history()))
+        pending, history = await read_pending(chat, lambda _: chat.history())
+        starter = RunStarter(self._service, chat, pending, history)
         job = await starter.start(run, links)
         jobs = starter.unfinished
         if job is not None and job.id not in [unfinished.id for unfinished in jobs]:
             jobs.append(job)
-        events = RunStream(run, chat, page).events(jobs, None if job is None else job.id)
+        events = RunStream(run, chat, page, history).events(jobs, None if job is None else job.id)
         # The client doesn't reconnect, and would take a stream that just ends for a complete answer.
         cut_off = encode_event("RUN_ERROR", message="the server is stopping: run again to continue", code="unavailable")
         request.scope[REVOKED_EVENT] = encode_event(

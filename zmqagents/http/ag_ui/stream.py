@@ -27,6 +27,7 @@ from zmqagents.http.problems import problem_of
 from zmqagents.http.threads.stream import ThreadStream
 from zmqagents.http.threads.thread import Card, Text, Thread, is_frontend_call
 from zmqagents.http.turns import (
+    HistoryAndFailure,
     MaskedConversation,
     history_since,
     input_in,
@@ -40,11 +41,13 @@ from zmqagents.runtime.api.jobs import Job
 class RunStream(ThreadStream[Thread]):
     """The events of one run. It also follows the unfinished turns before the run's own, as after a reload."""
 
-    def __init__(self, run: RunInput, chat: MaskedConversation, page: ClientPage) -> None:
+    def __init__(self, run: RunInput, chat: MaskedConversation, page: ClientPage, history: list[HistoryEntry]) -> None:
         super().__init__(Thread([]))
         self._ids = {"threadId": run.thread_id, "runId": run.run_id}
         self._chat = chat
         self._page = page
+        self._history = history
+        """The history before the run's turn was submitted."""
         self._earlier: list[HistoryEntry] = []
         """The history on which the present turn builds."""
         self._has_unkept = False
@@ -107,13 +110,13 @@ class RunStream(ThreadStream[Thread]):
             for request, card in self._thread.requests
             if card is not None
             and card.call_id not in self._announced
-            and (is_frontend_call(request) or not self._page.has_call(card))
+            and (is_frontend_call(request) or not self._page.has_call(card.call_id))
         )
 
     async def _begin_turn(self, job: Job, *, has_failed: bool = False) -> bytes:
         message = await job.message()
         given, replaces = input_in(message), getattr(message, "replaces", "")
-        history, failure, dropped = await self._chat.history_and_failure()
+        history, failure, dropped = await self._reread_history(job)
         is_own_failure = bool(failure) and failure[0].turn_id == job.id
         self._has_unkept = bool(failure) and failure[0].stopped and not is_own_failure and not replaces
         earlier = [*_before(history, dropped), *failure] if self._has_unkept else history
@@ -128,6 +131,18 @@ class RunStream(ThreadStream[Thread]):
         else:
             thread.begin_turn(job.id, given)
         return self._show(thread) + await self._stored_state(_state_in(message))
+
+    async def _reread_history(self, job: Job) -> HistoryAndFailure:
+        """Return the present history. Only its end is read, unless more than this job's turn has been added.
+
+        Whatever rolls back or keeps a turn also changes the last one, or adds one.
+        """
+        if self._history:
+            latest = await self._chat.history_and_failure(2)  # a quick turn has ended already
+            end = _before(latest.history, job.id)
+            if end[-2:] == self._history[-2:]:
+                return latest._replace(history=self._history + latest.history[len(end) :])
+        return await self._chat.history_and_failure()
 
     async def _stored_thread(self) -> Thread:
         """Return the history's thread, with the finished tools of a failed turn after it."""
@@ -170,7 +185,7 @@ class RunStream(ThreadStream[Thread]):
 
     def _call_events(self, card: Card) -> bytes:
         """Return the events of a tool call. For a call that the client has already, they update its arguments."""
-        is_known = self._page.has_call(card)
+        is_known = self._page.has_call(card.call_id)
         self._announced.add(card.call_id)
         self._page.add(card_messages(card)[0])
         return (
@@ -199,7 +214,12 @@ class RunStream(ThreadStream[Thread]):
         for text in self._unstreamed(own, ends_with_text=ends_with_text):
             events += [self._text_events(TextDelta(text.text, text.source)), self._end_texts()]
         events += map(self._result_event, self._thread.end_turn(response.requests))
-        return b"".join(events) + self._requested_calls() + self._show(Thread([*self._earlier, *own]))
+        events.append(self._requested_calls())
+        if self._has_unkept or not self._thread.replace_exchange(own):
+            events.append(self._show(Thread([*self._earlier, *own])))
+        elif not self._page.shows_last_exchange(self._thread):
+            events.append(self._show(self._thread))
+        return b"".join(events)
 
     def _unstreamed(self, entries: list[HistoryEntry], *, ends_with_text: bool) -> list[TurnMessage]:
         """Return the texts of a finished turn that events can add."""

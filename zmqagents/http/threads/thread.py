@@ -100,6 +100,19 @@ class Thread:
             self._add_recorded(message)
         self.end_turn(response.requests)
 
+    def replace_exchange(self, turn: Sequence[HistoryEntry]) -> bool:
+        """Replace the turn that was added part by part with its two entries, if it has begun the last exchange.
+
+        Returns False otherwise, since an answer has changed the calls of earlier turns.
+        """
+        begun = [item.turn_id for item in self._exchanges[-1] if isinstance(item, UserMessage)]
+        if not turn or turn[0].cancelled or begun != [turn[0].turn_id]:
+            return False
+        self._call_ids -= {item.call_id for item in self._exchanges.pop() if isinstance(item, Card)}
+        self.requests = []
+        self.add_turn(*turn)
+        return True
+
     def add_failed(self, given: TurnInput | HistoryEntry, response: HistoryEntry) -> None:
         """Add a failed turn that the history lacks. The requests that it has answered stay open."""
         self.begin_turn(response.turn_id, given)
@@ -219,9 +232,9 @@ class Thread:
 
     # -- the page ----------------------------------------------------------------------------------------------
 
-    def exchanges(self) -> list[list[Item]]:
+    def exchanges(self, start: int = 0) -> list[list[Item]]:
         """Return each of the user's messages with all that has followed it, except calls that were cut off."""
-        return [[item for item in items if not self._is_cut_off(item)] for items in self._exchanges]
+        return [[item for item in items if not self._is_cut_off(item)] for items in self._exchanges[start:]]
 
     def _is_cut_off(self, item: Item) -> bool:
         return isinstance(item, Card) and not item.has_result and item not in self._waiting

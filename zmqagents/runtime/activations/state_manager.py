@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice, takewhile
@@ -35,10 +35,11 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import IN_MEMORY
 from zmqagents.runtime.activations.activation import Activation, SnapshotRequest
 from zmqagents.runtime.activations.interleaving import OtherChanges
-from zmqagents.runtime.activations.persistence import present_state, state_of
+from zmqagents.runtime.activations.persistence import present_state, state_of, state_version_of
 from zmqagents.runtime.activations.summaries import summarizer_of, summary_writes
 from zmqagents.runtime.schema import labels_of
 from zmqagents.runtime.serialization.exceptions import THE_STORE, mark_unavailable
+from zmqagents.runtime.serialization.state import encode_state
 from zmqagents.state.engine import RejectedError
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
@@ -570,7 +571,8 @@ class StateManager:
             return
         request = activation.begin_snapshot()
         try:
-            state = await state_of(activation.agent)
+            saved = await activation.agent.save_state()
+            state = encode_state(saved, state_version_of(type(activation.agent)))
             if len(state) > self.max_bytes:
                 raise SerializationError(f"it has {len(state):,} bytes, over max_message_bytes={self.max_bytes:,}")
         except BaseException as error:
@@ -579,9 +581,11 @@ class StateManager:
             activation.unstorable = isinstance(error, SerializationError)
             self._end(activation, f"save_state() failed: {abridged(repr(error), 1_000)}", request)
             return
-        self._add_snapshot(activation, request, state)
+        self._add_snapshot(activation, request, state, saved)
 
-    def _add_snapshot(self, activation: Activation, request: SnapshotRequest, state: bytes) -> None:
+    def _add_snapshot(
+        self, activation: Activation, request: SnapshotRequest, state: bytes, saved: Mapping[str, Any] | None = None
+    ) -> None:
         """Add an encoded state to the next group commit, or complete ``request`` at once if nothing is new."""
         # The activation may have been discarded or replaced while save_state() was suspended.
         if activation.ended:
@@ -600,14 +604,16 @@ class StateManager:
             self._succeeded(activation, request)
             return
         change = Change(activation.key, activation.version, state if is_new else None, request.outcomes)
-        self._snapshots.append((activation, request, digest, self._transaction(activation, request, change)))
+        self._snapshots.append((activation, request, digest, self._transaction(activation, request, change, saved)))
         if len(state) > _GROUP_BYTES:
             self._flush()
 
-    def _transaction(self, activation: Activation, request: SnapshotRequest, change: Change) -> Transaction:
+    def _transaction(
+        self, activation: Activation, request: SnapshotRequest, change: Change, saved: Mapping[str, Any] | None = None
+    ) -> Transaction:
         writes = tuple(request.writes.values())
         if change.value is not None and self.has_index and (summarize := summarizer_of(type(activation.agent))):
-            writes += tuple(summary_writes(activation.key, change.value, summarize))
+            writes += tuple(summary_writes(activation.key, change.value, summarize, saved))
         return Transaction(writes, (change,))
 
     def _flush(self) -> None:

@@ -9,9 +9,9 @@ treat a summary as a chunk: they delete it with the state, and leave it out of e
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import datetime
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 from msgspec import Struct
@@ -20,8 +20,8 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.schema import CHANGED_SUMMARIES, summary_keys_of
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Write
 
-Summarize: TypeAlias = Callable[[bytes], tuple[str, str]]
-"""A function that returns the last update time and the title of a conversation, given its encoded state."""
+Summarize: TypeAlias = Callable[[bytes | Mapping[str, Any]], tuple[str, str]]
+"""A function that returns the last update time and the title of a conversation, given its state, encoded or not."""
 
 
 class StateSummary(Struct, frozen=True, array_like=True):
@@ -39,12 +39,17 @@ def summarizer_of(cls: type | None) -> Summarize | None:
     return getattr(cls, "_summarize", None)
 
 
-def summary_writes(agent: AgentKey, state: bytes, summarize: Summarize) -> list[Write]:
-    """Return the writes to commit with ``state`` that update its summary, or delete it if ``state`` is empty."""
+def summary_writes(
+    agent: AgentKey, state: bytes, summarize: Summarize, saved: Mapping[str, Any] | None = None
+) -> list[Write]:
+    """Return the writes to commit with ``state`` that update its summary, or delete it if ``state`` is empty.
+
+    ``saved`` is what ``state`` has just been encoded from, which saves parsing it again.
+    """
     keys = summary_keys_of(agent)
     if not state:
         return [Write(key, None, None) for key in keys.values()]
-    summary = StateSummary(agent, len(state), *summarize(state))
+    summary = StateSummary(agent, len(state), *summarize(state if saved is None else saved))
     header = msgspec.msgpack.encode(summary)
     version = zlib.crc32(header) + 1
     return [
