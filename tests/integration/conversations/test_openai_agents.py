@@ -570,6 +570,17 @@ async def test_limit_does_not_separate_calls_from_their_reasoning(there, shop, l
     assert (await shop.memory_of(chat))[:1] == first
 
 
+async def test_item_that_is_not_json_survives_later_turns(there, shop):
+    chat = await chat_with(there, shop.agent())
+    await chat.send("Hello")
+    state = await there.agent_save_state(agent := await chat.agent_id())
+    state["agent"]["items"][0]["seen"] = (1, 2)
+    await there.agent_load_state(agent, state)
+    for text in ("One", "Two"):
+        await chat.send(text)
+    assert (await there.agent_save_state(agent))["agent"]["items"][0]["seen"] == (1, 2)
+
+
 async def test_keep_does_not_separate_a_finished_call_from_its_reasoning(there, shop):
     agent = shop.agent([reasoning("Hm"), pay(500), pay(), pay(600)], tools=[shop.tool(needs_approval=is_large)])
     await recorded(chat := await chat_with(there, agent))

@@ -30,6 +30,8 @@ async def test_title_and_open_request_are_read_whatever_the_state_holds(hosted, 
     await ann.send("Shoes")
     assert [request.text for request in inspection.owners_requests(agent, await state())] == ["Which size?"]
     assert inspection.summary_of(await state())[1] == "Hi"
+    saved = await there.agent_save_state(await ann.agent_id())
+    assert inspection.summary_of(saved) == inspection.summary_of(await state())
 
 
 async def test_request_for_the_owner_is_read_beside_one_for_approvers(hosted, there):

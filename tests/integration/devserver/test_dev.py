@@ -5,6 +5,7 @@ import signal
 import socket
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -32,7 +33,7 @@ async def test_each_request_gets_the_code_on_disk_and_the_conversation_continues
         "ZMQAGENTS_SEEDS": endpoint_of(production),
         "ZMQAGENTS_STATE": f"sqlite://{tmp_path}/production.db",
     }
-    project.environment |= variables
+    project.environment |= {**variables, "PYTHONPROFILEIMPORTTIME": "1"}  # it prints each import
     project.write("app.py", "def setup(:")
     await project.start()
     refused = await project.put(f"{CHAT}/1", text="a")
@@ -59,6 +60,14 @@ async def test_each_request_gets_the_code_on_disk_and_the_conversation_continues
         assert (await project.http.get(path, headers={"host": "other.test"})).status_code == 421
     for path in ("/agents/till/1/calls/Order", "/approvals/1", "/dashboard/actions"):
         assert (await project.http.post(path, json=ORDER, headers={"origin": "http://other.test"})).status_code == 403
+
+    assert "a2a.server" not in project.output
+    assert (await project.http.get("/.well-known/agent-card.json")).json()["name"] == "Polly Parrot"
+    assert "a2a.server" in project.output
+    message = {"messageId": "3", "contextId": "ann", "role": "ROLE_USER", "parts": [{"text": "c"}]}
+    send = partial(project.http.post, "/a2a/Polly Parrot/message:send", json={"message": message})
+    assert "new 3: c" in (await send(headers={"a2a-version": "1.0"})).text
+    assert (await send(headers={"origin": "http://other.test"})).json()["error"]["code"] == 403
 
     assert (production.peers(), (tmp_path / "production.db").exists()) == ([], False)
     workers = project.workers()

@@ -1,6 +1,7 @@
-"""The dev server's app, with a worker that reports itself ready before this process has heard of its types."""
+"""The dev server's app, while it waits for a worker's types or for an import."""
 
 import asyncio
+import threading
 from unittest import mock
 
 import httpx
@@ -8,6 +9,7 @@ import pytest
 from starlette.responses import PlainTextResponse
 
 from tests.integration.clusters import eventually
+from tests.timeouts import DEADLINE_S
 from zmqagents.devserver import app
 from zmqagents.runner.control import Inventory
 
@@ -36,3 +38,23 @@ async def test_request_waits_for_the_types_of_a_new_worker(monkeypatch, inventor
         await eventually(lambda: awaited or request.done())
         has_arrived.set()
         assert ((await request).status_code, awaited) == (200, ["Help_desk"])
+
+
+async def test_import_of_a2a_delays_only_the_requests_for_it(monkeypatch):
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def import_slowly(_):
+        has_begun.set()
+        may_end.wait(DEADLINE_S)
+
+    monkeypatch.setattr(app, "import_module", import_slowly)
+    monkeypatch.setattr(app, "assemble", lambda *_, with_a2a=True: PlainTextResponse(str(with_a2a)))
+    supervisor = mock.AsyncMock(phase="ready", inventory=Inventory())
+    served = app.DevApp(mock.Mock(), supervisor, mock.AsyncMock(), mock.Mock(), user=None, title="", dashboard_path="")
+    served.worker_started()
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(served), base_url="http://localhost") as client:
+        request = asyncio.create_task(client.post("/a2a/support"))
+        await eventually(has_begun.is_set)
+        assert ((await client.get("/conversations/support")).text, request.done()) == ("False", False)
+        may_end.set()
+        assert (await request).text == "True"

@@ -14,14 +14,17 @@ from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, UserProm
 from pydantic_ai.models.function import FunctionModel
 
 from tests.integration.clusters import within
-from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
+from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent, echo
 from tests.integration.http.ai_sdk_clients import chat_request
 from tests.integration.http.indexes import backfilled
 from tests.integration.http.servers import all_events
 from tests.internals import registry_of
 from zmqagents.conversations import TextDelta, ask, host
 from zmqagents.conversations.history import blocks
+from zmqagents.http import turns
 from zmqagents.http.access import user_key
+from zmqagents.http.ag_ui import page
+from zmqagents.http.threads.thread import Thread
 from zmqagents.http.turns import MaskedConversation, masked_response
 from zmqagents.runtime.activations import state_manager
 from zmqagents.runtime.calls.client import RpcClient
@@ -211,6 +214,23 @@ async def test_ai_sdk_reads_as_much_of_a_long_chat_as_of_a_short_one(start, cost
         assert all('"type":"finish"' in sent.text for sent in (response, replayed))
         measured.append((costs["turns"], costs["finished headers"], len(replayed.content), len(response.content)))
     assert measured[-1] == measured[5]
+
+
+async def test_ag_ui_reads_and_renders_each_earlier_turn_once(start, costs, monkeypatch):
+    def count(module, name):
+        original = getattr(module, name)
+        monkeypatch.setattr(module, name, lambda *given: costs.update([name]) or original(*given))
+
+    count(turns, "masked_response")
+    count(Thread, "add_turn")
+    count(page, "text_message")
+    client = await start(PlainAgent(echo), adapter=PlainAdapter)
+    for _ in range(12):
+        await take_turn(client)
+    costs.clear()
+    await by_ag_ui(client)
+    assert costs["masked_response"] < 2 * 12
+    assert (costs["add_turn"], costs["text_message"]) == (12 + 1, 12 + 1)
 
 
 async def test_no_way_of_submitting_reads_the_finished_jobs_even_with_limits_per_user(

@@ -206,7 +206,7 @@ class RunStream(ThreadStream[Thread]):
 
     async def _reconcile(self, turn_id: str, response: TurnResponse) -> bytes:
         """Bring the client to what the history has. Parts die with their worker, and not all that is said streams."""
-        own = (await history_since(self._chat, turn_id))[:2]
+        own = (await history_since(self._chat, turn_id, 1))[:2]
         if self._has_unkept:  # the host has kept it meanwhile, with more than its finished tools
             self._earlier = _before(await self._chat.history(), turn_id)
         ends_with_text = response.refusal is None and any(message.kind == "text" for message in self._open.values())
