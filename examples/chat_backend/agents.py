@@ -25,7 +25,7 @@ class RecentContext(UnboundedChatCompletionContext):
     async def add_message(self, message: LLMMessage) -> None:
         await super().add_message(message)
         starts = [index for index, one in enumerate(self._messages) if isinstance(one, UserMessage)]
-        if len(starts) > CONTEXT_TURNS:
+        if len(starts) > 2 * CONTEXT_TURNS:  # in batches, so that most prompts begin with a cached one
             del self._messages[: starts[-CONTEXT_TURNS]]
 
 

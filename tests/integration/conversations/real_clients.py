@@ -27,7 +27,7 @@ def google_at(url):
     return pytest.importorskip("google.genai").Client(api_key="unused", vertexai=False, http_options=options)
 
 
-def pydantic_ai(api, url, tools, guarded):
+def pydantic_ai(api, url, tools, guarded, **fields):
     framework = pytest.importorskip("pydantic_ai")
     name = {"messages": "anthropic", "contents": "google"}.get(api, "openai")
     models, providers = (pytest.importorskip(f"pydantic_ai.{kind}.{name}") for kind in ("models", "providers"))
@@ -38,7 +38,7 @@ def pydantic_ai(api, url, tools, guarded):
     else:
         cls = models.OpenAIResponsesModel if api == "responses" else models.OpenAIChatModel
         model = cls(GPT, provider=providers.OpenAIProvider(openai_client=client_of(url)))
-    return framework.Agent(model, tools=[*tools, framework.Tool(guarded, requires_approval=True)])
+    return framework.Agent(model, tools=[*tools, framework.Tool(guarded, requires_approval=True)], **fields)
 
 
 def chat_model(api, url):
@@ -53,10 +53,10 @@ def chat_model(api, url):
     return cls(model=GPT, use_responses_api=api == "responses", stream_usage=True, **options)
 
 
-def langgraph(api, url, tools, guarded):
+def langgraph(api, url, tools, guarded, middleware=()):
     review = pytest.importorskip("langchain.agents.middleware").HumanInTheLoopMiddleware({guarded.__name__: True})
     create_agent = pytest.importorskip("langchain.agents").create_agent
-    return create_agent(chat_model(api, url), [*tools, guarded], middleware=[review])
+    return create_agent(chat_model(api, url), [*tools, guarded], middleware=[*middleware, review])
 
 
 def openai_agents(api, url, tools, guarded):

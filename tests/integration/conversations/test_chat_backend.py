@@ -179,11 +179,11 @@ async def test_manager_approves_from_his_inbox_after_a_restart_and_the_customers
 
 async def test_context_drops_whole_turns_beyond_its_limit():
     context = RecentContext()
-    for turn in map(str, range(CONTEXT_TURNS + 2)):
+    for turn in map(str, range(2 * CONTEXT_TURNS + 2)):
         await context.add_message(UserMessage(content=turn, source="user"))
         await context.add_message(AssistantMessage(content=turn, source="support"))
     messages = (await context.save_state())["messages"]
-    assert (len(messages), messages[0]["content"], messages[0]["source"]) == (2 * CONTEXT_TURNS, "2", "user")
+    assert (len(messages), messages[0]["content"], messages[0]["source"]) == (2 * (CONTEXT_TURNS + 1), "11", "user")
 
 
 @pytest.mark.soak
