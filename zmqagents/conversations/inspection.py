@@ -51,6 +51,10 @@ class _ListedTranscript(Struct):
     latest_turns: list[_ListedTurn] = []
 
 
+class _SavedTranscript(Struct):
+    latest_turns: list[Any] = []
+
+
 class _AskingTranscript(Struct):
     latest_turns: list[_AskingTurn] = []
     waiting: Any = None
@@ -77,11 +81,18 @@ def _transcript_in(state: bytes | Mapping[str, Any], form: type[T]) -> T:
 
 def summary_of(state: bytes | Mapping[str, Any]) -> tuple[str, str]:
     """Return the time of a conversation's last turn, and the start of its user's first text. Both may be empty."""
-    turns = _transcript_in(state, _ListedTranscript).latest_turns
-    texts = (turn.input.text for turn in reversed(turns) if not (turn.cancelled or turn.input.notice))
-    first = next(filter(None, texts), "")
+    # Each turn's commit comes here with the state in memory, of which only the turns that are read get converted.
+    form: Any = _SavedTranscript if isinstance(state, Mapping) else _ListedTranscript
+    turns = _transcript_in(state, form).latest_turns
+    listed = (msgspec.convert(turn, _ListedTurn) for turn in reversed(turns))
+    texts = (turn.input.text for turn in listed if not (turn.cancelled or turn.input.notice))
+    try:
+        first = next(filter(None, texts), "")
+        updated = msgspec.convert(turns[0], _ListedTurn).finished if turns else ""
+    except ValueError:  # the application has loaded a damaged state
+        return "", ""
     title = " ".join(first[: 4 * MAX_TITLE_CHARS].split())[:MAX_TITLE_CHARS]
-    return turns[0].finished if turns else "", title.encode(errors="replace").decode()
+    return updated, title.encode(errors="replace").decode()
 
 
 def owners_requests(agent: str, state: bytes) -> list[RequestSummary]:

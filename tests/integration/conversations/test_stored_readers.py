@@ -50,3 +50,8 @@ async def test_request_for_the_owner_is_read_beside_one_for_approvers(hosted, th
 def test_state_of_another_agent_shows_nothing(state):
     assert inspection.summary_of(state) == ("", "")
     assert (inspection.owners_requests("a/1", state), inspection.kept_turns(state)) == ([], set())
+
+
+@pytest.mark.parametrize("transcript", [None, ["Hi"], {"latest_turns": 7}, {"latest_turns": [{"id": "1"}]}])
+def test_damaged_state_in_memory_has_an_empty_summary(transcript):
+    assert inspection.summary_of({"conversation": transcript}) == ("", "")

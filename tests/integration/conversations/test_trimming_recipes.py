@@ -71,9 +71,7 @@ async def test_prompt_stays_bounded_and_mostly_continues_the_one_before(provider
     await host(there, agent, name="shop", options=options)
     expected = []
     for number in range(turns):
-        if (
-            number >= MAX_TURNS and number % BATCH_TURNS == 0
-        ):  # it trims, waits for an approval, and is retried
+        if number >= MAX_TURNS and number % BATCH_TURNS == 0:  # it trims, waits for an approval, and is retried
             turn = await within(shop.fail(answers={await within(shop.request()): True}))
             await (await turn.job()).retry()
             assert (await within(turn.result())).text == ANSWER
