@@ -14,7 +14,7 @@ from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, UserProm
 from pydantic_ai.models.function import FunctionModel
 
 from tests.integration.clusters import within
-from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent, echo
+from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.http.ai_sdk_clients import chat_request
 from tests.integration.http.indexes import backfilled
 from tests.integration.http.servers import all_events
@@ -224,7 +224,7 @@ async def test_ag_ui_reads_and_renders_each_earlier_turn_once(start, costs, monk
     count(turns, "masked_response")
     count(Thread, "add_turn")
     count(page, "text_message")
-    client = await start(PlainAgent(echo), adapter=PlainAdapter)
+    client = await start(PlainAgent(stream_tokens), adapter=PlainAdapter)
     for _ in range(12):
         await take_turn(client)
     costs.clear()
