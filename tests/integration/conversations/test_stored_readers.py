@@ -30,6 +30,8 @@ async def test_title_and_open_request_are_read_whatever_the_state_holds(hosted, 
     await ann.send("Shoes")
     assert [request.text for request in inspection.owners_requests(agent, await state())] == ["Which size?"]
     assert inspection.summary_of(await state())[1] == "Hi"
+    saved = await there.agent_save_state(await ann.agent_id())
+    assert inspection.summary_of(saved) == inspection.summary_of(await state())
 
 
 async def test_request_for_the_owner_is_read_beside_one_for_approvers(hosted, there):
@@ -48,3 +50,8 @@ async def test_request_for_the_owner_is_read_beside_one_for_approvers(hosted, th
 def test_state_of_another_agent_shows_nothing(state):
     assert inspection.summary_of(state) == ("", "")
     assert (inspection.owners_requests("a/1", state), inspection.kept_turns(state)) == ([], set())
+
+
+@pytest.mark.parametrize("transcript", [None, ["Hi"], {"latest_turns": 7}, {"latest_turns": [{"id": "1"}]}])
+def test_damaged_state_in_memory_has_an_empty_summary(transcript):
+    assert inspection.summary_of({"conversation": transcript}) == ("", "")
