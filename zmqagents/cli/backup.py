@@ -54,6 +54,20 @@ async def export_states(target: StoreTarget, prefix: str) -> None:
         raise CommandError(f"exported all but these damaged rows: {printable(', '.join(damaged))}")
 
 
+async def export_user(target: StoreTarget, user_id: str) -> None:
+    """Print a copy of a user's data. Raises CommandError if there is none, since the id may be misspelt."""
+    async with target.opened() as (store, name):
+        count = 0
+        try:
+            async for document in administration.export_user(store, user_id):
+                sys.stdout.write(json.dumps(document) + "\n")
+                count += 1
+        except (ValueError, RecursionError) as error:
+            raise CommandError(f"the copy is incomplete, since the user has damaged data: {error}") from None
+    if not count:
+        raise CommandError(f"{name} has nothing of the user {user_id!r}")
+
+
 async def _documents(store: GroupCommit, prefix: str, damaged: list[str]) -> AsyncIterator[dict[str, Any]]:
     """Yield the object of each line. The keys of rows that can't be read are added to ``damaged``."""
     # Records come first: a job that finishes during the export is then repeated after an import, and not lost.

@@ -114,6 +114,8 @@ class Actions:
         now_ms = store.now_ms()
         if self._subject is Subject.DEAD_LETTERS:
             candidates = administration.dead_letters(store)
+        elif selection.user is not None:
+            candidates = administration.candidates_of(store, selection.user, selection.prefix)
         elif is_pending or self._subject is not Subject.JOBS or selection.state in ("queued", "running", "waiting"):
             candidates = administration.pending_messages(store, selection.prefix)
         else:

@@ -42,6 +42,7 @@ _EXPORT_EXAMPLES = """\b
 Examples:
   zmqagents state export > states.jsonl
   zmqagents state export cart/ --cluster shop | gzip > carts.jsonl.gz
+  zmqagents state export --user ann > ann.jsonl
 """
 _IMPORT_EXAMPLES = """\b
 Examples:
@@ -166,12 +167,24 @@ def claim(
 
 
 @app.command(epilog=_EXPORT_EXAMPLES)
-def export(*, prefix: Prefix = "", url: StoreUrl = None, cluster: Cluster = None, verbose: Verbose = False) -> None:
+def export(
+    *,
+    prefix: Prefix = "",
+    user: Annotated[
+        str | None, typer.Option(metavar="ID", help="Instead: a copy of this user's data, to read, not to import.")
+    ] = None,
+    url: StoreUrl = None,
+    cluster: Cluster = None,
+    verbose: Verbose = False,
+) -> None:
     """Print all states, reminders and jobs, each as one line of JSON."""
     from zmqagents.cli import backup
     from zmqagents.cli.store import StoreTarget
 
-    run(backup.export_states(StoreTarget(url, cluster), prefix), verbose=verbose)
+    if user == "" or (prefix and user is not None):  # an unset shell variable must not select everybody
+        raise typer.BadParameter("write either a prefix, or --user ID")
+    target = StoreTarget(url, cluster)
+    run(backup.export_states(target, prefix) if user is None else backup.export_user(target, user), verbose=verbose)
 
 
 @app.command("import", epilog=_IMPORT_EXAMPLES)

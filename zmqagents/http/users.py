@@ -94,7 +94,7 @@ class UserRoutes:
         if not self._service.settings.allow_delete_me:
             raise ProblemError("forbidden", "this server doesn't let users delete all their data: ask its operator")
         user_id = request.scope[USER]
-        if user_id in self._deleting:  # each deletion reads all messages of the store
+        if user_id in self._deleting:  # without a complete index, each deletion reads all messages of the store
             raise ProblemError("queue-full", "your data is being deleted already")
         self._deleting.add(user_id)
         try:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import zlib
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
@@ -195,6 +196,8 @@ TALLY = RecordKind("tally/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_e
 """Index records that each count one job towards its user's quotas; see ``jobs/tally.py``.
 
 After a job finishes, its size is added to the user's total of stored bytes. Its index record is then deleted.
+
+*Links* have this prefix too; see ``LINKS``.
 """
 JOURNAL = RecordKind("journal/", (ENTRIES, OWNED), Owner.AGENT, AgentInKey.ESCAPED)
 """Records that hold an entry of a job's journal, or the job's mailbox of signals; see ``journal_of``."""
@@ -296,6 +299,14 @@ REMINDER_ROWS = "@reminder/"
 """The prefix of the rows that hold reminders; see ``legacy/reminders.py``."""
 SUMMARY_INDEX = "summaries/"
 """The name prefix for indexes of conversation summaries. Each agent type has one index, named ``summaries/TYPE``."""
+LINKS = "@links/"
+"""The made-up agent type of *links*: index records that lead from a subject to its messages at other agents.
+
+A *subject* is a user's key prefix, or a conversation's key. Links are stored as tallies of the agent ``LINKS +
+subject``, so that earlier releases purge them with their messages, and delete them with their user.
+"""
+PIN_LINKS = "@pins/"
+"""The same for the links from an agent's key to the pins of its jobs. Such a link's key ends with the pin's token."""
 _USER_SCOPE = re.compile(r"[^/]*/[0-9a-f]{32}\.")  # see ``user_prefix``
 
 
@@ -326,6 +337,11 @@ def user_scope_of(agent: AgentKey) -> str | None:
     """Return the ``TYPE/USER_PREFIX`` that starts the ids of a user's agents, or None if the agent has no user."""
     match = _USER_SCOPE.match(agent)
     return None if match is None else match[0]
+
+
+def links_of(family: str, subject: str, key: str) -> str:
+    """Return the key prefix of a subject's links for the message ``key``. ``family`` is ``LINKS`` or ``PIN_LINKS``."""
+    return f"{TALLY.of(family + subject)}{zlib.crc32(key.encode(errors='surrogatepass')):08x}"
 
 
 def tally_of(agent: AgentKey, job_id: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from itertools import compress
@@ -11,10 +12,12 @@ import msgspec
 
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.summaries import summary_writes
-from zmqagents.runtime.administration.messages import PAGE
+from zmqagents.runtime.administration.messages import PAGE, candidates_of, of_user
 from zmqagents.runtime.context import user_in
 from zmqagents.runtime.durable.core.message import Kind, decode_body
+from zmqagents.runtime.durable.retention import links_to, rows_of_user
 from zmqagents.runtime.durable.store.storage import (
+    MessageStore,
     by_prefix,
     message_of,
     new_version,
@@ -22,6 +25,8 @@ from zmqagents.runtime.durable.store.storage import (
     tally_writes,
 )
 from zmqagents.runtime.inspection.readers import turns
+from zmqagents.runtime.inspection.runs import is_owner
+from zmqagents.runtime.inspection.stored import details_of, expanded
 from zmqagents.runtime.legacy.reminders import ReminderRow
 from zmqagents.runtime.schema import (
     BACKFILL,
@@ -33,13 +38,17 @@ from zmqagents.runtime.schema import (
     SUMMARY_INDEX,
     TALLY,
     kind_of,
+    labels_of,
     owned_by_agents,
     queue_of,
     split_key,
 )
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
-from zmqagents.state.store import Change
+from zmqagents.state.store import Change, read_value
+
+# What a user's copy has of a message. Hosts, tracebacks and the like are about the application.
+_COPIED = ("agent", "id", "message_type", "submitted", "state", "message", "result", "timeline")
 
 
 class _Exported(msgspec.Struct):
@@ -69,6 +78,21 @@ async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
             yield msgspec.to_builtins(_Exported(record.key, queue, record.due_ms, record.header, record.body or b""))
 
 
+async def export_user(store: GroupCommit, user_id: str) -> AsyncIterator[dict[str, Any]]:
+    """Yield a readable copy of a user's agents, jobs and reminders. Raises ValueError if a state is damaged."""
+    for agent in await rows_of_user(store, user_id):
+        if state := await read_value(store, agent):
+            [labels] = await store.get_records([labels_of(agent)])
+            yield {"agent": agent, **json.loads((labels and labels.body) or b"{}"), "state": json.loads(state)}
+    async for listed in of_user(store, user_id, candidates_of(store, user_id, "")):
+        if listed.kind is not Kind.EVENT and (message := await MessageStore(store).get(listed.key)) is not None:
+            # The steps of a shared agent may have read other users' data.
+            max_entries = None if is_owner(user_id, message.agent) else 0
+            details = await details_of(store, message, expanded, brief=expanded, max_entries=max_entries)
+            shown = msgspec.to_builtins(details)
+            yield {message.kind.value: {name: shown[name] for name in _COPIED if shown.get(name) not in (None, [])}}
+
+
 def _is_exported(prefix: str, record: StoredRecord) -> bool:
     kind = kind_of(record.key)
     if kind is None:  # a backup must not lose what a later release has written
@@ -93,7 +117,9 @@ async def import_records(store: RecordStore, records: Iterable[StoredRecord]) ->
     """Write records in place of any others with their keys, and index the jobs among them."""
     # An export by an earlier release has the positions or the tallies too, since it doesn't know them.
     wanted = [record for record in records if not record.key.startswith((POSITION.prefix, TALLY.prefix))]
-    await store.transact([Transaction([Write(record.key, None, record), *_index(record)]) for record in wanted])
+    await store.transact(
+        [Transaction([Write(record.key, None, record), *_index(record), *links_to(record)]) for record in wanted]
+    )
 
 
 def _index(record: StoredRecord) -> list[Write]:

@@ -18,7 +18,7 @@ from zmqagents.runtime.durable.core.transitions import (
     CancelRequested,
     Retried,
 )
-from zmqagents.runtime.durable.retention import BODIES_PAGE, UserDeletion, delete_agent
+from zmqagents.runtime.durable.retention import BODIES_PAGE, UserDeletion, delete_agent, keys_of_user
 from zmqagents.runtime.durable.store.journal_records import read_children, read_jobs, resumption_of, wake_parent
 from zmqagents.runtime.durable.store.redo import prepare_redo
 from zmqagents.runtime.durable.store.storage import (
@@ -246,6 +246,17 @@ async def messages_of(store: RecordStore, prefix: str) -> AsyncIterator[DurableM
     """Yield the messages of the agents whose ids have this prefix, without bodies."""
     async for page in MessageStore(store).with_prefix(MESSAGE.of_agents(prefix)):
         for message in page:
+            yield message
+
+
+async def candidates_of(store: RecordStore, user: str, prefix: str) -> AsyncIterator[DurableMessage]:
+    """Yield the messages from which ``of_user`` selects. Without a complete index, those are all of ``prefix``."""
+    if (keys := await keys_of_user(store, user)) is None:
+        async for message in messages_of(store, prefix):
+            yield message
+        return
+    for start in range(0, len(keys), PAGE):
+        for message in await MessageStore(store).headers(keys[start : start + PAGE]):
             yield message
 
 

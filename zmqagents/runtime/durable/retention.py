@@ -6,6 +6,9 @@ Some records, such as a journal, belong to a job. Ending the job doesn't update 
 an older release may end the job. Instead, a purge checks each such record at the earliest time that the job could
 expire. If the job still needs the record, the purge schedules another check. Otherwise, it deletes the record.
 
+*Links* lead from a user or a conversation to its messages at other agents, and from an agent to its pins; see
+``schema.LINKS``. While ``has_all_links`` is false, a deletion scans those records instead.
+
 Every function raises StoreError if the store fails.
 """
 
@@ -13,7 +16,9 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import accumulate, compress
 
 import msgspec
@@ -21,21 +26,38 @@ import msgspec
 from zmqagents._tasks import gather_all
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
-from zmqagents.runtime.context import belongs_to, user_prefix
+from zmqagents.runtime.context import user_prefix
 from zmqagents.runtime.durable.core.life_cycle import allows
-from zmqagents.runtime.durable.core.message import DurableMessage, JobReference, decode_body
+from zmqagents.runtime.durable.core.message import DurableMessage, JobReference, Kind, decode_body
 from zmqagents.runtime.durable.core.transitions import Retried
-from zmqagents.runtime.durable.store.journal_records import Ownership
-from zmqagents.runtime.durable.store.storage import START, MessageStore, by_prefix, message_of, messages_in
+from zmqagents.runtime.durable.hosts.backfill import LINK_INDEX, LINKED_KINDS, Backfiller, has_all_links
+from zmqagents.runtime.durable.store.journal_records import Ownership, read_all_entries
+from zmqagents.runtime.durable.store.reports import TURN_ENDED, reported_in, reporter_of
+from zmqagents.runtime.durable.store.storage import (
+    PAGE,
+    START,
+    KeyedT,
+    MessageStore,
+    Position,
+    by_prefix,
+    link_writes,
+    message_of,
+    messages_in,
+    pin_link_write,
+    subjects_of,
+)
 from zmqagents.runtime.events.storage import DURABLE
 from zmqagents.runtime.schema import (
+    DEAD,
     JOURNAL,
+    LINKS,
     MAILBOX,
     MARKER,
     MARKER_RENEWAL_MS,
     MESSAGE,
     NOTICE,
     PIN,
+    PIN_LINKS,
     POSITION,
     RECEIPT,
     REMINDER_ROWS,
@@ -50,6 +72,7 @@ from zmqagents.runtime.schema import (
     backlog_of,
     journal_of,
     labels_of,
+    links_of,
     owned_by_agents,
     position_of,
     reminder_row_of,
@@ -62,6 +85,46 @@ from zmqagents.state.store import Change, Row, Store
 
 PURGE_PAGE = 256  # records
 LARGE_PURGE_PAGE = 4_096  # a page takes a few round trips, and in each the work may finish hundreds of jobs
+BODIES_PAGE = 16  # each may have megabytes
+
+
+# -- links ---------------------------------------------------------------------------------------------------------
+
+
+def links_to(record: StoredRecord) -> list[Write]:
+    """Build the links to a record that was stored without them, or is imported. It must have its body."""
+    if record.key.startswith(PIN.prefix) and (job := _owner_of(record)) is not None:
+        return [pin_link_write(record.key, job, record.due_ms)]
+    message = message_of(record) if record.key.startswith(MESSAGE.prefix) else None
+    return [] if message is None else link_writes(message)
+
+
+async def backfill_links(backfiller: Backfiller, store: GroupCommit) -> None:
+    """Start linking the records of earlier releases in the background, unless all are linked."""
+
+    async def scan(kind: RecordKind, after: Position) -> Position | None:
+        page = await store.list_records(kind.prefix, after[1], PAGE)
+        links = [link async for record in _read(store, [listed.key for listed in page]) for link in links_to(record)]
+        await store.transact([Transaction([link]) for link in links])
+        return (0, page[-1].key) if len(page) == PAGE else None
+
+    await backfiller.complete_epoch(LINK_INDEX, [partial(scan, kind) for kind in LINKED_KINDS])
+
+
+async def _listed(store: RecordStore, prefix: str) -> list[StoredRecord]:
+    return [record async for page in by_prefix(store.list_records, prefix) for record in page]
+
+
+def _targets_of(links: Iterable[StoredRecord]) -> set[str]:
+    """Return the keys of the linked messages. A link outlasts its message, whose id may have been used again."""
+    return {owner.key for owner in map(_owner_of, links) if owner is not None}
+
+
+async def _read(store: RecordStore, keys: Sequence[str]) -> AsyncIterator[StoredRecord]:
+    """Yield those of the records that exist, with their bodies."""
+    for start in range(0, len(keys), BODIES_PAGE):
+        for record in filter(None, await store.get_records(keys[start : start + BODIES_PAGE])):
+            yield record
 
 
 # -- what an agent owns --------------------------------------------------------------------------------------------
@@ -91,9 +154,10 @@ async def delete_agent(
         The names of the deleted reminders that were stored as rows.
     """
     own = MESSAGE.of(agent)
+    pin_links = [TALLY.of(PIN_LINKS + agent.partition("/")[2])]
     # Pins go before their jobs: a repeat after an interruption looks for pins only if it still finds messages.
     if records is not None and await records.store.list_records(own, "", 1):
-        await _delete_pins(records.store, lambda key: key.startswith(own))
+        await _delete_pins(records.store, pin_links, lambda key: key.startswith(own))
     running: list[DurableMessage] = []
 
     async def on_page(messages: list[DurableMessage]) -> None:
@@ -105,7 +169,8 @@ async def delete_agent(
     if records is not None:
         # Jobs that were running may have published events, and so written new pins, during the deletion.
         if running:
-            await _delete_pins(records.store, lambda key: key.startswith(own))
+            await _delete_pins(records.store, pin_links, lambda key: key.startswith(own))
+        await _delete_reports(records, agent)
         await _delete_all(records, NOTICE.prefix + own)
         [marker] = await records.store.get_records([backlog_of(agent)])
         if marker is not None:
@@ -141,16 +206,41 @@ async def _delete_all(records: MessageStore, prefix: str) -> None:
         await records.delete(record.key for record in page)
 
 
-async def _delete_pins(store: RecordStore, is_own: Callable[[str], bool]) -> int:
-    """Delete and count the pins of the jobs whose keys ``is_own`` accepts.
+async def _delete_reports(records: MessageStore, agent: AgentKey) -> None:
+    """Delete a conversation's ``on_turn_ended`` reminders, and the dead letters among its reports and events.
 
-    A *pin* keeps the receipts of a job's event from expiring. Pins have no index by job, so this scans them all.
+    A report or an event that is still on its way stays, since ``publish_to`` promises it to the subscribers.
+    """
+    store = records.store
+    keys = _targets_of(await _listed(store, TALLY.of(LINKS + agent.partition("/")[2])))
+    if not await has_all_links(store):
+        keys.update(record.key for record in await _listed(store, MESSAGE.of(reporter_of(agent))))
+        keys.update(
+            [dead.key async for page in records.in_queue(DEAD.name) for dead in page if dead.type_name == TURN_ENDED]
+        )
+    async for record in _read(store, sorted(keys)):
+        with suppress(msgspec.DecodeError):  # damaged, so it doesn't say whom it is about
+            message = message_of(record)
+            reported = None if message is None else reported_in(message, decode_body(record.body or b""))
+            if message is not None and reported is not None and reported.is_about(agent):
+                is_notification = message.kind is Kind.REMINDER and message.type_name == TURN_ENDED
+                if is_notification or message.dead:
+                    await records.delete([message.key, *(link.key for link in link_writes(message))])
+
+
+async def _delete_pins(store: RecordStore, links: Sequence[str], is_own: Callable[[str], bool]) -> int:
+    """Delete the pins of the jobs whose keys ``is_own`` accepts, and count the deleted records.
+
+    A *pin* keeps the receipts of a job's event from expiring. ``links`` has the key prefixes of the links to them.
     """
     count = 0
-    async for page in by_prefix(store.list_records, PIN.prefix, LARGE_PURGE_PAGE):
-        own = [record for record in page if (owner := _owner_of(record)) is not None and is_own(owner.key)]
-        await store.transact([Transaction([Write(record.key, None, None)]) for record in own])
-        count += len(own)
+    for prefix in links if await has_all_links(store) else (PIN.prefix, *links):
+        async for page in by_prefix(store.list_records, prefix, LARGE_PURGE_PAGE):
+            own = [record for record in page if (owner := _owner_of(record)) is not None and is_own(owner.key)]
+            pins = (PIN.prefix + record.key.rpartition("/")[2] for record in own)
+            keys = dict.fromkeys([*pins, *(record.key for record in own)])  # a repeat finds a pin by its link
+            await store.transact([Transaction([Write(key, None, None)]) for key in keys])
+            count += len(own)
     return count
 
 
@@ -235,15 +325,46 @@ def _is_foreign(value: bytes, agent: AgentKey) -> bool:
 # -- what a user owns ----------------------------------------------------------------------------------------------
 
 MAX_PASSES = 16  # each finds what handlers have written during the previous one, and another generation of children
-BODIES_PAGE = 16  # each may have megabytes
 _LAST_CHAR = chr(0x10FFFF)
 
 
-class UserDeletion:
-    """Deletes a user's agents, and the jobs and stored events that the user sent to other agents.
+async def _keys_with(
+    read: Callable[[str, str, int], Awaitable[list[KeyedT]]], start: str, prefix: str, size: int, *, slashes: int = 1
+) -> AsyncIterator[str]:
+    """Yield the keys ``START TYPE/KEY`` whose ``KEY`` has a user's prefix. ``slashes`` is the number before ``KEY``."""
+    after = ""
+    while first := await read(start, after, 1):
+        *groups, _ = first[0].key.removeprefix(start).split("/", slashes)
+        group = start + "".join(f"{name}/" for name in groups)
+        after = first[0].key
+        if len(groups) == slashes:  # an import can write any key
+            async for page in by_prefix(read, group + prefix, size):
+                for item in page:
+                    yield item.key
+            # Skip to the next agent type, so that at most one key of other users is read per type.
+            after = max(after, group + _LAST_CHAR)
 
-    An agent belongs to the user if its key has the user's prefix. Messages are not indexed by user, so the deletion
-    reads every message in the store.
+
+async def rows_of_user(store: GroupCommit, user_id: str, start: str = "") -> list[str]:
+    """Return the keys of the user's rows under the prefix ``start``, as ``TYPE/KEY``."""
+    keys = _keys_with(store.raw_rows, start, user_prefix(user_id), BODIES_PAGE)
+    return [key.removeprefix(start) async for key in keys]
+
+
+async def keys_of_user(store: RecordStore, user_id: str) -> list[str] | None:
+    """Return the keys of the messages that may be the user's, or None if only a scan of all messages finds them."""
+    if not await has_all_links(store):
+        return None
+    prefix = user_prefix(user_id)
+    own = {key async for key in _keys_with(store.list_records, MESSAGE.prefix, prefix, PAGE)}
+    return sorted(own | _targets_of(await _listed(store, TALLY.of_agents(LINKS + prefix))))
+
+
+class UserDeletion:
+    """Deletes a user's agents, and the user's jobs, stored events and reports at other agents.
+
+    An agent belongs to the user if its key has the user's prefix. ``subjects_of`` says which messages do, and so do
+    their descendants.
 
     Args:
         store: The store to delete from.
@@ -268,13 +389,15 @@ class UserDeletion:
         self._agents: set[AgentKey] = set()
         self._messages: set[str] = set()
         """The keys of the deleted messages that the user had sent to shared agents or other users' agents."""
+        self._children: set[str] = set()
+        """The jobs that their journals have named. One that was being submitted is found by the next pass."""
 
     async def run(self) -> int:
         """Delete until nothing more is found. Return the number of agents, plus messages sent to other agents."""
         for _ in range(MAX_PASSES):
-            found = await self._delete_agents()
+            found = 0 if self._records is None else await self._delete_messages(self._records)
+            found += await self._delete_agents()
             if self._records is not None:
-                found += await self._delete_messages(self._records)
                 found += await self._delete_references(self._records)
             if not found:
                 return len(self._agents) + len(self._messages)
@@ -287,11 +410,14 @@ class UserDeletion:
         return key in self._messages or self._is_own(MESSAGE.agent_in(key))
 
     async def _delete_agents(self) -> int:
-        agents = {key async for key in self._own_rows("")}
-        agents |= {key.partition("\x1f")[0] async for key in self._own_rows(REMINDER_ROWS)}
+        store = self._store
+        agents = set(await rows_of_user(store, self._user_id))
+        agents |= {key.partition("\x1f")[0] for key in await rows_of_user(store, self._user_id, REMINDER_ROWS)}
         for kind in owned_by_agents() if self._records is not None else ():
-            async for page in by_prefix(self._store.list_records, kind.prefix):
-                agents.update(filter(self._is_own, (kind.agent_in(record.key) for record in page)))
+            slashes = 2 if kind.agent_in_key is AgentInKey.COUNTED else 1
+            keys = _keys_with(store.list_records, kind.prefix, self._prefix, PAGE, slashes=slashes)
+            agents.update(filter(self._is_own, [kind.agent_in(key) async for key in keys]))
+        agents = {agent for agent in agents if not agent.startswith((LINKS, PIN_LINKS))}  # they go after their targets
         # Together, since `on_deleted` may wait for the hosts' next sweep.
         deleted: list[DurableMessage] = []
 
@@ -308,56 +434,70 @@ class UserDeletion:
         self._agents |= agents
         return len(agents)
 
-    async def _own_rows(self, start: str) -> AsyncIterator[str]:
-        """Yield the keys of the user's rows under the prefix ``start``, as ``TYPE/KEY``."""
-        after = ""
-        while first := await self._store.raw_rows(start, after, 1):
-            agent_type, slash, _ = first[0].key.removeprefix(start).partition("/")
-            async for page in by_prefix(self._store.raw_rows, f"{start}{agent_type}/{self._prefix}", BODIES_PAGE):
-                for row in page:
-                    yield row.key.removeprefix(start)
-            # Skip to the next agent type, so that at most one row of other users is read per type.
-            after = max(first[0].key, f"{start}{agent_type}/{_LAST_CHAR}" if slash else "")
-
     async def _delete_messages(self, records: MessageStore) -> int:
+        """Delete and count the user's messages at other agents, and delete the links to all the user's messages."""
+        store = self._store
+        # Listed first: a link that is written later may lead to a message that this pass misses.
+        links = await _listed(store, TALLY.of_agents(LINKS + self._prefix))
         deleted: list[DurableMessage] = []
-        async for page in by_prefix(self._store.list_records, MESSAGE.prefix, BODIES_PAGE):
-            stored = await self._store.get_records([record.key for record in page])
-            for message in filter(self._is_users, messages_in(list(filter(None, stored)))):
-                # The journal goes first, so that a repeat finds its job, and again for what an attempt has added.
-                await _delete_all(records, journal_of(message.key))
-                await _delete_all(records, approvals_of(message.key))
-                await records.delete([message.key, position_of(message.agent, message.created_us, message.id)])
-                await _delete_all(records, journal_of(message.key))
-                await _delete_all(records, approvals_of(message.key))
-                self._messages.add(message.key)
-                deleted.append(message.header())
+        if (keys := await keys_of_user(store, self._user_id)) is not None:
+            deleted += await self._delete_among(records, sorted({*keys, *self._children}))
+        else:
+            async for page in by_prefix(store.list_records, MESSAGE.prefix):
+                deleted += await self._delete_among(records, [record.key for record in page])
+        await store.transact([Transaction([_deletion(link)]) for link in links])
         await self._on_deleted(deleted)
         return len(deleted)
 
+    async def _delete_among(self, records: MessageStore, keys: list[str]) -> list[DurableMessage]:
+        deleted: list[DurableMessage] = []
+        async for record in _read(self._store, keys):
+            if (message := message_of(record)) is None:
+                continue
+            links = [link.key for link in link_writes(message)]
+            if self._is_own(message.agent):  # it goes with its agent, which another subject's link would still name
+                await records.delete(links)
+            elif self._is_users(message):
+                self._messages.add(message.key)
+                # A child that has no user has no link. It goes first, so that a repeat finds it through its parent.
+                children = await self._children_of(message)
+                self._children.update(children)
+                deleted += await self._delete_among(records, children)
+                # The journal goes first, so that a repeat finds its job, and again for what an attempt has added.
+                await _delete_all(records, journal_of(message.key))
+                await _delete_all(records, approvals_of(message.key))
+                await records.delete([message.key, position_of(message.agent, message.created_us, message.id), *links])
+                await _delete_all(records, journal_of(message.key))
+                await _delete_all(records, approvals_of(message.key))
+                deleted.append(message.header())
+        return deleted
+
+    async def _children_of(self, job: DurableMessage) -> list[str]:
+        """Return the keys of the jobs that the journal names, including some that the job has only awaited."""
+        with suppress(msgspec.DecodeError):  # a damaged journal must not prevent the deletion
+            entries, _ = await read_all_entries(self._store, job)
+            return sorted({entry.path[0][0] for entry, _ in entries if entry.kind == "job"} - self._messages)
+        return []
+
     def _is_users(self, message: DurableMessage) -> bool:
-        """Return whether a message is the user's. Release 0.3.0 names no user, so parent, sender and topic count."""
-        if message.parent is not None and self._is_own_message(message.parent.key):
-            return True
-        try:
-            body = decode_body(message.body or b"")
-        except msgspec.DecodeError:
-            return False
-        is_own_topic = body.event is not None and body.event.topic_source.startswith(self._prefix)
-        return belongs_to(body.trace, self._user_id) or self._is_own(body.sender) or is_own_topic
+        is_child = message.parent is not None and message.parent.key in self._messages
+        return is_child or any(subject.startswith(self._prefix) for subject in subjects_of(message))
 
     async def _delete_references(self, records: MessageStore) -> int:
         """Delete and count the pins, notices and backlog markers of the user's agents and jobs."""
-        count = await _delete_pins(self._store, self._is_own_message)
+        links = [links_of(PIN_LINKS, MESSAGE.agent_in(key).partition("/")[2], key) for key in sorted(self._messages)]
+        count = await _delete_pins(
+            self._store, [TALLY.of_agents(PIN_LINKS + self._prefix), *links], self._is_own_message
+        )
+        # There are few notices, since they last for seconds.
         async for page in by_prefix(self._store.list_records, NOTICE.prefix):
             notices = [record.key for record in page if self._is_own_message(record.key.removeprefix(NOTICE.prefix))]
             await records.delete(notices)
             count += len(notices)
-        async for page in by_prefix(self._store.list_records, MARKER.prefix):
-            for marker in page:
-                if self._is_own(marker.key.removeprefix(MARKER.prefix)):
-                    await _delete_marker(records, marker)
-                    count += 1
+        markers = [key async for key in _keys_with(self._store.list_records, MARKER.prefix, self._prefix, PAGE)]
+        async for marker in _read(self._store, markers):
+            await _delete_marker(records, marker)
+            count += 1
         return count
 
 

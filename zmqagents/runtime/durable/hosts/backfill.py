@@ -8,6 +8,8 @@ incomplete, readers scan the data itself.
 A checkpoint is stored after each page, so a backfill survives a deploy. If two processes backfill the same index, their
 checkpoints conflict and one process stops.
 
+For the index of links, releases before 0.8.0 are old. For the other indexes, releases before 0.5.0 are.
+
 *Rejected:* detecting old processes by cluster membership alone. That would miss a rollback during which only old
 processes were running.
 """
@@ -28,16 +30,18 @@ from zmqagents.errors import StoreError
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import encode
 from zmqagents.runtime.durable.hosts.heartbeats import LEASE_S, may_have_unindexed_writers
-from zmqagents.runtime.durable.store.storage import START, Position, new_version
-from zmqagents.runtime.schema import BACKFILL, BACKFILLS, TOTAL, TOTAL_RETENTION_MS, TOTALS
+from zmqagents.runtime.durable.store.storage import START, Position, by_due_time, new_version
+from zmqagents.runtime.schema import BACKFILL, BACKFILLS, MESSAGE, PIN, TOTAL, TOTAL_RETENTION_MS, TOTALS
 from zmqagents.runtime.tasks import Tasks
-from zmqagents.state.engine import index_invalidation
+from zmqagents.state.engine import UNLINKED_STARTS, index_invalidation
 from zmqagents.state.group_commit import GroupCommit
-from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
+from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
 logger = logging.getLogger("zmqagents")
 
 STARTUP_S = LEASE_S  # a process that has recorded its start has written a heartbeat or joined by then
+LINK_INDEX = "links"
+LINKED_KINDS = (MESSAGE, PIN)  # its backfill has a scan for each
 
 Scan: TypeAlias = Callable[[Position], Awaitable[Position | None]]
 """A function that indexes the page after a position, and returns the next position, or None at the end."""
@@ -65,15 +69,10 @@ class Backfiller:
         store = self._store
         if self._view.is_store_foreign:
             return None
-        invalidations, [record] = await asyncio.gather(
-            store.index_invalidations(), store.get_records([BACKFILL.prefix + index])
-        )
+        invalidations, progress, record = await _read_progress(store, index)
         epoch = _digest_of(invalidations)
-        progress = None if record is None else msgspec.msgpack.decode(record.header, type=_Progress)
-        # An earlier release has run since the backfill began, and may have written data without indexing it.
-        if progress is not None and progress.epoch != epoch:
-            progress = None
-        if self._view.has_unindexed_writers():
+        has_unlinked_writers = index == LINK_INDEX and await may_have_unindexed_writers(store, of_links=True)
+        if has_unlinked_writers or self._view.has_unindexed_writers():
             if progress is not None:  # that process was frozen or cut off for so long that it seemed to be gone
                 await store.transact([index_invalidation(store.now_ms())])
             return None
@@ -110,6 +109,29 @@ class Backfiller:
                     progress = _Progress(progress.epoch, progress.finished_scans, end)
         except StoreError as error:  # the next reader continues it
             logger.debug("the backfill of %r was interrupted: %s", index, error)
+
+
+async def _read_progress(store: GroupCommit, index: str) -> tuple[list[int], _Progress | None, StoredRecord | None]:
+    """Return the times that make up the index's epoch, the progress in that epoch, and the checkpoint's record."""
+    invalidations, [record] = await asyncio.gather(
+        store.index_invalidations(), store.get_records([BACKFILL.prefix + index])
+    )
+    if index == LINK_INDEX:
+        invalidations += [start.due_ms async for page in by_due_time(store, UNLINKED_STARTS) for start in page]
+    progress = None if record is None else msgspec.msgpack.decode(record.header, type=_Progress)
+    # An earlier release has run since the backfill began, and may have written data without indexing it.
+    if progress is not None and progress.epoch != _digest_of(invalidations):
+        progress = None
+    return invalidations, progress, record
+
+
+async def has_all_links(store: RecordStore) -> bool:
+    """Return whether the index of links is complete. This writes nothing, and needs no cluster."""
+    if not isinstance(store, GroupCommit) or store.engine is None:
+        return False
+    _, progress, _ = await _read_progress(store, LINK_INDEX)
+    is_backfilled = progress is not None and progress.finished_scans == len(LINKED_KINDS)
+    return is_backfilled and not await may_have_unindexed_writers(store, of_links=True)
 
 
 class Total(NamedTuple):

@@ -17,11 +17,14 @@ from zmqagents._platform import environment
 from zmqagents._tasks import create_task
 from zmqagents.errors import MessageTooLargeError, SerializationError, StoreError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
-from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Record
+from zmqagents.runtime.context import owner_in, user_prefix
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import (
+    Body,
     DurableMessage,
+    JobReference,
     Kind,
     Payload,
     decode_body,
@@ -35,15 +38,21 @@ from zmqagents.runtime.durable.store.reports import (
     has_ended_badly,
     reminder_of,
     report_name,
+    reported_in,
     reporter_type,
 )
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.schema import (
     ANNOUNCEMENT,
+    LINKS,
+    MESSAGE,
     NOTICE,
     NOTICES,
+    PIN,
+    PIN_LINKS,
     POSITIONS,
+    links_of,
     position_of,
     queue_of,
     tally_of,
@@ -231,7 +240,7 @@ class MessageStore:
     async def insert(self, message: DurableMessage) -> Swap:
         """Store a message unless its key is taken."""
         message = versioned(message)
-        return await self._write(Write(message.key, ABSENT, record_of(message)), message)
+        return await self._write(Write(message.key, ABSENT, record_of(message)), message, self.links_for(message))
 
     def insert_job(self, job: DurableMessage, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
         """Start storing a new job. The future gives ``[True]``, or ``[False]`` if its key is taken."""
@@ -241,7 +250,13 @@ class MessageStore:
         """Build the writes that store and index a ``versioned`` job, unless its key is taken."""
         record = record_of(job) if queue is None else record_of(job)._replace(queue=queue)
         insertion = Write(record.key, ABSENT, record)
-        return [insertion, position_write(job, ABSENT), *tally_writes(job)] if self.has_index else [insertion]
+        if not self.has_index:
+            return [insertion]
+        return [insertion, position_write(job, ABSENT), *tally_writes(job), *link_writes(job)]
+
+    def links_for(self, message: DurableMessage) -> list[Write]:
+        """Build the ``link_writes`` that must be in the transaction that creates a message's record."""
+        return link_writes(message) if self.has_index else []
 
     def submit(self, writes: Sequence[Write]) -> asyncio.Future[Sequence[bool]]:
         """Start one transaction, and return a future of ``[is_applied]``. Only the future raises StoreError."""
@@ -257,7 +272,7 @@ class MessageStore:
     async def put(self, message: DurableMessage) -> DurableMessage:
         """Store a message, overwriting any message with the same key, and return it with its new version."""
         message = versioned(message)
-        await self._write(Write(message.key, None, record_of(message)), message)
+        await self._write(Write(message.key, None, record_of(message)), message, self.links_for(message))
         return message
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
@@ -285,7 +300,7 @@ class MessageStore:
         report = OutcomeReport(new.agent, new.id, new.state)
         reminder = versioned(reminder_of(report, report_name(new), trace, self.clock.now_us()))
         notices = [self._notice_of(replace(reminder, version=1))] if is_outside_cluster else []
-        return [Write(reminder.key, None, record_of(reminder)), *notices]
+        return [Write(reminder.key, None, record_of(reminder)), *self.links_for(reminder), *notices]
 
     def _tally_if_retried(self, old: DurableMessage, new: DurableMessage | None) -> list[Write]:
         """Build the writes that make a retried job count towards its user's quotas again."""
@@ -386,9 +401,53 @@ def tally_writes(message: DurableMessage) -> list[Write]:
     """Build the writes that add a message to the quota index, if it is a job of a user's agent."""
     if message.kind is not Kind.JOB or user_scope_of(message.agent) is None:
         return []
-    key = tally_of(message.agent, message.id)
-    header = encode({"parent": message.reference})  # an ``Ownership``, by which release 0.4.0 purges it too
-    return [Write(key, None, StoredRecord(key, new_version(), POSITIONS.name, _first_check_ms(message), header, b""))]
+    return [_index_write(tally_of(message.agent, message.id), message.reference, _first_check_ms(message))]
+
+
+def subjects_of(message: DurableMessage) -> set[str]:
+    """Return the key prefixes of the users whose data a message is, and the key of a conversation that it reports on.
+
+    Release 0.3.0 names no user, and neither do calls, so a user's agent as the parent, sender or topic counts too.
+    """
+    try:
+        body = decode_body(message.body or b"")
+    except msgspec.DecodeError:  # damaged, but its header may name a parent
+        body = Body(("", "", b""))
+    users = {owner_in(body.trace)}
+    parent = message.parent and MESSAGE.agent_in(message.parent.key)
+    for agent in (parent, body.sender, body.event and f"/{body.event.topic_source}"):
+        if agent:
+            users.add(_user_of(agent))
+    if message.kind is Kind.JOB or (reported := reported_in(message, body)) is None:
+        return users - {""}
+    users.add("" if reported.user is None else user_prefix(reported.user.id))
+    return {reported.key, *(user for user in users if not reported.key.startswith(user))}
+
+
+def _user_of(agent: AgentKey) -> str:
+    return (user_scope_of(agent) or "").partition("/")[2]
+
+
+def link_writes(message: DurableMessage) -> list[Write]:
+    """Build the links to a message that has its body, from the subjects that its agent's key doesn't show."""
+    writes = []
+    for subject in sorted(subjects_of(message)):
+        if subject != _user_of(message.agent):
+            # With the time in its key, a backfill can't overwrite the link of a later message with the same id.
+            key = f"{links_of(LINKS, subject, message.key)}{message.created_us:x}"
+            writes.append(_index_write(key, message.reference, _first_check_ms(message)))
+    return writes
+
+
+def pin_link_write(pin_key: str, job: JobReference, due_ms: int) -> Write:
+    """Build the link to a job's pin. With the pin's due time, it is never purged before the pin."""
+    start = links_of(PIN_LINKS, MESSAGE.agent_in(job.key).partition("/")[2], job.key)
+    return _index_write(f"{start}/{pin_key.removeprefix(PIN.prefix)}", job, due_ms)
+
+
+def _index_write(key: str, owner: JobReference, due_ms: int) -> Write:
+    header = encode({"parent": owner})  # an ``Ownership``, by which release 0.4.0 purges it too
+    return Write(key, None, StoredRecord(key, new_version(), POSITIONS.name, due_ms, header, b""))
 
 
 def _first_check_ms(job: DurableMessage) -> int:
