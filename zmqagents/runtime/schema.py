@@ -339,9 +339,14 @@ def user_scope_of(agent: AgentKey) -> str | None:
     return None if match is None else match[0]
 
 
-def links_of(family: str, subject: str, key: str) -> str:
-    """Return the key prefix of a subject's links for the message ``key``. ``family`` is ``LINKS`` or ``PIN_LINKS``."""
-    return f"{TALLY.of(family + subject)}{zlib.crc32(key.encode(errors='surrogatepass')):08x}"
+def checksum_of(key: str) -> str:
+    """Return a short stand-in for a message's key, for the keys of links. Their headers have the whole key."""
+    return f"{zlib.crc32(key.encode(errors='surrogatepass')):08x}"
+
+
+def pin_links_of(key: str) -> str:
+    """Return the key prefix of the links to a job's pins, given the job's key."""
+    return f"{TALLY.of(PIN_LINKS + MESSAGE.agent_in(key).partition('/')[2])}{checksum_of(key)}/"
 
 
 def tally_of(agent: AgentKey, job_id: str) -> str:

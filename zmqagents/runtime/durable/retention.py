@@ -72,8 +72,8 @@ from zmqagents.runtime.schema import (
     backlog_of,
     journal_of,
     labels_of,
-    links_of,
     owned_by_agents,
+    pin_links_of,
     position_of,
     reminder_row_of,
     split_position,
@@ -485,10 +485,8 @@ class UserDeletion:
 
     async def _delete_references(self, records: MessageStore) -> int:
         """Delete and count the pins, notices and backlog markers of the user's agents and jobs."""
-        links = [links_of(PIN_LINKS, MESSAGE.agent_in(key).partition("/")[2], key) for key in sorted(self._messages)]
-        count = await _delete_pins(
-            self._store, [TALLY.of_agents(PIN_LINKS + self._prefix), *links], self._is_own_message
-        )
+        links = [TALLY.of_agents(PIN_LINKS + self._prefix), *map(pin_links_of, sorted(self._messages))]
+        count = await _delete_pins(self._store, links, self._is_own_message)
         # There are few notices, since they last for seconds.
         async for page in by_prefix(self._store.list_records, NOTICE.prefix):
             notices = [record.key for record in page if self._is_own_message(record.key.removeprefix(NOTICE.prefix))]

@@ -50,9 +50,10 @@ from zmqagents.runtime.schema import (
     NOTICE,
     NOTICES,
     PIN,
-    PIN_LINKS,
     POSITIONS,
-    links_of,
+    TALLY,
+    checksum_of,
+    pin_links_of,
     position_of,
     queue_of,
     tally_of,
@@ -434,20 +435,20 @@ def link_writes(message: DurableMessage) -> list[Write]:
     for subject in sorted(subjects_of(message)):
         if subject != _user_of(message.agent):
             # With the time in its key, a backfill can't overwrite the link of a later message with the same id.
-            key = f"{links_of(LINKS, subject, message.key)}{message.created_us:x}"
+            # The time comes first, so that the links of one commit share the database's pages.
+            key = f"{TALLY.of(LINKS + subject)}{message.created_us:x}{checksum_of(message.key)}"
             writes.append(_index_write(key, message.reference, _first_check_ms(message)))
     return writes
 
 
 def pin_link_write(pin_key: str, job: JobReference, due_ms: int) -> Write:
     """Build the link to a job's pin. With the pin's due time, it is never purged before the pin."""
-    start = links_of(PIN_LINKS, MESSAGE.agent_in(job.key).partition("/")[2], job.key)
-    return _index_write(f"{start}/{pin_key.removeprefix(PIN.prefix)}", job, due_ms)
+    return _index_write(f"{pin_links_of(job.key)}{pin_key.removeprefix(PIN.prefix)}", job, due_ms)
 
 
 def _index_write(key: str, owner: JobReference, due_ms: int) -> Write:
     header = encode({"parent": owner})  # an ``Ownership``, by which release 0.4.0 purges it too
-    return Write(key, None, StoredRecord(key, new_version(), POSITIONS.name, due_ms, header, b""))
+    return Write(key, None, StoredRecord(key, new_version(), POSITIONS.name, due_ms, header))
 
 
 def _first_check_ms(job: DurableMessage) -> int:
