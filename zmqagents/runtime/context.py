@@ -20,6 +20,7 @@ from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import lru_cache
 from time import monotonic
 from typing import Any, Protocol, TypeAlias, cast
 
@@ -362,10 +363,15 @@ def add_owner(context: Context) -> Context:
     return context if user is None else {**(context or {}), _OWNER_KEY: user_prefix(user.id)}
 
 
-def belongs_to(context: Context, user_id: str) -> bool:
-    """Return whether it is the trace context of this user's job or stored event."""
-    user = user_in(context)
-    return user.id == user_id if user is not None else (context or {}).get(_OWNER_KEY) == user_prefix(user_id)
+def owner_in(context: Context) -> str:
+    """Return the key prefix of the user whose job or stored event has this trace context; empty if it is nobody's."""
+    return (_prefix_in(context.get(_USER_KEY, "")) or context.get(_OWNER_KEY, "")) if context else ""
+
+
+@lru_cache(maxsize=1_024)  # parsing and hashing would add to the cost of every job
+def _prefix_in(entry: str) -> str:
+    user = user_in({_USER_KEY: entry})
+    return "" if user is None else user_prefix(user.id)
 
 
 def user_prefix(user_id: str) -> str:

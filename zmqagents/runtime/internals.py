@@ -97,8 +97,10 @@ class RuntimeInternals:
         """Store and schedule a new job or reminder, if and when this agent's next commit succeeds."""
         scheduler = self._scheduler()
         message = versioned(message)
-        is_job = message.kind is Kind.JOB
-        writes = scheduler.storage.insertion_of(message) if is_job else [Write(message.key, None, record_of(message))]
+        if message.kind is Kind.JOB:
+            writes = scheduler.storage.insertion_of(message)
+        else:
+            writes = [Write(message.key, None, record_of(message)), *scheduler.storage.links_for(message)]
         if (request := self._registry.catalog.states.include(agent, writes)) is not None:
             scheduler.announce_soon(message.key, request.committed())
 

@@ -38,8 +38,10 @@ _COUNTED_QUEUES = 256  # in one request
 
 _PROBE = f"{INTERNAL}probe"
 _CLUSTERS = f"{INTERNAL}cluster/"  # only releases before 0.5.0 record their starts here, so that those can be detected
-_STARTS = f"{INTERNAL}start/"
-_STARTS_QUEUE = "@starts"
+_UNLINKED = f"{INTERNAL}start/"  # the same for releases 0.5.0 to 0.7.0, which write no links
+UNLINKED_STARTS = "@starts"  # the queue of those records
+_STARTS = f"{INTERNAL}started/"
+_STARTS_QUEUE = "@started"
 _INVALIDATION = f"{INTERNAL}invalidation"
 _INDEXING = 2  # the version of a cluster's record whose header has its ``unindexed_until_ms``
 _CLUSTER_RETENTION_MS = 30 * 86_400_000  # after its last start; then a renamed cluster no longer causes a warning
@@ -111,7 +113,7 @@ class Engine(Store, RecordStore):
             await self.transact([Transaction([Write(own.key, None, own)])])
         except FullError as error:  # only a running process deletes what has expired
             logger.warning("the state store is full, and refuses writes until there is space: %s", error)
-        pages = await self._read([ListRecords(_CLUSTERS, "", ALL), ListRecords(_STARTS, "", ALL)])
+        pages = await self._read([ListRecords(prefix, "", ALL) for prefix in (_CLUSTERS, _UNLINKED, _STARTS)])
         recent = (record for page in pages for record in page if now_ms - record.due_ms < _CLUSTER_RETENTION_MS)
         return sorted({record.key.partition("/")[2] for record in recent} - {cluster})
 

@@ -15,7 +15,7 @@ DEAD_LETTER_RETENTION_S = 30 * DAY_S
 LAST_DAY = 33  # by which everything has expired
 SETTLE_S = 7  # after a jump, for each host's next sweep
 MARGIN_S = 3_600  # a retention counts from the handler's end, and an outage can delay the commit
-OWNED_BY_JOBS = ("journal/", "position/", "pin/")
+OWNED_BY_JOBS = ("journal/", "position/", "pin/", "tally/")
 
 
 class Calendar:

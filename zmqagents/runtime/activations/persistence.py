@@ -64,7 +64,8 @@ def persistent(
     registered instances and ``every_s`` agents, each call or reminder that could be rolled back costs an extra
     ``save_state``. When a call or reminder is rolled back, a warning names the discarded keys, once per handler.
 
-    Expiry can be late by a fifth of ``expire_s``. For existing states, the period starts when ``expire_s`` is set.
+    Expiry can be late by a tenth of ``expire_s`` and a minute. For existing states, the period starts when
+    ``expire_s`` is set.
     An expired agent's finished jobs keep their ``retention_s``.
 
     Besides JSON, a state may hold tuples, sets, dictionaries with any keys, ``deque``, ``Counter``, ``OrderedDict``,

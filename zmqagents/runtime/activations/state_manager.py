@@ -72,7 +72,7 @@ class StateManager:
         self._activations: dict[AgentKey, Activation] = {}
         self.get = self._activations.get
         """A function that returns an agent's activation in this process, or None."""
-        self._attached: dict[AgentKey, dict[str, Callable[[], Write]]] = {}
+        self._attached: dict[AgentKey, dict[str, Callable[[], list[Write]]]] = {}
         self._restoring: dict[AgentKey, asyncio.Event] = {}
         """The ends of the commits of running rollbacks. Wait for one before loading its agent again."""
         self._changed: deque[Activation] = deque()
@@ -349,7 +349,7 @@ class StateManager:
             request.add(write)
         return request
 
-    def attach(self, key: AgentKey, record_key: str, write: Callable[[], Write]) -> None:
+    def attach(self, key: AgentKey, record_key: str, write: Callable[[], list[Write]]) -> None:
         """Include a record in the agent's commits until one succeeds. Each calls ``write`` for the current value."""
         self._attached.setdefault(key, {})[record_key] = write
 
@@ -368,7 +368,7 @@ class StateManager:
     async def commit_attached(self, key: AgentKey) -> None:
         """Write the agent's attached records now, without its state. Raises StoreError."""
         if attached := dict(self._attached.get(key, ())):
-            await self.store.transact([Transaction([write()]) for write in attached.values()])
+            await self.store.transact([Transaction(write()) for write in attached.values()])
             for record_key in attached:
                 self.detach(key, record_key)
 
@@ -593,8 +593,8 @@ class StateManager:
         is_new = digest != activation.digest or (engine is not None and engine.chunks.needs_rewrite(activation.key))
         if engine is not None and not is_new and not activation.was_saved:  # the engine has the bytes that it loaded
             engine.chunks.share(activation.key, state)
-        for write in self._attached.get(activation.key, {}).values():
-            request.add(write())
+        for write in [write for build in self._attached.get(activation.key, {}).values() for write in build()]:
+            request.add(write)
         needs_write = is_new or request.outcomes or request.writes
         if not needs_write:
             self._succeeded(activation, request)

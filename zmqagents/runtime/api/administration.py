@@ -12,6 +12,7 @@ from zmqagents.runtime.administration.actions import (
 )
 from zmqagents.runtime.administration.backup import (
     export_records,
+    export_user,
     import_records,
     import_states,
     parse_record,
@@ -23,6 +24,7 @@ from zmqagents.runtime.administration.messages import (
     Moment,
     Rewritten,
     cancel_descendants,
+    candidates_of,
     change,
     dead_letters,
     forget,
@@ -52,10 +54,12 @@ __all__ = [
     "Subject",
     "announce_stop_of",
     "cancel_descendants",
+    "candidates_of",
     "change",
     "change_for",
     "dead_letters",
     "export_records",
+    "export_user",
     "forget",
     "forget_user",
     "import_records",

@@ -7,6 +7,7 @@ sweep                  ``sweep_s``                  Every host. Non-leaders dela
 upkeep                 ``UPKEEP_S``, or a change    Every process with store access, for its own agent types.
 overdue blocked work   ``EVENT_EXPIRY_S``           The type's leader, or a substitute if the leader has no store.
 event expiry           ``EVENT_EXPIRY_S``           The member with the lowest id among those that have the store.
+link backfill          ``LINK_CHECK_S``             Every process with a built-in store.
 agent expiry           a tenth of ``expire_s``      Every host for its instances, and an agent's home for its state.
 usage scan             a tenth of ``expire_s``      The type's leader.
 =====================  ===========================  ===============================================================
@@ -41,7 +42,8 @@ from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.events.records import EventRecords
 from zmqagents.runtime.durable.events.relay import EventRelay
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, hosted_types
-from zmqagents.runtime.durable.retention import delete_unused_agent, purge
+from zmqagents.runtime.durable.hosts.backfill import Backfiller
+from zmqagents.runtime.durable.retention import backfill_links, delete_unused_agent, purge
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.reader import Backlogs
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
@@ -292,6 +294,7 @@ class Sweeper:
 UPKEEP_S = 5.0
 SETTLE_S = 0.25  # changes of the cluster come in bursts
 EVENT_EXPIRY_S = 60.0  # also the delay after a start, so that recovered events still find their receipts
+LINK_CHECK_S = 60.0
 
 
 class EventUpkeep:
@@ -334,6 +337,9 @@ class EventUpkeep:
             Chore("event expiry", expiry_s, self._expire, self._is_first, first_delay_s=expiry_s),
         ):
             self._housekeeper.add(chore)
+        if isinstance(store := self._records.store, GroupCommit) and self._records.has_index:
+            backfill = partial(backfill_links, Backfiller(self._view, store, self._scheduler.tasks), store)
+            self._housekeeper.add(Chore("link backfill", LINK_CHECK_S, backfill))
 
     async def save(self) -> None:
         """Store this process's subscriptions and handled classes at shutdown, ignoring store errors."""

@@ -185,7 +185,8 @@ class ReminderRows(MessageStore):
             message = _read(row)
             if message is None or message.is_idle:  # a running one has to finish as a row
                 writes = [] if message is None else [Write(key, None, record_of(versioned(message)))]
-                moves[key] = Transaction(writes, [Change(row.key, row.version, b"")])
+                links = [] if message is None else records.links_for(message)
+                moves[key] = Transaction([*writes, *links], [Change(row.key, row.version, b"")])
         applied = dict(zip(moves, await records.store.transact(list(moves.values())), strict=True))
         for key in filter(applied.get, keys):
             self.observe(key, None)

@@ -27,7 +27,7 @@ from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.events.records import UNAVAILABLE, EventRecords, EventRequest
 from zmqagents.runtime.durable.store.retries import retrying
-from zmqagents.runtime.durable.store.storage import record_of, versioned
+from zmqagents.runtime.durable.store.storage import link_writes, record_of, versioned
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.records import Write
 
@@ -230,10 +230,10 @@ class Outbox:
             self._release_deferred(agent)
 
 
-def _write_with_state(held: HeldEvent) -> Write:
-    """Build the write that stores an event with its publisher's state, and mark the event as possibly written."""
+def _write_with_state(held: HeldEvent) -> list[Write]:
+    """Build the writes that store an event with its publisher's state, and mark the event as possibly written."""
     held.is_written = True
-    return Write(held.message.key, None, record_of(versioned(held.message)))
+    return [Write(held.message.key, None, record_of(versioned(held.message))), *link_writes(held.message)]
 
 
 def _request_for(held: HeldEvent) -> EventRequest:

@@ -107,6 +107,8 @@ class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     """
     has_user_indexes: bool = False
     """Whether the process maintains the per-user indexes, as all do since release 0.5.0."""
+    has_links: bool = False
+    """Whether the process writes links, as all do since release 0.8.0."""
 
 
 class _NonMember(Struct):
@@ -429,6 +431,7 @@ class Liveness:
             own.phase is Phase.LEAVING,
             dict.fromkeys(types, 0 if self.ownership.is_owner else self._first_ms),
             has_user_indexes=True,
+            has_links=True,
         )
 
     async def _write(self, *, max_age_s: float) -> None:
@@ -578,11 +581,11 @@ async def announce_stop_of(store: GroupCommit, cluster: str, instance_id: str) -
             await store.transact([Transaction([Write(record.key, record.version, stopping)])])
 
 
-async def may_have_unindexed_writers(store: GroupCommit) -> bool:
-    """Return whether a process before release 0.5.0, which skips the per-user indexes, may be running or frozen."""
+async def may_have_unindexed_writers(store: GroupCommit, *, of_links: bool = False) -> bool:
+    """Return whether a process that skips the per-user indexes, or only the links, may be running or frozen."""
     for record, heartbeat in _heartbeats_in(await _read_records(store)):
         has_ended = record.due_ms < heartbeat.written_ms or record.due_ms < store.now_ms() - RETENTION_MS
-        if not heartbeat.has_user_indexes and not has_ended:
+        if not (heartbeat.has_links if of_links else heartbeat.has_user_indexes) and not has_ended:
             return True
     return False
 

@@ -42,7 +42,7 @@ from zmqagents.runtime.durable.store.journal_records import (
     read_journal,
 )
 from zmqagents.runtime.durable.store.retries import retrying
-from zmqagents.runtime.durable.store.storage import MessageStore, Swap, replacement
+from zmqagents.runtime.durable.store.storage import MessageStore, Swap, pin_link_write, replacement
 from zmqagents.runtime.schema import MAILBOX, PIN, journal_of
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
@@ -366,6 +366,8 @@ class Journal:
             writes.setdefault(write.key, write)
         for token in self._tokens if self._tokens and after.is_pending else ():
             writes[PIN.prefix + token] = owned_write(PIN.prefix + token, after, self.now_ms(), None)
+            link = pin_link_write(PIN.prefix + token, after.reference, self.now_ms() + after.retention_ms)
+            writes[link.key] = link
         # The journal's first write also creates the mailbox record, unless the caller already writes that.
         is_first = self._unwritten and not after.entries
         # A sender that still saw the job running must fail, or its signal could arrive after ``unread_signals``.

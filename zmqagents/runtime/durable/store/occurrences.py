@@ -59,11 +59,11 @@ async def replace_reminder(
         return await _replace_row(storage, old, new, occurrence)
     new = versioned(new)
     written = [new]
-    others = list(guards)
+    others = [*guards, *storage.links_for(new)]
     if occurrence is not None:
         occurrence = versioned(occurrence)
         written.insert(0, occurrence)
-        others.append(Write(occurrence.key, None, record_of(occurrence)))
+        others += Write(occurrence.key, None, record_of(occurrence)), *storage.links_for(occurrence)
     write = Write(new.key, ABSENT if old is None else old.version, record_of(new))
     [applied] = await storage.store.transact([Transaction([write, *others])])
     # An unreadable record looks absent but fails the ABSENT condition on every try, so overwrite it.
