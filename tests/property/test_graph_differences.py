@@ -10,7 +10,7 @@ import pytest
 
 from zmqagents.conversations.replay.recording import MIN_SAVED_BYTES
 from zmqagents.langgraph.blobs import Blob
-from zmqagents.langgraph_log.writes import UNREADABLE, GraphWrites
+from zmqagents.langgraph_log.writes import GraphWrites
 
 ALLOWED = SimpleNamespace(may_store_differences=True, allow_difference=lambda: True)
 
@@ -45,8 +45,10 @@ def test_edited_value_is_restored_from_its_difference(kind):
     for seed in range(40):
         random, make = Random(seed), CONTENTS[kind]
         file = Blob.of_file(text(random, 2_000).decode())
-        first = Blob("bytes", make(random, 40_000) + file.whole_content() + make(random, 20_000), "first")
-        second = Blob("bytes", edited(random, first.content, make), "second")
+        first = Blob(
+            "bytes", make(random, 40_000) + file.whole_content() + make(random, 20_000), "first", is_fixed=True
+        )
+        second = Blob("bytes", edited(random, first.content, make), "second", is_fixed=True)
         value = Blob("bytes", edited(random, random.choice([first, second]).content, make))
         known = {blob.key: blob for blob in (file, first, second)}
 
@@ -60,7 +62,7 @@ def test_edited_value_is_restored_from_its_difference(kind):
 @pytest.mark.parametrize("kind", ["random", "records"])
 def test_difference_grows_with_the_edits_however_far_apart(kind, trimmed, edits):
     random = Random(edits)
-    earlier = Blob("bytes", CONTENTS[kind](random, 1_000_000), "earlier")
+    earlier = Blob("bytes", CONTENTS[kind](random, 1_000_000), "earlier", is_fixed=True)
     content = bytearray(earlier.content[trimmed:])
     for _ in range(edits):
         start = random.randrange(len(content))
@@ -71,7 +73,7 @@ def test_difference_grows_with_the_edits_however_far_apart(kind, trimmed, edits)
 
 def test_small_saving_does_not_ask_for_a_difference():
     random = Random(0)
-    earlier = Blob("bytes", text(random, MIN_SAVED_BYTES), "earlier")
+    earlier = Blob("bytes", text(random, MIN_SAVED_BYTES), "earlier", is_fixed=True)
     value = Blob("bytes", earlier.content[1_000:] + text(random, 50_000))
     never_asked = SimpleNamespace(may_store_differences=True, allow_difference=pytest.fail)
 
@@ -81,7 +83,7 @@ def test_small_saving_does_not_ask_for_a_difference():
 def notes_of(documents, known):
     """The notes of a node that writes each of these values in turn."""
     for number, document in enumerate(documents):
-        blob = Blob("msgpack", msgpack.packb(document), f"t{number} 0")
+        blob = Blob("msgpack", msgpack.packb(document), f"t{number} 0", is_fixed=True)
         write = {"task": f"t{number}", "index": 0, "channel": "page", "value": blob.stored(known, ALLOWED)}
         entry = {"place": ["", ""], "task": f"edit {number}", "record": {"writes": [write]}}
         yield json.dumps({"entry": entry, "revision": 0}).encode()
@@ -100,8 +102,9 @@ def test_timeline_shows_the_writes_of_a_chain_longer_than_the_recursion_limit():
         assert json.loads(writes.of(f"edit {number} @0")[2]) == {"page": pages[number]}
 
 
-def test_timeline_says_that_it_lacks_the_value_of_an_earlier_turn():
+def test_timeline_shows_the_edits_of_an_earlier_turns_value():
     page = text(Random(0), 20_000).decode()
-    writes = GraphWrites(notes_of([page[:-9], page[:-99]], [Blob("msgpack", msgpack.packb(page), "earlier page")]))
+    pages = [page[:-9], page[:-99]]
+    writes = GraphWrites(notes_of(pages, [Blob("msgpack", msgpack.packb(page), "earlier page")]))
 
-    assert [json.loads(writes.of(f"edit {number} @0")[2]) for number in (0, 1)] == [{"page": UNREADABLE}] * 2
+    assert [json.loads(writes.of(f"edit {number} @0")[2])["page"] for number in (0, 1)] == pages

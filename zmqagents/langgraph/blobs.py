@@ -8,14 +8,14 @@ A plain byte search finds the repeats, so the technique works with any reducer. 
 as happens with an encrypting serializer.
 
 After an edit or a trim, a value contains only parts of the earlier one. A turn's log then refers to ranges of bytes.
-Release 0.7.0 can't read those, so they never enter the conversation's state.
+Release 0.7.0 can't read those, so they never enter the conversation's state. Nor do they lead there, since ``migrate``
+may move its bytes while a turn waits. So a turn's first edit of an earlier turn's value is logged whole.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
-import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -53,6 +53,8 @@ class Blob:
     """A long list's blocks, whose bytes are reused while they are unchanged. Empty for any other value."""
     spare_blocks: lists.Blocks = field(default=(), repr=False)
     """A long list's blocks as the previous turn has cached them, for ``load_channel``."""
+    is_fixed: bool = False
+    """Whether every replay gets these very bytes: a file, or a logged value that needs no other part of the state."""
 
     @classmethod
     def of_channel(cls, value: Any, serde: SerializerProtocol, earlier: Blob | None) -> Blob:
@@ -74,7 +76,7 @@ class Blob:
     @classmethod
     def of_file(cls, encoded: str, key: str = "") -> Blob:
         """Create a blob from an attached file's Base64 text. The default key is a hash of the text."""
-        return cls("file", b"", key or hashlib.sha256(encoded.encode()).hexdigest()[:32], value=encoded)
+        return cls("file", b"", key or hashlib.sha256(encoded.encode()).hexdigest()[:32], value=encoded, is_fixed=True)
 
     @property
     def size_bytes(self) -> int:
@@ -88,10 +90,7 @@ class Blob:
 
     @classmethod
     def restored(cls, stored: Stored, known: Mapping[str, Blob]) -> Blob:
-        """Rebuild a blob from its JSON form, which may refer to the ``known`` blobs.
-
-        Raises RuntimeError if a range of one has changed.
-        """
+        """Rebuild a blob from its JSON form, which may refer to the ``known`` blobs."""
         kind, *pieces = pieces_of(stored)
         contents = [
             base64.b64decode(piece) if isinstance(piece, str) else known[piece[0]].part(piece[1]) for piece in pieces
@@ -101,16 +100,11 @@ class Blob:
     def part(self, where: int | list[int]) -> memoryview:
         """Return the bytes that a reference with this offset or range stands for."""
         content = memoryview(self.whole_content())
-        if isinstance(where, int):
-            return content[where:]
-        start, stop, checksum = where
-        # A deploy may have migrated the conversation's state since the turn failed or asked.
-        if zlib.crc32(content[start:stop]) != checksum:
-            raise RuntimeError(
-                f"the turn can't resume, since it had edited {self.key.partition(' ')[2]!r}, whose stored value has"
-                " changed since, as by migrate: send the message as a new turn"
-            )
-        return content[start:stop]
+        return content[where:] if isinstance(where, int) else content[where[0] : where[1]]
+
+    def note_logged(self, stored: Stored, known: Mapping[str, Blob]) -> None:
+        """Note that the turn's log has the blob in this form."""
+        self.is_fixed = all(known[key].is_fixed for key in keys_in(stored))
 
     def load(self, serde: SerializerProtocol) -> Any:
         """Return the deserialized value, or the original object if it could not be serialized."""
@@ -142,7 +136,8 @@ class Blob:
         usable = [blob for blob in known if blob.key and blob.size_bytes >= MIN_SHARED_BYTES]
         pieces = self._with_wholes([self.content], usable)
         if recording is not None and recording.may_store_differences and _size_of(pieces) >= MIN_SAVED_BYTES:
-            shorter = self._with_wholes(self._with_ranges(usable), usable)
+            fixed = [blob for blob in usable if blob.is_fixed]
+            shorter = self._with_wholes(self._with_ranges(fixed), fixed)
             if _size_of(pieces) - _size_of(shorter) >= MIN_SAVED_BYTES and recording.allow_difference():
                 pieces = shorter
         if pieces in ([], [self.content]):
@@ -185,7 +180,7 @@ def _cut_at_ranges(pieces: _Pieces, blob: Blob) -> Iterator[bytes | list[Any]]:
         covered = 0
         for start, found, size in search.runs_in(piece) if isinstance(piece, bytes) else ():
             yield piece[covered:start]
-            yield [blob.key, [found, found + size, zlib.crc32(memoryview(blob.content)[found : found + size])]]
+            yield [blob.key, [found, found + size]]
             covered = start + size
         yield piece[covered:]
 

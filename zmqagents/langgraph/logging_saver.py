@@ -111,7 +111,13 @@ class LoggingSaver(TurnSaver):
         place, stored = Place(*entry["place"]), entry["record"]
         sources = self._sources(place, stored.get("parent") or stored["id"], entry["enclosing"])
         known = {blob.key: blob for blob in sources}
-        record = CheckpointRecord.restored(stored, lambda value: Blob.restored(value, known))
+
+        def restore(value: Stored) -> Blob:
+            blob = Blob.restored(value, known)
+            blob.note_logged(value, known)
+            return blob
+
+        record = CheckpointRecord.restored(stored, restore)
         _assign_keys(record)
         super()._put_record(place, record)
         self._prune(place, record)
@@ -265,11 +271,14 @@ class LoggingSaver(TurnSaver):
                 return None
         own = record.blobs()
         sources = [blob for blob in self._sources(place, record.parent or record.id, enclosing) if blob not in own]
-        entry = {
-            "place": list(place),
-            "enclosing": enclosing,
-            "record": record.stored(lambda value: value.stored(sources, self._recording)),
-        }
+        known = {blob.key: blob for blob in sources}
+
+        def store(blob: Blob) -> Stored:
+            stored = blob.stored(sources, self._recording)
+            blob.note_logged(stored, known)
+            return stored
+
+        entry = {"place": list(place), "enclosing": enclosing, "record": record.stored(store)}
         _assign_keys(record)
         return entry
 

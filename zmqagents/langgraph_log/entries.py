@@ -28,7 +28,7 @@ Stored: TypeAlias = str | list[Any]
 
 The pieces are concatenated to get the bytes. Each piece is either Base64 text or a reference ``[key, offset]``, which
 stands for ``content[offset:]`` of the blob with that key. In a log that is marked as having differences, a reference
-may also be ``[key, [start, stop, checksum]]``, for ``content[start:stop]`` with that CRC-32.
+may also be ``[key, [start, stop]]``, for ``content[start:stop]``.
 """
 
 

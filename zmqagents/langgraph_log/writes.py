@@ -124,7 +124,7 @@ def _decode(channel: str, value: _Value) -> Any:
 def _part_of(slices: list[memoryview], where: int | list[int]) -> list[memoryview]:
     """Return the slices of the bytes that a reference with this offset or range stands for."""
     ends = list(accumulate(map(len, slices)))
-    start, stop = (where, ends[-1]) if isinstance(where, int) else where[:2]
+    start, stop = (where, ends[-1]) if isinstance(where, int) else where
     first, last = bisect_left(ends, start + 1), bisect_left(ends, stop)
     part = slices[first : last + 1]
     part[-1] = part[-1][: stop - ends[last] + len(slices[last])]

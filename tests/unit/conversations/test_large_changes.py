@@ -135,6 +135,20 @@ async def test_tool_that_may_run_again_is_not_the_base_of_the_next(ending):
     assert replayed([following], Deps(), persisted=FIELDS) == data
 
 
+def test_keys_that_move_in_a_value_that_tools_had_left_alone_are_found():
+    seen = dict.fromkeys("abc")
+    watcher = DepsWatcher({"deps": {"seen": seen}})
+    assert not any(changes_by(watcher, list) for _ in range(5))
+    changes = changes_by(watcher, lambda: seen.update(a=seen.pop("a")))
+    assert list(replayed([changes], {"seen": dict.fromkeys("abc")})["seen"]) == ["b", "c", "a"]
+
+
+def test_change_that_no_record_would_restore_does_not_count_as_lost_with_a_result():
+    data, recording = {}, new_recording()
+    changes_by(DepsWatcher({"deps": data}, recording=recording), data.update, {"client": object()})
+    assert not recording.scope().has_changes
+
+
 def test_value_that_tools_leave_alone_is_not_packed_again_and_its_later_change_is_found(monkeypatch):
     data, packed, pack = {"rows": [{"price": number} for number in range(50)]}, [], deps.Packed
     monkeypatch.setattr(deps, "Packed", lambda value, **options: packed.append(value) or pack(value, **options))

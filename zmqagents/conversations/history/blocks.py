@@ -87,6 +87,10 @@ class Fingerprint:
         has_same_objects = len(referents) == len(self._referents) and all(map(is_, referents, self._referents))
         return has_same_objects and self._collections == self._copies
 
+    def has_same_order(self) -> bool:
+        """Return whether no keys have moved. ``matches`` misses that if their values are one object, such as None."""
+        return list(map(list, self._collections)) == list(map(list, self._copies))
+
 
 def _is_transparent(cls: type[Any]) -> bool:
     """Return whether a fingerprint covers all that an instance holds."""

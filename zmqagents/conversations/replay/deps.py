@@ -79,8 +79,8 @@ class _Snapshot:
     @classmethod
     def of(cls, value: Any, level: int = 0, earlier: _Snapshot | None = None, *, extended: bool = True) -> _Snapshot:
         same = earlier if earlier is not None and earlier.value is value else None
-        if same is not None and (same.is_too_large or (same.fingerprint and same.fingerprint.matches())):
-            return same  # finding out that it is too large is slow, too
+        if same is not None and (same.is_too_large or same.is_current()):  # finding out the former is slow
+            return same
         members = _members_of(value, level)
         if members is not None:
             known = (earlier and earlier.members) or {}
@@ -105,6 +105,9 @@ class _Snapshot:
     @property
     def is_too_large(self) -> bool:
         return any(packed is not None and packed.is_too_large for packed in (self.packed, self.attributes))
+
+    def is_current(self) -> bool:
+        return self.fingerprint is not None and self.fingerprint.matches() and self.fingerprint.has_same_order()
 
     def is_known_to_equal(self, other: _Snapshot) -> bool:
         if self.packed is None or other.packed is None or self.is_too_large:
@@ -217,7 +220,8 @@ class DepsWatcher:
         changes = self._take_changes()
         if changes and self._recording is not None:
             self._large.step = self._recording.scope()
-            self._large.step.has_changes = True
+            # No record would restore the others, which have their own warning.
+            self._large.step.has_changes = any("lost" not in change or "stored" in change for change in changes)
         self._unfinished -= 1
         self._has_taken_uncertain |= self.is_shared and any(change["is_uncertain"] for change in changes)
         if self._has_taken_uncertain and not self._unfinished:

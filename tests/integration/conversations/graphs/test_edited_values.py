@@ -119,7 +119,7 @@ def logged(monkeypatch):
 
 
 def has_ranges(data):
-    if isinstance(data, list) and len(data) == 2 and isinstance(data[1], list) and len(data[1]) == 3:
+    if isinstance(data, list) and len(data) == 2 and isinstance(data[1], list) and len(data[1]) == 2:
         return all(isinstance(number, int) for number in data[1])
     return isinstance(data, dict | list) and any(map(has_ranges, data.values() if isinstance(data, dict) else data))
 
@@ -129,8 +129,8 @@ async def test_retry_resumes_from_a_log_that_has_only_the_differences(there, und
     logged.clear()
     assert ((await retried(chat, "Edit")).output, ran) == (undisturbed, [4, 5, 6, 7])
     assert has_ranges(logged)
-    # Each round writes three pages, and ``show`` twelve. Whole values would take 36 pages in each round.
-    assert len(json.dumps(logged)) < 50 * PAGE_CHARS
+    # Whole values take 36 pages, and Base64 adds a third. Only the first of the four rounds may store those.
+    assert len(json.dumps(logged)) < 80 * PAGE_CHARS
 
 
 async def test_log_has_no_ranges_while_an_earlier_release_may_read_it(there, undisturbed, logged, ran, monkeypatch):
@@ -189,9 +189,9 @@ async def test_kept_failure_has_the_edits_of_its_finished_nodes(there, undisturb
     assert (output["files"], output["whole"], ran) == (undisturbed["files"], undisturbed["whole"], [4, 5, 6, 7])
 
 
-async def test_difference_from_a_value_that_migrate_has_changed_is_refused(cluster, store, there):
+async def test_differences_outlast_a_migrate_that_moves_the_states_bytes(cluster, store, there, undisturbed):
     def migrate(state, version):
-        return {**state, "whole": {name: text.upper() for name, text in state["whole"].items()}}
+        return {**state, "whole": {name: f"Migrated: {text}" for name, text in state["whole"].items()}}
 
     graph = editor(lambda: ask("Go on?"), [])
     (request,) = (await submitted(await filled(there, graph), "Edit")).requests
@@ -199,10 +199,7 @@ async def test_difference_from_a_value_that_migrate_has_changed_is_refused(clust
     successor = await cluster.host(state=store)
     await host(successor, graph, name="graph", version=2, migrate=migrate)
     chat = Conversation(successor, "graph", "ann")
-    with pytest.raises(RuntimeError, match="had edited 'whole'"):
-        await chat.send(answers={request.id: "Yes"})
-    assert await chat.dismiss()
-    assert (await chat.send("Edit")).requests
+    assert (await chat.send(answers={request.id: "Yes"})).output == undisturbed
 
 
 @dataclass
