@@ -358,7 +358,10 @@ def add_user(context: Context, user: User | None) -> Context:
 
 
 def add_owner(context: Context) -> Context:
-    """Return a trace context that has a stored event deleted with the current user. Its handlers have no user."""
+    """Return a trace context that has an event's records deleted with the current user. Its handlers have no user.
+
+    A live event needs it too, since its receiver stores it if the handler fails.
+    """
     user = current_user()
     return context if user is None else {**(context or {}), _OWNER_KEY: user_prefix(user.id)}
 
@@ -381,9 +384,9 @@ def user_prefix(user_id: str) -> str:
 
 def without_user(context: Context) -> Context:
     """Return the trace context without its user, since tracing recognizes an unsampled trace by its single entry."""
-    if not context or _USER_KEY not in context:
+    if not context or not (_USER_KEY in context or _OWNER_KEY in context):
         return context
-    return {key: value for key, value in context.items() if key != _USER_KEY} or None
+    return {key: value for key, value in context.items() if key not in (_USER_KEY, _OWNER_KEY)} or None
 
 
 def user_in(context: Context) -> User | None:

@@ -21,7 +21,7 @@ from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http.indexes import backfilled
 from tests.integration.http.servers import ASYNC, BOB, problem, take_turn
 from tests.internals import limit_scheduler, registry_of
-from zmqagents import persistent, step, wait_for_signal
+from zmqagents import User, persistent, step, wait_for_signal
 from zmqagents.cli.main import app
 from zmqagents.conversations import Conversation, File, TurnEnded, ask, host
 from zmqagents.errors import ConfigError
@@ -408,3 +408,33 @@ class TestDeletion:
         await deleted.delete()
         assert await ends() == ["auditor", "other.outcome-reporter"]
         assert [line for line in dump_of(store) if "secret" in line] == []
+
+    @only_sqlite
+    async def test_dead_events_that_were_published_for_a_user_go_with_her(self, cluster, worker, store):
+        @type_subscription("notes")
+        class Refuser(Reader):
+            @event
+            async def on_note(self, message: Note, ctx: MessageContext) -> None:
+                raise ValueError
+
+        await Relay.register(worker, "relay", Relay)
+        await Refuser.register(worker, "near", Refuser)
+        await Refuser.register(await cluster.host(state=store), "far", Refuser)
+        await worker.wait_for_agents("far")
+        for user in ("ann", "bob"):
+            await worker.send_message(f"secret-of-{user}", AgentId("relay", "shared"), user=user)
+
+        async def have_died():
+            found = [message async for message in administration.messages_of(registry_of(worker).store, "")]
+            return [message.dead for message in found] == [True] * 4
+
+        await until(have_died)
+        assert (await invoke("state", "forget", "--user", "ann", "--state", store)).exit_code == 0
+        assert re.findall(r"secret-of-(...)", repr(dump_of(store))) == ["bob", "bob"]
+
+    @only_sqlite
+    async def test_approvers_copy_lacks_the_conversation_that_he_has_answered(self, worker, store):
+        chat = Conversation(worker, "support", user_key("ann", "c"))
+        [request] = (await chat.send("claim", user="ann")).requests
+        await within((await chat.answer({request.id: True}, user=User("bob", groups={"managers"}))).result())
+        assert "has nothing" in (await invoke("state", "export", "--user", "bob", "--state", store)).output

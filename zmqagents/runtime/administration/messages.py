@@ -111,12 +111,12 @@ async def users_of(store: RecordStore, jobs: Sequence[DurableMessage]) -> list[s
 
 
 async def of_user(store: RecordStore, user: str, jobs: AsyncIterator[DurableMessage]) -> AsyncIterator[DurableMessage]:
-    """Yield the jobs of a user's own agents, and then those that run for the user at other agents."""
+    """Yield the jobs of a user's own agents, and then those that run for the user at shared agents."""
     others: list[DurableMessage] = []
     async for job in jobs:
-        if is_owner(user, job.agent):
+        if is_own := is_owner(user, job.agent):
             yield job
-        else:
+        elif is_own is None:  # an approver's answer runs in another user's conversation
             others.append(job)
     for job, name in zip(others, await users_of(store, others), strict=True):
         if name == user:

@@ -307,7 +307,7 @@ class Dispatcher:
     def _span_of(
         self, agent: Agent, identity: AgentId, message: Any, delivery: Delivery
     ) -> AbstractContextManager[object]:
-        carrier = delivery.carrier if delivery.user is None else without_user(delivery.carrier)
+        carrier = without_user(delivery.carrier)
         if self._telemetry.passes_on(carrier):
             return nullcontext()
         return self._telemetry.handling(agent, identity, message, delivery.context, carrier, self._log.text_of)

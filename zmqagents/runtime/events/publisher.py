@@ -201,7 +201,7 @@ class Publisher:
             self._storage.warn_of_absent(topic.type)
         if recipients.dead:  # no process can ever deliver to them
             context = MessageContext(sender, topic, False, CancellationToken(), message_id)
-            self._give_up(recipients.dead, (message, context, None, (None, None), token))
+            self._give_up(recipients.dead, (message, context, add_owner(None), (None, None), token))
         try:
             stamped = self._causality.stamp(sender, recipients.audience)
             readers = self._recipients.readers(recipients, message)
@@ -305,7 +305,7 @@ class Publisher:
         self, keys: list[AgentKey], message: Any, context: MessageContext, stamped: Stamped, token: str | None
     ) -> None:
         """Start the handlers of these local agents, waiting while too many are running."""
-        carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
+        carrier = add_owner(self._telemetry.carrier_here() if self._telemetry.enabled else None)
         if self._queues.must_wait(self._node.node_id, self._own_in_order):
             start = partial(copy_context().run, self._start_here, keys, (message, context, carrier, stamped, token))
             started = asyncio.get_running_loop().create_future()
@@ -349,7 +349,7 @@ class Publisher:
         if not readers:
             return []
         sender_key = check_text("the sender's agent id", agent_key(sender)) if sender is not None else None
-        carrier = self._telemetry.carrier() if self._telemetry.enabled else None
+        carrier = add_owner(self._telemetry.carrier() if self._telemetry.enabled else None)
         events: list[tuple[NodeId, f.Event]] = []
         topic_type = topic.type
         source = topic.source
