@@ -11,11 +11,13 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.integration.clusters import eventually
+from tests.internals import registry_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
 from zmqagents import JobConflictError, step
 from zmqagents.runtime.activations import state_manager
 from zmqagents.runtime.durable.core.message import Kind
+from zmqagents.runtime.durable.hosts.backfill import has_all_links
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.store import storage
 from zmqagents.runtime.operations import long_polls
@@ -51,7 +53,10 @@ def url(tmp_path):
 @pytest.fixture
 async def host(wired, url, monkeypatch):
     monkeypatch.setattr(state_manager, "FRESH_S", 3_600)  # a slow machine would add checks of the agents' versions
-    return await wired.host(Worker, Serial, Stepper, state=url, drain_timeout_s=0.1)
+    runtime = await wired.host(Worker, Serial, Stepper, state=url, drain_timeout_s=0.1)
+    while not await has_all_links(registry_of(runtime).store):  # noqa: ASYNC110 - the backfill would read the jobs
+        await asyncio.sleep(0.01)
+    return runtime
 
 
 @pytest.fixture
