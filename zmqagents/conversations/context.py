@@ -404,7 +404,7 @@ class TurnContext(metaclass=_HidesHostMembers):
                 has finished, the retry runs this one again.
             is_ordered: False for a step that a replay may skip, so that no other waits for it.
             placeholder: Makes a tool's result from a text for the model. If the real one can't be stored, a replay
-                gets this one and a warning, instead of running the tool again.
+                gets this one and a warning, instead of running the tool again. A full journal fails the replay.
             prompt_size: The number of messages in a model call. In a recorded function, another one in a replay gives a
                 warning.
 
