@@ -15,7 +15,7 @@ from zmqagents.runtime.activations.summaries import summary_writes
 from zmqagents.runtime.administration.messages import PAGE, candidates_of, of_user
 from zmqagents.runtime.context import user_in
 from zmqagents.runtime.durable.core.message import Kind, decode_body
-from zmqagents.runtime.durable.retention import links_to, rows_of_user
+from zmqagents.runtime.durable.retention import links_to
 from zmqagents.runtime.durable.store.storage import (
     MessageStore,
     by_prefix,
@@ -24,6 +24,7 @@ from zmqagents.runtime.durable.store.storage import (
     position_write,
     tally_writes,
 )
+from zmqagents.runtime.durable.user_data import rows_of_user
 from zmqagents.runtime.inspection.readers import turns
 from zmqagents.runtime.inspection.runs import is_owner
 from zmqagents.runtime.inspection.stored import details_of, expanded

@@ -18,12 +18,13 @@ from zmqagents.runtime.durable.core.transitions import (
     CancelRequested,
     Retried,
 )
-from zmqagents.runtime.durable.retention import BODIES_PAGE, UserDeletion, delete_agent, keys_of_user
+from zmqagents.runtime.durable.retention import BODIES_PAGE, delete_agent
 from zmqagents.runtime.durable.store.journal_records import read_children, read_jobs, resumption_of, wake_parent
 from zmqagents.runtime.durable.store.redo import prepare_redo
 from zmqagents.runtime.durable.store.storage import (
     MessageStore,
 )
+from zmqagents.runtime.durable.user_data import UserDeletion, keys_of_user
 from zmqagents.runtime.inspection.readers import turns
 from zmqagents.runtime.inspection.reports import Repeats
 from zmqagents.runtime.inspection.runs import is_owner, read_user

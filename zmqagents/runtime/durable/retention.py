@@ -1,4 +1,4 @@
-"""Deletes the stored data of agents and users, and purges expired records.
+"""Deletes the stored data of agents, and purges expired records.
 
 ``runtime/schema.py`` defines who owns each kind of record, and when the record expires.
 
@@ -24,19 +24,16 @@ from itertools import accumulate, compress
 import msgspec
 
 from zmqagents._tasks import gather_all
-from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
-from zmqagents.runtime.context import user_prefix
 from zmqagents.runtime.durable.core.life_cycle import allows
 from zmqagents.runtime.durable.core.message import DurableMessage, JobReference, Kind, decode_body
 from zmqagents.runtime.durable.core.transitions import Retried
 from zmqagents.runtime.durable.hosts.backfill import LINK_INDEX, LINKED_KINDS, Backfiller, has_all_links
-from zmqagents.runtime.durable.store.journal_records import Ownership, read_all_entries
+from zmqagents.runtime.durable.store.journal_records import Ownership
 from zmqagents.runtime.durable.store.reports import TURN_ENDED, reported_in, reporter_of
 from zmqagents.runtime.durable.store.storage import (
     PAGE,
     START,
-    KeyedT,
     MessageStore,
     Position,
     by_prefix,
@@ -44,7 +41,6 @@ from zmqagents.runtime.durable.store.storage import (
     message_of,
     messages_in,
     pin_link_write,
-    subjects_of,
 )
 from zmqagents.runtime.events.storage import DURABLE
 from zmqagents.runtime.schema import (
@@ -52,7 +48,6 @@ from zmqagents.runtime.schema import (
     JOURNAL,
     LINKS,
     MAILBOX,
-    MARKER,
     MARKER_RENEWAL_MS,
     MESSAGE,
     NOTICE,
@@ -60,7 +55,6 @@ from zmqagents.runtime.schema import (
     PIN_LINKS,
     POSITION,
     RECEIPT,
-    REMINDER_ROWS,
     TALLY,
     USAGE,
     WAIT_APPROVAL,
@@ -70,11 +64,8 @@ from zmqagents.runtime.schema import (
     RecordQueue,
     approvals_of,
     backlog_of,
-    journal_of,
     labels_of,
     owned_by_agents,
-    pin_links_of,
-    position_of,
     reminder_row_of,
     split_position,
     summary_keys_of,
@@ -104,23 +95,26 @@ async def backfill_links(backfiller: Backfiller, store: GroupCommit) -> None:
 
     async def scan(kind: RecordKind, after: Position) -> Position | None:
         page = await store.list_records(kind.prefix, after[1], PAGE)
-        links = [link async for record in _read(store, [listed.key for listed in page]) for link in links_to(record)]
+        links = [
+            link async for record in with_bodies(store, [listed.key for listed in page]) for link in links_to(record)
+        ]
         await store.transact([Transaction([link]) for link in links])
         return (0, page[-1].key) if len(page) == PAGE else None
 
     await backfiller.complete_epoch(LINK_INDEX, [partial(scan, kind) for kind in LINKED_KINDS])
 
 
-async def _listed(store: RecordStore, prefix: str) -> list[StoredRecord]:
+async def records_under(store: RecordStore, prefix: str) -> list[StoredRecord]:
+    """Return all records whose keys have this prefix, without their bodies."""
     return [record async for page in by_prefix(store.list_records, prefix) for record in page]
 
 
-def _targets_of(links: Iterable[StoredRecord]) -> set[str]:
+def targets_of(links: Iterable[StoredRecord]) -> set[str]:
     """Return the keys of the linked messages. A link outlasts its message, whose id may have been used again."""
     return {owner.key for owner in map(_owner_of, links) if owner is not None}
 
 
-async def _read(store: RecordStore, keys: Sequence[str]) -> AsyncIterator[StoredRecord]:
+async def with_bodies(store: RecordStore, keys: Sequence[str]) -> AsyncIterator[StoredRecord]:
     """Yield those of the records that exist, with their bodies."""
     for start in range(0, len(keys), BODIES_PAGE):
         for record in filter(None, await store.get_records(keys[start : start + BODIES_PAGE])):
@@ -157,24 +151,24 @@ async def delete_agent(
     pin_links = [TALLY.of(PIN_LINKS + agent.partition("/")[2])]
     # Pins go before their jobs: a repeat after an interruption looks for pins only if it still finds messages.
     if records is not None and await records.store.list_records(own, "", 1):
-        await _delete_pins(records.store, pin_links, lambda key: key.startswith(own))
+        await delete_pins(records.store, pin_links, lambda key: key.startswith(own))
     running: list[DurableMessage] = []
 
     async def on_page(messages: list[DurableMessage]) -> None:
         running.extend(message for message in messages if message.is_running)
         await on_deleted([message for message in messages if not message.is_running])
 
-    names = await _delete_owned(store, records, agent, on_page)
+    names = await delete_owned(store, records, agent, on_page)
     await on_deleted(running)  # together, since it may wait for the hosts' next sweep
     if records is not None:
         # Jobs that were running may have published events, and so written new pins, during the deletion.
         if running:
-            await _delete_pins(records.store, pin_links, lambda key: key.startswith(own))
+            await delete_pins(records.store, pin_links, lambda key: key.startswith(own))
         await _delete_reports(records, agent)
-        await _delete_all(records, NOTICE.prefix + own)
+        await delete_prefix(records, NOTICE.prefix + own)
         [marker] = await records.store.get_records([backlog_of(agent)])
         if marker is not None:
-            await _delete_marker(records, marker, is_home=is_home)
+            await delete_marker(records, marker, is_home=is_home)
     if with_state:
         await store.forget([agent])
         if records is not None:  # again, since labels can be set for as long as the row exists
@@ -182,7 +176,7 @@ async def delete_agent(
     return names
 
 
-async def _delete_owned(
+async def delete_owned(
     store: Store,
     records: MessageStore | None,
     agent: AgentKey,
@@ -201,7 +195,8 @@ async def _delete_owned(
     return [key.removeprefix(reminder_row_of(agent, "")) for key in rows]
 
 
-async def _delete_all(records: MessageStore, prefix: str) -> None:
+async def delete_prefix(records: MessageStore, prefix: str) -> None:
+    """Delete all records whose keys have this prefix."""
     async for page in by_prefix(records.store.list_records, prefix):
         await records.delete(record.key for record in page)
 
@@ -212,13 +207,13 @@ async def _delete_reports(records: MessageStore, agent: AgentKey) -> None:
     A report or an event that is still on its way stays, since ``publish_to`` promises it to the subscribers.
     """
     store = records.store
-    keys = _targets_of(await _listed(store, TALLY.of(LINKS + agent.partition("/")[2])))
+    keys = targets_of(await records_under(store, TALLY.of(LINKS + agent.partition("/")[2])))
     if not await has_all_links(store):
-        keys.update(record.key for record in await _listed(store, MESSAGE.of(reporter_of(agent))))
+        keys.update(record.key for record in await records_under(store, MESSAGE.of(reporter_of(agent))))
         keys.update(
             [dead.key async for page in records.in_queue(DEAD.name) for dead in page if dead.type_name == TURN_ENDED]
         )
-    async for record in _read(store, sorted(keys)):
+    async for record in with_bodies(store, sorted(keys)):
         with suppress(msgspec.DecodeError):  # damaged, so it doesn't say whom it is about
             message = message_of(record)
             reported = None if message is None else reported_in(message, decode_body(record.body or b""))
@@ -228,7 +223,7 @@ async def _delete_reports(records: MessageStore, agent: AgentKey) -> None:
                     await records.delete([message.key, *(link.key for link in link_writes(message))])
 
 
-async def _delete_pins(store: RecordStore, links: Sequence[str], is_own: Callable[[str], bool]) -> int:
+async def delete_pins(store: RecordStore, links: Sequence[str], is_own: Callable[[str], bool]) -> int:
     """Delete the pins of the jobs whose keys ``is_own`` accepts, and count the deleted records.
 
     A *pin* keeps the receipts of a job's event from expiring. ``links`` has the key prefixes of the links to them.
@@ -244,13 +239,13 @@ async def _delete_pins(store: RecordStore, links: Sequence[str], is_own: Callabl
     return count
 
 
-async def _delete_marker(records: MessageStore, marker: StoredRecord, *, is_home: bool = False) -> None:
+async def delete_marker(records: MessageStore, marker: StoredRecord, *, is_home: bool = False) -> None:
     """Delete the marker that announces an agent's backlog, if the backlog is empty."""
     # For MARKER_RENEWAL_MS after writing the marker, the home may add jobs without rewriting it.
     if not is_home:
         await asyncio.sleep((marker.due_ms + MARKER_RENEWAL_MS - records.clock.now_ms()) / 1_000)
     if await records.oldest([marker.key], MAX_NUMBER) == [None]:
-        await records.store.transact([Transaction([_deletion(marker)])])
+        await records.store.transact([Transaction([deletion_of(marker)])])
 
 
 async def owns_anything(store: GroupCommit, agent: AgentKey) -> bool:
@@ -279,7 +274,7 @@ async def delete_unused_agent(store: GroupCommit, usage: StoredRecord) -> None:
     keys.append(labels_of(agent))
     if store.engine is not None:
         keys += summary_keys_of(agent).values()
-    writes = [_deletion(usage), *(Write(key, None, None) for key in keys if key != usage.key)]
+    writes = [deletion_of(usage), *(Write(key, None, None) for key in keys if key != usage.key)]
     [row] = await store.claim([agent])
     await store.transact([Transaction(writes, [Change(agent, row.version, b"")])])
 
@@ -322,183 +317,6 @@ def _is_foreign(value: bytes, agent: AgentKey) -> bool:
         return False
 
 
-# -- what a user owns ----------------------------------------------------------------------------------------------
-
-MAX_PASSES = 16  # each finds what handlers have written during the previous one, and another generation of children
-_LAST_CHAR = chr(0x10FFFF)
-
-
-async def _keys_with(
-    read: Callable[[str, str, int], Awaitable[list[KeyedT]]], start: str, prefix: str, size: int, *, slashes: int = 1
-) -> AsyncIterator[str]:
-    """Yield the keys ``START TYPE/KEY`` whose ``KEY`` has a user's prefix. ``slashes`` is the number before ``KEY``."""
-    after = ""
-    while first := await read(start, after, 1):
-        *groups, _ = first[0].key.removeprefix(start).split("/", slashes)
-        group = start + "".join(f"{name}/" for name in groups)
-        after = first[0].key
-        if len(groups) == slashes:  # an import can write any key
-            async for page in by_prefix(read, group + prefix, size):
-                for item in page:
-                    yield item.key
-            # Skip to the next agent type, so that at most one key of other users is read per type.
-            after = max(after, group + _LAST_CHAR)
-
-
-async def rows_of_user(store: GroupCommit, user_id: str, start: str = "") -> list[str]:
-    """Return the keys of the user's rows under the prefix ``start``, as ``TYPE/KEY``."""
-    keys = _keys_with(store.raw_rows, start, user_prefix(user_id), BODIES_PAGE)
-    return [key.removeprefix(start) async for key in keys]
-
-
-async def keys_of_user(store: RecordStore, user_id: str) -> list[str] | None:
-    """Return the keys of the messages that may be the user's, or None if only a scan of all messages finds them."""
-    if not await has_all_links(store):
-        return None
-    prefix = user_prefix(user_id)
-    own = {key async for key in _keys_with(store.list_records, MESSAGE.prefix, prefix, PAGE)}
-    return sorted(own | _targets_of(await _listed(store, TALLY.of_agents(LINKS + prefix))))
-
-
-class UserDeletion:
-    """Deletes a user's agents, and the user's jobs, stored events and reports at other agents.
-
-    An agent belongs to the user if its key has the user's prefix. ``subjects_of`` says which messages do, and so do
-    their descendants.
-
-    Args:
-        store: The store to delete from.
-        user_id: The id of the user whose data is deleted.
-        on_deleted: Called with the deleted messages. It must return only once their running handlers are cancelled.
-        drop: Removes an agent's instance from the memory of its host. None if the caller can't reach the hosts.
-    """
-
-    def __init__(
-        self,
-        store: GroupCommit,
-        user_id: str,
-        on_deleted: Callable[[list[DurableMessage]], Awaitable[None]],
-        drop: Callable[[AgentKey], Awaitable[None]] | None = None,
-    ) -> None:
-        self._store = store
-        self._records = MessageStore(store) if store.has_records else None
-        self._user_id = user_id
-        self._prefix = user_prefix(user_id)
-        self._on_deleted = on_deleted
-        self._drop = drop
-        self._agents: set[AgentKey] = set()
-        self._messages: set[str] = set()
-        """The keys of the deleted messages that the user had sent to shared agents or other users' agents."""
-        self._children: set[str] = set()
-        """The jobs that their journals have named. One that was being submitted is found by the next pass."""
-
-    async def run(self) -> int:
-        """Delete until nothing more is found. Return the number of agents, plus messages sent to other agents."""
-        for _ in range(MAX_PASSES):
-            found = 0 if self._records is None else await self._delete_messages(self._records)
-            found += await self._delete_agents()
-            if self._records is not None:
-                found += await self._delete_references(self._records)
-            if not found:
-                return len(self._agents) + len(self._messages)
-        raise StoreError("the user's data is still being written: end the user's requests, and try again")
-
-    def _is_own(self, agent: AgentKey | None) -> bool:
-        return agent is not None and agent.partition("/")[2].startswith(self._prefix)
-
-    def _is_own_message(self, key: str) -> bool:
-        return key in self._messages or self._is_own(MESSAGE.agent_in(key))
-
-    async def _delete_agents(self) -> int:
-        store = self._store
-        agents = set(await rows_of_user(store, self._user_id))
-        agents |= {key.partition("\x1f")[0] for key in await rows_of_user(store, self._user_id, REMINDER_ROWS)}
-        for kind in owned_by_agents() if self._records is not None else ():
-            slashes = 2 if kind.agent_in_key is AgentInKey.COUNTED else 1
-            keys = _keys_with(store.list_records, kind.prefix, self._prefix, PAGE, slashes=slashes)
-            agents.update(filter(self._is_own, [kind.agent_in(key) async for key in keys]))
-        agents = {agent for agent in agents if not agent.startswith((LINKS, PIN_LINKS))}  # they go after their targets
-        # Together, since `on_deleted` may wait for the hosts' next sweep.
-        deleted: list[DurableMessage] = []
-
-        async def collect(messages: list[DurableMessage]) -> None:
-            deleted.extend(messages)
-
-        for agent in agents:
-            await _delete_owned(self._store, self._records, agent, collect)
-        await self._on_deleted(deleted)
-        for agent in agents:
-            if self._drop is not None:
-                await self._drop(agent)
-            await self._store.forget([agent])
-        self._agents |= agents
-        return len(agents)
-
-    async def _delete_messages(self, records: MessageStore) -> int:
-        """Delete and count the user's messages at other agents, and delete the links to all the user's messages."""
-        store = self._store
-        # Listed first: a link that is written later may lead to a message that this pass misses.
-        links = await _listed(store, TALLY.of_agents(LINKS + self._prefix))
-        deleted: list[DurableMessage] = []
-        if (keys := await keys_of_user(store, self._user_id)) is not None:
-            deleted += await self._delete_among(records, sorted({*keys, *self._children}))
-        else:
-            async for page in by_prefix(store.list_records, MESSAGE.prefix):
-                deleted += await self._delete_among(records, [record.key for record in page])
-        await store.transact([Transaction([_deletion(link)]) for link in links])
-        await self._on_deleted(deleted)
-        return len(deleted)
-
-    async def _delete_among(self, records: MessageStore, keys: list[str]) -> list[DurableMessage]:
-        deleted: list[DurableMessage] = []
-        async for record in _read(self._store, keys):
-            if (message := message_of(record)) is None:
-                continue
-            links = [link.key for link in link_writes(message)]
-            if self._is_own(message.agent):  # it goes with its agent, which another subject's link would still name
-                await records.delete(links)
-            elif self._is_users(message):
-                self._messages.add(message.key)
-                # A child that has no user has no link. It goes first, so that a repeat finds it through its parent.
-                children = await self._children_of(message)
-                self._children.update(children)
-                deleted += await self._delete_among(records, children)
-                # The journal goes first, so that a repeat finds its job, and again for what an attempt has added.
-                await _delete_all(records, journal_of(message.key))
-                await _delete_all(records, approvals_of(message.key))
-                await records.delete([message.key, position_of(message.agent, message.created_us, message.id), *links])
-                await _delete_all(records, journal_of(message.key))
-                await _delete_all(records, approvals_of(message.key))
-                deleted.append(message.header())
-        return deleted
-
-    async def _children_of(self, job: DurableMessage) -> list[str]:
-        """Return the keys of the jobs that the journal names, including some that the job has only awaited."""
-        with suppress(msgspec.DecodeError):  # a damaged journal must not prevent the deletion
-            entries, _ = await read_all_entries(self._store, job)
-            return sorted({entry.path[0][0] for entry, _ in entries if entry.kind == "job"} - self._messages)
-        return []
-
-    def _is_users(self, message: DurableMessage) -> bool:
-        is_child = message.parent is not None and message.parent.key in self._messages
-        return is_child or any(subject.startswith(self._prefix) for subject in subjects_of(message))
-
-    async def _delete_references(self, records: MessageStore) -> int:
-        """Delete and count the pins, notices and backlog markers of the user's agents and jobs."""
-        links = [TALLY.of_agents(PIN_LINKS + self._prefix), *map(pin_links_of, sorted(self._messages))]
-        count = await _delete_pins(self._store, links, self._is_own_message)
-        # There are few notices, since they last for seconds.
-        async for page in by_prefix(self._store.list_records, NOTICE.prefix):
-            notices = [record.key for record in page if self._is_own_message(record.key.removeprefix(NOTICE.prefix))]
-            await records.delete(notices)
-            count += len(notices)
-        markers = [key async for key in _keys_with(self._store.list_records, MARKER.prefix, self._prefix, PAGE)]
-        async for marker in _read(self._store, markers):
-            await _delete_marker(records, marker)
-            count += 1
-        return count
-
-
 # -- what has expired ----------------------------------------------------------------------------------------------
 
 JOURNAL_PAGE = 64  # records of each journal in one round
@@ -527,7 +345,7 @@ async def purge(store: RecordStore, queue: RecordQueue, now_ms: int) -> None:
 
 
 async def _when_due(_store: RecordStore, due: list[StoredRecord], _now_ms: int) -> list[Write]:
-    return [_deletion(record) for record in due]
+    return [deletion_of(record) for record in due]
 
 
 async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_ms: int) -> list[Write]:
@@ -535,7 +353,7 @@ async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_m
     tokens = [receipt.key.rpartition("/")[2].removesuffix(DURABLE) for receipt in receipts]
     pins = await store.get_records([PIN.prefix + token for token in tokens])
     return [
-        _deletion(receipt) if pin is None else _postponement(receipt, max(pin.due_ms, now_ms + 1))
+        deletion_of(receipt) if pin is None else _postponement(receipt, max(pin.due_ms, now_ms + 1))
         for receipt, pin in zip(receipts, pins, strict=True)
     ]
 
@@ -561,7 +379,7 @@ async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) ->
         if job is not None and is_needed:
             writes.append(_postponement(record, _next_check_ms(job, now_ms)))
         elif not is_mailbox:
-            writes.append(_deletion(record))
+            writes.append(deletion_of(record))
         elif stored is None:  # else the job is one of a later release, which this one can't read
             orphans[owner.key] = record
     if orphans:
@@ -576,7 +394,8 @@ _PURGES: dict[Expiry, Callable[[RecordStore, list[StoredRecord], int], Awaitable
 }
 
 
-def _deletion(record: StoredRecord) -> Write:
+def deletion_of(record: StoredRecord) -> Write:
+    """Build a write that deletes the record, unless it has changed."""
     return Write(record.key, record.version, None)
 
 
@@ -614,7 +433,7 @@ async def _delete_by_prefix(store: RecordStore, prefixes: dict[str, str]) -> Non
     while prefixes:
         pages = await gather_all(store.list_records(prefix, "", JOURNAL_PAGE) for prefix in prefixes.values())
         found = {job: page for job, page in zip(prefixes, pages, strict=True) if page}
-        transactions = [Transaction([Write(job, ABSENT, None), *map(_deletion, page)]) for job, page in found.items()]
+        transactions = [Transaction([Write(job, ABSENT, None), *map(deletion_of, page)]) for job, page in found.items()]
         applied = await _transact_in_parts(store, transactions)
         prefixes = {job: prefixes[job] for job in compress(found, applied) if len(found[job]) == JOURNAL_PAGE}
 

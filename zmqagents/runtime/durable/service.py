@@ -25,7 +25,7 @@ from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
 from zmqagents.runtime.durable.parts import PartBuffers
 from zmqagents.runtime.durable.reminders import LegacyReminders, ReminderClient
-from zmqagents.runtime.durable.retention import UserDeletion, delete_agent, owns_anything
+from zmqagents.runtime.durable.retention import delete_agent, owns_anything
 from zmqagents.runtime.durable.scheduler.routing import SchedulerServices
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.withdrawal import Withdrawal
@@ -183,6 +183,8 @@ class StoreWork:
 
     async def forget_user(self, user_id: str, drop: Callable[[AgentKey], Awaitable[None]]) -> int:
         """Run a ``UserDeletion`` and return its count. Raises StateError if it is incomplete."""
+        from zmqagents.runtime.durable.user_data import UserDeletion  # noqa: PLC0415 - few processes need it
+
         await self._services.liveness.require_own()
         records = self.records
 
