@@ -50,7 +50,7 @@ async def _probe(bench: Bench, contender: Contender, kind: str, amount: float) -
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zmqagents-bench-")))
         url, numbers, source = f"sqlite://{folder}/states.db", [amount], bench.workers.source_of(contender.release)
         if name := _SERVERS.get(contender.options["engine"]):
-            databases = importlib.import_module("tests.databases")
+            databases = importlib.import_module("tests.support.databases")
             server = stack.enter_context(databases.running(getattr(databases, name)()))
             url = server.fresh_url()
             numbers += [server.processes()[0].pid] if kind == "appends" else []

@@ -17,13 +17,13 @@ import typer.testing
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests import cache, effort
 from tests.compatibility.releases import checkout, each_release, shared
-from tests.cpu_report import CpuReport
-from tests.timeouts import FACTOR
+from tests.support import cache, effort
+from tests.support.cpu_report import CpuReport
+from tests.support.timeouts import FACTOR
 
 if TYPE_CHECKING:
-    from tests.databases import PostgresqlServer, RedisServer
+    from tests.support.databases import PostgresqlServer, RedisServer
 
 # The longest files. Those that wait overlap with those that compute, and none is left to the end.
 FIRST = ("tests/network/", "tests/simulation/test_soak", "tests/simulation/test_scale.py")
@@ -34,9 +34,9 @@ POSIX_ONLY = [
     "unit/cli/test_checks.py",  # file modes, shell scripts
     "unit/platform/test_macos.py",  # the module resource
     "unit/platform/test_signals.py",  # SIGUSR1
-    "unit/test_build_forwarder.py",  # shell scripts
-    "unit/test_netlab.py",  # user ids
-    "unit/test_tools.py",  # bash and process groups
+    "unit/tools/test_build_forwarder.py",  # shell scripts
+    "unit/tools/test_netlab.py",  # user ids
+    "unit/tools/test_scripts.py",  # bash and process groups
     "unit/transport/test_zeromq.py",  # the module resource
     "unit/transport/test_zeromq_malloc.py",  # glibc
 ]
@@ -143,7 +143,7 @@ def earlier(request, source_of):
 @pytest.fixture(scope="session")
 def single_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The forwarder as one executable file, built once and shared by parallel test processes."""
-    from tests.integration.single_file import built_in
+    from tests.support.single_file import built_in
 
     folder = tmp_path_factory.getbasetemp()
     return built_in(folder.parent if "PYTEST_XDIST_WORKER" in os.environ else folder)
@@ -152,7 +152,7 @@ def single_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def redis_server() -> Iterator[RedisServer]:
     """Redis, shared by all tests of this process. A test that kills it must restart it."""
-    from tests.databases import RedisServer, running
+    from tests.support.databases import RedisServer, running
 
     with running(RedisServer()) as server:
         yield server
@@ -161,7 +161,7 @@ def redis_server() -> Iterator[RedisServer]:
 @pytest.fixture(scope="session")
 def postgresql_server() -> Iterator[PostgresqlServer]:
     """PostgreSQL, shared by all tests of this process. A test that kills it must restart it."""
-    from tests.databases import PostgresqlServer, running
+    from tests.support.databases import PostgresqlServer, running
 
     with running(PostgresqlServer()) as server:
         yield server

@@ -59,7 +59,7 @@ class Database(ServerProcesses):
         if self.options["engine"] == "sqlite":
             folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="zmqagents-bench-"))
             return {**address, "store": f"sqlite://{folder}/jobs.db"}
-        servers = importlib.import_module("tests.databases")  # needs both client libraries
+        servers = importlib.import_module("tests.support.databases")  # needs both client libraries
         if self.options["engine"] == "redis":
             server = servers.RedisServer("--appendonly", "yes", "--appendfsync", "everysec")
         else:

@@ -28,7 +28,7 @@ QUESTION = "Where is order 7?"
 ANSWER = "word " * 20
 TURNS_PER_CONVERSATION = 5  # so that the history stays short
 
-scripted = importlib.import_module("tests.integration.openai_provider")  # which has no annotations
+scripted = importlib.import_module("tests.support.openai_provider")  # which has no annotations
 
 
 async def look_up(order: int) -> str:

@@ -4,7 +4,7 @@ import pytest
 
 from tests.compatibility.releases import run_python, shared, with_current_tests
 from tests.integration.conftest import cluster, launch
-from tests.integration.processes import ROOT
+from tests.support.processes import ROOT
 from zmqagents import __version__
 
 __all__ = ["cluster", "launch"]

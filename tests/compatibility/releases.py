@@ -7,10 +7,10 @@ from contextlib import closing
 
 import pytest
 
-from tests.cache import cached
-from tests.integration.processes import ROOT
-from tests.requirements import require
-from tests.timeouts import DEADLINE_S
+from tests.support.cache import cached
+from tests.support.processes import ROOT
+from tests.support.requirements import require
+from tests.support.timeouts import DEADLINE_S
 from zmqagents._platform.locks import FileLock
 
 RELEASES = {

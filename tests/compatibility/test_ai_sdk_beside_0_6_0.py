@@ -3,8 +3,8 @@
 import httpx
 import pytest
 
-from tests.integration.clusters import within
 from tests.integration.http.ai_sdk_clients import chat_request, outline
+from tests.support.clusters import within
 from zmqagents import User
 from zmqagents.http import create_app
 

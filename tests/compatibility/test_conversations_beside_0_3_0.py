@@ -9,9 +9,9 @@ import httpx
 import pytest
 from autogen_core import AgentId
 
-from tests import phases
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
+from tests.support import phases
+from tests.support.clusters import eventually, within
 from zmqagents import InvalidAnswerError, ReplaceRefusedError, Retry, UnsupportedError
 from zmqagents.conversations import Conversation, CustomEvent, File, TextDelta, ToolCall, TurnResponse, Usage, ask, host
 from zmqagents.http import create_app

@@ -3,8 +3,8 @@
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.integration.clusters import eventually, joined_peers
-from tests.integration.messages import Text
+from tests.support.clusters import eventually, joined_peers
+from tests.support.messages import Text
 from zmqagents.errors import UnsupportedError
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.compatibility.refunds import host_support
-from tests.integration.clusters import within
+from tests.support.clusters import within
 from zmqagents.conversations import Conversation
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.runtime import internals_of

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.conversations.notebooks import COUNT, FILE, FRAMEWORKS, effects, host_notebook, notes_then
+from tests.support.clusters import eventually, within
 from zmqagents import JobNotFoundError
 from zmqagents.conversations import Conversation
 

@@ -3,10 +3,10 @@
 import pytest
 
 from tests.compatibility.test_keeping_beside_0_7_0 import deployment, each_framework  # noqa: F401
-from tests.integration.clusters import within
 from tests.integration.http.clerks import CLERKS
 from tests.integration.http.servers import problem
 from tests.integration.http.test_editing import by_use_chat, prompted, refusal, shown
+from tests.support.clusters import within
 from zmqagents import ReplaceRefusedError, UnsupportedError
 from zmqagents.conversations import Conversation
 from zmqagents.http import user_key

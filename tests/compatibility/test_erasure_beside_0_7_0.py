@@ -6,9 +6,9 @@ import pytest
 from autogen_core import AgentId
 
 from tests.compatibility.releases import run_python
-from tests.integration.clusters import within
 from tests.integration.http.test_users import Archive, dump_of, invoke, traces_in, until
-from tests.internals import registry_of
+from tests.support.clusters import within
+from tests.support.internals import registry_of
 from zmqagents.runtime.durable.hosts.backfill import has_all_links
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.compatibility.releases import each_release
-from tests.integration.clusters import new_name
+from tests.support.clusters import new_name
 from zmqagents import __version__
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -5,9 +5,9 @@ from autogen_core import AgentId
 from autogen_core.exceptions import UndeliverableException
 
 from tests.compatibility.releases import PRERELEASE, checkout
-from tests.integration.actors import ask, start
-from tests.integration.clusters import endpoint_of, eventually, within
-from tests.integration.messages import Number
+from tests.support.actors import ask, start
+from tests.support.clusters import endpoint_of, eventually, within
+from tests.support.messages import Number
 
 pytestmark = pytest.mark.integration
 

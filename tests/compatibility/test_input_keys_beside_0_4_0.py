@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.integration.clusters import within
 from tests.integration.http.invoicing import DATA, put, submit, support
+from tests.support.clusters import within
 from zmqagents.conversations import host
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

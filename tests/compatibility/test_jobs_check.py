@@ -7,8 +7,8 @@ import pytest
 from tests.compatibility import claims, helpdesk
 from tests.compatibility.releases import each_release, run_python
 from tests.compatibility.test_waiting_work import fill
-from tests.databases import contents_of
-from tests.integration.commands import run
+from tests.support.commands import run
+from tests.support.databases import contents_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

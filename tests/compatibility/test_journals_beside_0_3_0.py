@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 from typer.testing import CliRunner
 
-from tests.effort import soak
-from tests.integration.clusters import within
-from tests.integration.merchants import MERCHANT, WAREHOUSE, began, remaining_steps, start_merchant
+from tests.support.clusters import within
+from tests.support.effort import soak
+from tests.support.merchants import MERCHANT, WAREHOUSE, began, remaining_steps, start_merchant
 from tests.unit.runtime.durable.steps.scripts import reach
 from zmqagents import StateError
 from zmqagents.cli.main import app

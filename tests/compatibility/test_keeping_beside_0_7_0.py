@@ -5,13 +5,13 @@ import contextlib
 import httpx
 import pytest
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.http.clerks import CLERKS
 from tests.integration.http.doors import door_of
 from tests.integration.http.servers import bearer_is_user, running
 from tests.integration.http.stories import check_story
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import eventually, within
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import JobCancelledError
 from zmqagents.conversations import Conversation, host
 from zmqagents.http import create_app, user_key

@@ -6,13 +6,13 @@ import httpx
 import pytest
 
 from tests.compatibility.releases import run_python
-from tests.integration.clusters import within
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.http.clerks import CLERKS
 from tests.integration.http.indexes import all_listed
 from tests.integration.http.servers import bearer_is_user, problem, running
-from tests.internals import registry_of
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import within
+from tests.support.internals import registry_of
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.conversations import Conversation, Labels, UnsupportedError, host
 from zmqagents.http import create_app, user_key
 from zmqagents.runtime.inspection import changes

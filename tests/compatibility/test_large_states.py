@@ -11,8 +11,8 @@ from contextlib import closing
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import within
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import within
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 pytestmark = pytest.mark.integration

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.integration.messages import Text
+from tests.support.messages import Text
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.conformance import with_langgraph
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.histories import outlines
+from tests.support.clusters import eventually, within
 from zmqagents.conversations import Conversation, host
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

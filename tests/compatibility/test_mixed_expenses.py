@@ -6,7 +6,7 @@ import pytest
 
 from tests.compatibility.expenses import STORIES
 from tests.compatibility.releases import each_release
-from tests.integration.processes import ROOT
+from tests.support.processes import ROOT
 from zmqagents import __version__
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.integration.clusters import eventually, joined_peers, within
-from tests.integration.messages import Text
+from tests.support.clusters import eventually, joined_peers, within
+from tests.support.messages import Text
 from zmqagents import StateError
 from zmqagents.state import open_store
 

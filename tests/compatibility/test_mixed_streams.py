@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.compatibility.releases import each_release
-from tests.integration.clusters import within
+from tests.support.clusters import within
 from tests.unit.runtime.durable.speakers import Speaker, Speech, shown, submit
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

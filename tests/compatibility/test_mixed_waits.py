@@ -6,8 +6,8 @@ import pytest
 
 from tests.compatibility import claims
 from tests.compatibility.releases import each_release
-from tests.integration.clusters import eventually, within
-from tests.integration.processes import ROOT
+from tests.support.clusters import eventually, within
+from tests.support.processes import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

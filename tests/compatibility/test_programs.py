@@ -7,8 +7,8 @@ import pytest
 
 from tests.compatibility.interface import MODULES
 from tests.compatibility.releases import RELEASES, checkout, each_release, run_python
-from tests.integration.processes import ROOT
-from tests.timeouts import DEADLINE_S
+from tests.support.processes import ROOT
+from tests.support.timeouts import DEADLINE_S
 
 pytestmark = pytest.mark.integration
 

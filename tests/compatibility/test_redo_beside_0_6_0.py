@@ -3,7 +3,7 @@
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import within
+from tests.support.clusters import within
 from tests.unit.cli.test_job_journals import run
 from tests.unit.runtime.durable.steps.scripts import reach
 from zmqagents import StateError

@@ -3,10 +3,10 @@
 import pytest
 
 from tests.compatibility.test_keeping_beside_0_7_0 import deployment  # noqa: F401
-from tests.integration.clusters import within
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.conversations.test_reset import NOTES, last_prompt, say
 from tests.integration.http.clerks import CLERKS
+from tests.support.clusters import within
 from zmqagents import ReplaceRefusedError
 from zmqagents.conversations import Conversation, UnsupportedError
 

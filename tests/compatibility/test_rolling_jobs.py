@@ -7,8 +7,8 @@ from autogen_core import AgentId
 
 from tests.compatibility.office import clerk, tasks_done
 from tests.compatibility.releases import each_release
-from tests.integration.clusters import within
-from tests.integration.processes import ROOT
+from tests.support.clusters import within
+from tests.support.processes import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

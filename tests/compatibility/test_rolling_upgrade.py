@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from tests.compatibility.releases import each_release
-from tests.integration.actors import ask, start, told
-from tests.integration.clusters import Cluster
-from tests.integration.processes import ROOT, Launch, Program
+from tests.support.actors import ask, start, told
+from tests.support.clusters import Cluster
+from tests.support.processes import ROOT, Launch, Program
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

@@ -6,8 +6,8 @@ import pytest
 from autogen_core import AgentId, RoutedAgent
 
 from tests.compatibility.releases import run_python
-from tests.integration.clusters import within
-from tests.integration.commands import run
+from tests.support.clusters import within
+from tests.support.commands import run
 from zmqagents import StateVersionError, persistent
 
 pytestmark = pytest.mark.integration

@@ -9,9 +9,9 @@ from autogen_core import AgentId
 from tests.compatibility import shop
 from tests.compatibility.releases import run_python
 from tests.compatibility.shop import ANN, BOB, DETAILS, WEEK_S, Cart, Item
-from tests.databases import RedisServer, running
-from tests.integration.clusters import within
-from tests.integration.commands import run
+from tests.support.clusters import within
+from tests.support.commands import run
+from tests.support.databases import RedisServer, running
 
 pytestmark = pytest.mark.integration
 

@@ -10,9 +10,9 @@ import pytest_asyncio
 
 from tests.compatibility import expenses
 from tests.compatibility.releases import run_python
-from tests.databases import PostgresqlServer, RedisServer, running
-from tests.integration.clusters import new_cluster, within
-from tests.integration.commands import run
+from tests.support.clusters import new_cluster, within
+from tests.support.commands import run
+from tests.support.databases import PostgresqlServer, RedisServer, running
 from zmqagents import JobNotFoundError, ZmqAgentRuntime
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]

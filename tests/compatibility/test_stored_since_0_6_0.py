@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.effort import soak
-from tests.integration.clusters import new_name
+from tests.support.clusters import new_name
+from tests.support.effort import soak
 from zmqagents import __version__
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

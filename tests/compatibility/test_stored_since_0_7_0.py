@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.effort import soak
-from tests.integration.clusters import new_name
+from tests.support.clusters import new_name
+from tests.support.effort import soak
 from zmqagents import __version__
 
 pytest.importorskip("agents", reason="is installed only from Python 3.11")

@@ -9,9 +9,9 @@ from autogen_core import AgentId, TopicId
 from tests.compatibility import office
 from tests.compatibility.office import BOSS, RefusedError, Task, clerk, receipt, tasks_done
 from tests.compatibility.releases import each_release, run_python
-from tests.databases import RedisServer, running
-from tests.integration.clusters import within
-from tests.integration.commands import run
+from tests.support.clusters import within
+from tests.support.commands import run
+from tests.support.databases import RedisServer, running
 from zmqagents import JobCancelledError, JobConflictError, JobFailedError
 from zmqagents.agentchat import RemoteAgent
 

@@ -3,11 +3,11 @@
 import httpx
 import pytest
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.http.indexes import all_listed, backfilled, stored_bytes
 from tests.integration.http.test_users import dump_of
-from tests.internals import registry_of
+from tests.support.clusters import eventually, within
+from tests.support.internals import registry_of
 from zmqagents.conversations import Conversation, host
 from zmqagents.http import create_app, user_key
 from zmqagents.runtime.durable.hosts import backfill

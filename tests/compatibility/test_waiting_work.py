@@ -12,10 +12,10 @@ import pytest_asyncio
 
 from tests.compatibility import claims, helpdesk
 from tests.compatibility.releases import each_release, run_python
-from tests.databases import PostgresqlServer, RedisServer, running
-from tests.integration.clusters import new_cluster, within
-from tests.integration.commands import run
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import new_cluster, within
+from tests.support.commands import run
+from tests.support.databases import PostgresqlServer, RedisServer, running
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 from zmqagents.conversations import InputRequiredError
 

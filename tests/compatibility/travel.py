@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from tests.compatibility.claims import until_waiting
 from tests.integration.conversations.histories import outlines
-from tests.integration.openai_provider import Provider, call
+from tests.support.openai_provider import Provider, call
 from zmqagents import ZmqAgentRuntime, __version__, step, wait_for_signal
 from zmqagents.conversations import Conversation, host
 from zmqagents.runtime.durable.core.message import Kind

@@ -24,7 +24,7 @@ from autogen_core import (
     TopicId,
 )
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 
 Kind = Literal["autogen", "single", "pair"]
 LOCAL: tuple[Kind, ...] = ("autogen", "single")  # where the caller and the agent share a process

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from tests.databases import Server
+from tests.support.databases import Server
 from tests.twins.store import MemoryData, MemoryStore
 from zmqagents.state import Change, Row, Store, open_store
 

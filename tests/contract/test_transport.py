@@ -23,7 +23,7 @@ from tests.contract.transports import (
     eventually,
     port_of,
 )
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from tests.twins.transport import MemoryHub
 from zmqagents.errors import ConfigError
 from zmqagents.transport.base import MAX_PARTS, TransportOptions

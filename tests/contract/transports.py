@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, TypeAlias
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.protocol.wire.ids import NodeId, PathId
 from zmqagents.transport.base import Bound, Transport, TransportEvents, TransportOptions

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import httpx
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from tools.chaos_program.day.people import Browser
 from tools.deploy_test_program.inside.shopper import get_refund
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.deploy.files import DOCKERFILES, ROOT, Image, image
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 
 
 @dataclass(frozen=True)

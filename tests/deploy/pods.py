@@ -23,8 +23,8 @@ from typing import TypeVar
 
 from tests.deploy.files import DOCKERFILES, POD_NAME, SECRETS, Container, Probe, redis_command
 from tests.deploy.images import made
-from tests.integration.processes import DEADLINE_S, Program
-from tests.requirements import require_tool
+from tests.support.processes import DEADLINE_S, Program
+from tests.support.requirements import require_tool
 
 SomeSite = TypeVar("SomeSite", bound="Site")
 

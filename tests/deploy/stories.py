@@ -9,7 +9,7 @@ import sys
 
 from tests.deploy.files import NAMESPACE, ROOT, Container, Probe, containers, services
 from tests.deploy.pods import Pod, Site
-from tests.integration.clusters import DEADLINE_S, within
+from tests.support.clusters import DEADLINE_S, within
 
 
 def provide_secrets(site: Site, variant: str) -> None:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.databases import PostgresqlServer
 from tests.deploy.pods import Site, new_site
 from tests.deploy.stories import provide_secrets, serve_a_customer
-from tests.effort import soak
+from tests.support.databases import PostgresqlServer
+from tests.support.effort import soak
 
 pytestmark = pytest.mark.integration
 

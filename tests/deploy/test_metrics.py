@@ -16,10 +16,10 @@ from autogen_core import AgentId, DefaultTopicId, MessageContext, RoutedAgent, T
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.deploy.files import DEPLOY
-from tests.integration.clusters import Cluster, eventually, new_cluster, within
-from tests.integration.messages import Text
-from tests.internals import lifecycle_of, registry_of
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import Cluster, eventually, new_cluster, within
+from tests.support.internals import lifecycle_of, registry_of
+from tests.support.messages import Text
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import concurrency
 
 pytestmark = pytest.mark.integration

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.files import COMPOSE_FILES, KUBERNETES, MANIFESTS
-from tests.effort import soak
-from tests.timeouts import DEADLINE_S
+from tests.support.effort import soak
+from tests.support.timeouts import DEADLINE_S
 
 OLDEST, NEWEST = "1.27", "1.37"  # of Kubernetes; fields that we use may come and go between them
 

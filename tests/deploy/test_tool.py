@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from tests.deploy.files import ROOT
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from tools.chaos_program.day.people import Browser
 from tools.deploy_test_program.inside.counting import CountingTransport
 from tools.deploy_test_program.trial import Outcome

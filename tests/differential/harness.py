@@ -30,7 +30,7 @@ from typing import Any
 import pytest
 
 from tests.differential.probe import Probe
-from tests.integration.clusters import new_cluster, within
+from tests.support.clusters import new_cluster, within
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents.conversations import Conversation, TextDelta, TurnResponse, Usage, host
 from zmqagents.conversations.messages import to_json

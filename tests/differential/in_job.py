@@ -7,7 +7,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.differential.harness import Run, abandonment, assert_same, run_unhosted, warnings_logged
 from tests.differential.probe import Probe
-from tests.integration.clusters import new_cluster, within
+from tests.support.clusters import new_cluster, within
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents.conversations import recorded
 

@@ -5,12 +5,12 @@ A test module calls ``compare_killed`` once with its ``patterns``, so that the w
 
 import asyncio
 
-from tests import effort
 from tests.differential.harness import assert_same, converse, run_unhosted
 from tests.differential.probe import Probe
-from tests.integration.clusters import eventually, new_cluster, within
 from tests.integration.conversations.conformance.script import Log
-from tests.integration.processes import programs
+from tests.support import effort
+from tests.support.clusters import eventually, new_cluster, within
+from tests.support.processes import programs
 from zmqagents.conversations import Conversation
 
 

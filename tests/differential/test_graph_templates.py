@@ -20,9 +20,9 @@ from tests.differential.graphs import USAGE, call, logged_tool, model, unhosted
 from tests.differential.harness import Answer, Patterns, compare, run_unhosted
 from tests.differential.killing import compare_killed
 from tests.differential.probe import Probe
-from tests.integration.clusters import new_cluster
 from tests.integration.http.ag_ui_clients import ag_ui_client
 from tests.integration.http.servers import running
+from tests.support.clusters import new_cluster
 from zmqagents.conversations import host
 from zmqagents.http import create_app
 from zmqagents.langgraph import LangGraphAdapter

@@ -23,7 +23,7 @@ from pydantic import BaseModel
 from tests.differential.harness import Answer, Patterns, Say, compare
 from tests.differential.in_job import compare_recorded
 from tests.differential.killing import compare_killed
-from tests.integration.openai_provider import INPUT_TOKENS, OUTPUT_TOKENS, Provider, call, reasoning
+from tests.support.openai_provider import INPUT_TOKENS, OUTPUT_TOKENS, Provider, call, reasoning
 from zmqagents.conversations import File, InputRequest, TurnResponse, Usage
 from zmqagents.openai_agents import OpenAIAgentsAdapter
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from tests.dotnet.programs import ACTOR, StartActor, actors, built, shared
-from tests.integration.clusters import Cluster, new_cluster
+from tests.support.clusters import Cluster, new_cluster
 
 
 @pytest.fixture

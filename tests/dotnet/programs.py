@@ -14,9 +14,9 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from tests.integration.forwarders import clean_environment
-from tests.integration.processes import ROOT, Program
-from tests.requirements import require_tool
+from tests.support.forwarders import clean_environment
+from tests.support.processes import ROOT, Program
+from tests.support.requirements import require_tool
 from tools.lib.dotnet import BUILD_S, build_program
 
 HERE = Path(__file__).parent

@@ -24,11 +24,11 @@ from typing import Any
 from autogen_core import TopicId
 
 from tests.dotnet.programs import ACTOR, StartActor, actors, built
-from tests.integration.agents import agent
-from tests.integration.clusters import new_name, within
-from tests.integration.lines import Line, new_line
-from tests.integration.messages import Number, Text
-from tests.integration.processes import Launch, Program, programs
+from tests.support.agents import agent
+from tests.support.clusters import new_name, within
+from tests.support.lines import Line, new_line
+from tests.support.messages import Number, Text
+from tests.support.processes import Launch, Program, programs
 from zmqagents import ZmqAgentRuntime
 
 CALL_S = 20.0

@@ -9,10 +9,10 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, message_handler
 
 from tests.dotnet.programs import MARKS, RUNTIMES, StartActor
-from tests.effort import soak
-from tests.integration.agents import Echo, Patient, agent
-from tests.integration.clusters import Cluster, endpoint_of, instance_of, within
-from tests.integration.messages import Number, Text
+from tests.support.agents import Echo, Patient, agent
+from tests.support.clusters import Cluster, endpoint_of, instance_of, within
+from tests.support.effort import soak
+from tests.support.messages import Number, Text
 from zmqagents.errors import CallTimeoutError, PeerLost, RemoteCallError, SerializationError
 
 pytestmark = [*MARKS, pytest.mark.parametrize("runtime", [RUNTIMES[0], *soak(*RUNTIMES[1:])])]

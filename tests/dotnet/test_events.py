@@ -8,10 +8,10 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, event, type_subscription
 
 from tests.dotnet.programs import MARKS, RUNTIMES, StartActor
-from tests.effort import soak
-from tests.integration.clusters import Cluster, endpoint_of, eventually, instance_of, within
-from tests.integration.lines import new_line
-from tests.integration.messages import Number
+from tests.support.clusters import Cluster, endpoint_of, eventually, instance_of, within
+from tests.support.effort import soak
+from tests.support.lines import new_line
+from tests.support.messages import Number
 
 pytestmark = [*MARKS, pytest.mark.parametrize("runtime", [RUNTIMES[0], *soak(*RUNTIMES[1:])])]
 

@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 
 from tests.dotnet.programs import MARKS, built, shared
-from tests.effort import soak
-from tests.integration.clusters import eventually, new_name
-from tests.integration.forwarders import clean_environment
-from tests.integration.processes import DEADLINE_S, ROOT
-from tests.requirements import require_tool
+from tests.support.clusters import eventually, new_name
+from tests.support.effort import soak
+from tests.support.forwarders import clean_environment
+from tests.support.processes import DEADLINE_S, ROOT
+from tests.support.requirements import require_tool
 from tools.lib import dotnet
 from zmqagents import ZmqAgentRuntime
 

@@ -12,10 +12,10 @@ import pytest
 
 from tests.compatibility.releases import RELEASES, checkout
 from tests.dotnet.programs import HERE, MARKS, RUNTIMES, built, shared
-from tests.integration.clusters import within
-from tests.integration.forwarders import clean_environment
-from tests.integration.processes import ROOT
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import within
+from tests.support.forwarders import clean_environment
+from tests.support.processes import ROOT
+from tests.support.timeouts import DEADLINE_S
 
 pytestmark = MARKS
 

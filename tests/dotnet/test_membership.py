@@ -9,8 +9,8 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, TypeSubscription, event, type_subscription
 
 from tests.dotnet.programs import MARKS, StartActor
-from tests.integration.agents import Counter, Echo, agent
-from tests.integration.clusters import (
+from tests.support.agents import Counter, Echo, agent
+from tests.support.clusters import (
     Cluster,
     endpoint_of,
     eventually,
@@ -20,9 +20,9 @@ from tests.integration.clusters import (
     node_of,
     within,
 )
-from tests.integration.forwarders import Lab, new_lab
-from tests.integration.messages import Number, Text
-from tests.internals import registry_of
+from tests.support.forwarders import Lab, new_lab
+from tests.support.internals import registry_of
+from tests.support.messages import Number, Text
 from zmqagents import ZmqAgentRuntime
 from zmqagents.errors import PeerLost
 from zmqagents.keys import make_key

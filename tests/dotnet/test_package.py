@@ -10,10 +10,10 @@ from autogen_core import AgentId
 
 from tests.dotnet.programs import HERE, MARKS, actors
 from tests.dotnet.test_example import command
-from tests.integration.clusters import endpoint_of, within
-from tests.integration.processes import ROOT
-from tests.requirements import require_tool
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import endpoint_of, within
+from tests.support.processes import ROOT
+from tests.support.requirements import require_tool
+from tests.support.timeouts import DEADLINE_S
 from tools.lib import dotnet
 from zmqagents import __version__
 

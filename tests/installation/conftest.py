@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.cache import ROOT, uv
+from tests.support.cache import ROOT, uv
 
 
 @pytest.fixture(scope="session")

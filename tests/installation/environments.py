@@ -6,11 +6,11 @@ import signal
 import subprocess
 from pathlib import Path
 
-from tests.cache import cached, cached_packages, uv
-from tests.integration.clusters import new_name
-from tests.integration.forwarders import clean_environment
-from tests.requirements import require_tool
-from tests.timeouts import DEADLINE_S
+from tests.support.cache import cached, cached_packages, uv
+from tests.support.clusters import new_name
+from tests.support.forwarders import clean_environment
+from tests.support.requirements import require_tool
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.keys import make_key
 
 

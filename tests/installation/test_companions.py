@@ -10,8 +10,8 @@ from importlib.metadata import distributions
 import pytest
 from packaging.requirements import Requirement
 
-from tests.cache import ROOT, upper_bounds, uv
 from tests.installation.environments import base_python, run_program
+from tests.support.cache import ROOT, upper_bounds, uv
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 

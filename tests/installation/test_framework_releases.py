@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cache import ROOT
 from tests.installation.test_wheel import python_with
-from tests.integration.clusters import new_name
-from tests.integration.refactorings import REFACTORINGS, refactor
-from tests.timeouts import DEADLINE_S
+from tests.support.cache import ROOT
+from tests.support.clusters import new_name
+from tests.support.refactorings import REFACTORINGS, refactor
+from tests.support.timeouts import DEADLINE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak, pytest.mark.timeout(900)]
 

@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from tests.cache import ROOT, declared_requirements
 from tests.installation.environments import environment_with
+from tests.support.cache import ROOT, declared_requirements
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak, pytest.mark.timeout(3600)]
 
@@ -16,17 +16,19 @@ INDIRECT = [
     "langgraph-checkpoint",
     "langgraph-prebuilt",
 ]  # uv lowers only what it is given
+ADAPTERS = ["agent_framework", "agentchat", "langgraph", "openai_agents", "pydantic_ai"]
 SUITES = {
+    "adapters": [f"tests/integration/{name}" for name in ADAPTERS],
     "differential": ["tests/differential"],
     "conversations": ["tests/integration/conversations"],
     "stores": ["tests/contract/test_store.py", "tests/contract/test_store_records.py"],
     "others": [
-        "tests/integration/frameworks/test_agent_framework.py",
-        "tests/integration/frameworks/test_agentchat.py",
-        "tests/integration/frameworks/test_migration.py",
+        "tests/integration/docs/test_trimming_recipes.py",
+        "tests/integration/examples/test_chat_backend.py",
+        "tests/integration/test_migration.py",
         "tests/integration/http/test_client_input.py",
         "tests/property/test_session_changes.py",
-        "tests/unit/test_pydantic_ai_deps.py",
+        "tests/unit/pydantic_ai/test_deps.py",
     ],
 }
 

@@ -9,8 +9,8 @@ import zipfile
 import pytest
 from readme_renderer.markdown import render
 
-from tests.cache import ROOT, cached, declared_requirements
-from tests.requirements import require_tool
+from tests.support.cache import ROOT, cached, declared_requirements
+from tests.support.requirements import require_tool
 from tools.lib import release
 from zmqagents import __version__
 

@@ -4,8 +4,8 @@ import zipfile
 
 import pytest
 
-from tests.cache import declared_requirements
 from tests.installation.environments import environment_with, run_installed
+from tests.support.cache import declared_requirements
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]  # the first run installs Pythons
 

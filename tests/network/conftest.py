@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.integration.processes import Launch, programs
+from tests.support.processes import Launch, programs
 
 
 @pytest.fixture

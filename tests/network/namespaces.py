@@ -10,7 +10,7 @@ import itertools
 import os
 from collections.abc import Iterator
 
-from tests.requirements import require_network_namespaces
+from tests.support.requirements import require_network_namespaces
 from tools.netlab_program.lab import PREFIX, Lab, remove, remove_those_of_the_dead
 from tools.netlab_program.shell import namespaces
 from tools.netlab_program.topologies import Topology, flat

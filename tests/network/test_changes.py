@@ -5,10 +5,10 @@ import subprocess
 
 import pytest
 
-from tests.integration.actors import ask
 from tests.network.namespaces import lan
 from tests.network.test_lan import KEY, TALLY, Hosts, listening, totals
-from tests.timeouts import DEADLINE_S
+from tests.support.actors import ask
+from tests.support.timeouts import DEADLINE_S
 
 pytestmark = pytest.mark.network
 

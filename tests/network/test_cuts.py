@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tests.integration.actors import ask, ask_all, start, told
-from tests.integration.clusters import new_name
-from tests.integration.processes import Launch, Program
 from tests.network.namespaces import Lab, lan
-from tests.timeouts import DEADLINE_S
+from tests.support.actors import ask, ask_all, start, told
+from tests.support.clusters import new_name
+from tests.support.processes import Launch, Program
+from tests.support.timeouts import DEADLINE_S
 
 pytestmark = pytest.mark.network
 

@@ -18,9 +18,9 @@ import pytest
 from tests.deploy.files import Container, Probe, containers
 from tests.deploy.pods import REDIS_PORT, Site, new_site
 from tests.deploy.stories import serve_a_customer
-from tests.effort import soak
 from tests.network.namespaces import Lab, lan
-from tests.requirements import require_tool
+from tests.support.effort import soak
+from tests.support.requirements import require_tool
 
 pytestmark = [pytest.mark.network, pytest.mark.integration]
 

@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from tests.integration.actors import start
-from tests.integration.forwarders import MODULE, ForwarderProgram, Lab, new_lab
-from tests.integration.processes import Launch, Program
 from tests.network.namespaces import Lab as Network
 from tests.network.namespaces import lan
 from tests.network.traffic import Traffic, agents_of, until_path
+from tests.support.actors import start
+from tests.support.forwarders import MODULE, ForwarderProgram, Lab, new_lab
+from tests.support.processes import Launch, Program
 
 pytestmark = pytest.mark.network
 

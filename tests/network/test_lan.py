@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from tests.effort import soak
-from tests.integration.actors import ask, start
-from tests.integration.clusters import new_name
-from tests.integration.processes import Launch, Program
 from tests.network.namespaces import Lab, lan
-from tests.requirements import require_tool
-from tests.timeouts import DEADLINE_S
+from tests.support.actors import ask, start
+from tests.support.clusters import new_name
+from tests.support.effort import soak
+from tests.support.processes import Launch, Program
+from tests.support.requirements import require_tool
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.keys import make_key
 
 pytestmark = pytest.mark.network

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.network.namespaces import Lab, lan, namespaces
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 
 pytestmark = pytest.mark.network
 

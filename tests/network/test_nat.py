@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from tests.effort import soak
-from tests.integration.actors import ask, start, told
-from tests.integration.clusters import new_name
-from tests.integration.processes import Launch, Program
 from tests.network.namespaces import Lab, lab
-from tests.timeouts import DEADLINE_S
+from tests.support.actors import ask, start, told
+from tests.support.clusters import new_name
+from tests.support.effort import soak
+from tests.support.processes import Launch, Program
+from tests.support.timeouts import DEADLINE_S
 from tools.netlab_program.topologies import one_nat
 from zmqagents.keys import make_key
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.network.namespaces import Lab, lab, namespaces
-from tests.requirements import require_network_namespaces
-from tests.timeouts import DEADLINE_S
+from tests.support.requirements import require_network_namespaces
+from tests.support.timeouts import DEADLINE_S
 from tools.netlab_program.lab import PREFIX
 from tools.netlab_program.shell import NetlabError
 from tools.netlab_program.topologies import Node, Port, Topology, nat, one_nat

@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
-from tests.integration.actors import ask
 from tests.network.namespaces import lab
 from tests.network.test_nat import PORT, Site
-from tests.timeouts import DEADLINE_S
+from tests.support.actors import ask
+from tests.support.timeouts import DEADLINE_S
 from tools.netlab_program.topologies import flat, one_nat
 
 pytestmark = pytest.mark.network
@@ -75,7 +75,7 @@ async def test_large_message_crosses_a_slow_link_within_a_subnet(launch):
 PUBLISHER = """
 import asyncio
 from autogen_core import AgentId, TopicId
-from tests.integration.messages import Text
+from tests.support.messages import Text
 from zmqagents import ZmqAgentRuntime
 
 async def main():

@@ -12,16 +12,16 @@ from typing import Any
 import psutil
 import pytest
 
-from tests.effort import soak
-from tests.integration.actors import ask, start
-from tests.integration.clusters import eventually
-from tests.integration.forwarders import MODULE, ForwarderProgram, Lab, clean_environment, new_lab
-from tests.integration.processes import Launch, Program
-from tests.integration.single_file import BUILD_S
 from tests.network.namespaces import Lab as Network
 from tests.network.namespaces import lab
 from tests.network.traffic import Traffic, agents_of, until_path
-from tests.timeouts import DEADLINE_S
+from tests.support.actors import ask, start
+from tests.support.clusters import eventually
+from tests.support.effort import soak
+from tests.support.forwarders import MODULE, ForwarderProgram, Lab, clean_environment, new_lab
+from tests.support.processes import Launch, Program
+from tests.support.single_file import BUILD_S
+from tests.support.timeouts import DEADLINE_S
 from tools.netlab_program.topologies import nat
 from zmqagents.keys import make_key
 

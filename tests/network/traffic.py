@@ -8,9 +8,9 @@ import sys
 from collections.abc import AsyncIterator, Iterator, Mapping
 from typing import Any
 
-from tests.integration.actors import ask, ask_all, told
-from tests.integration.processes import Program
-from tests.timeouts import DEADLINE_S, NEVER_S
+from tests.support.actors import ask, ask_all, told
+from tests.support.processes import Program
+from tests.support.timeouts import DEADLINE_S, NEVER_S
 
 CALLS_A_SECOND = 200
 EVENTS_A_SECOND = 50

@@ -25,7 +25,7 @@ from autogen_core import (
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tests.integration.clusters import within
+from tests.support.clusters import within
 from tests.twins.clock import run_in_virtual_time
 from tests.unit.runtime.wired import delay, wired_cluster
 

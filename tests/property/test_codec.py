@@ -10,8 +10,8 @@ import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
-from tests.effort import examples
 from tests.property import strategies as some
+from tests.support.effort import examples
 from zmqagents.errors import RemoteProtocolError
 from zmqagents.protocol.wire import codec
 from zmqagents.protocol.wire import frames as f

@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from tests.effort import examples
+from tests.support.effort import examples
 from zmqagents.runtime.dispatch.failures import Cause
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.entries import Entry, with_entries

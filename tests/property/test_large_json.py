@@ -19,7 +19,7 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from msgspec import json as msgspec_json
 
-from tests.effort import examples
+from tests.support.effort import examples
 from zmqagents.runtime.serialization import fast
 
 LONG = "x" * (2 * fast.LARGE)

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from tests.effort import examples
+from tests.support.effort import examples
 from zmqagents.protocol.link.fragments import FragmentLimits, Reassembler
 from zmqagents.protocol.link.link import Greeting, Link, LinkLimits, LinkStatus
 from zmqagents.protocol.link.windows import weight_bytes

@@ -8,7 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from tests.effort import examples
+from tests.support.effort import examples
 from tests.unit.protocol.agents.wiring import STEP_S, Call, Site, Wiring, active_at
 from zmqagents.protocol.agents.census import BUSY_S
 from zmqagents.protocol.wire.ids import AgentKey

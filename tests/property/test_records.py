@@ -7,8 +7,8 @@ from hypothesis import event, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from tests.effort import examples
 from tests.property import strategies as some
+from tests.support.effort import examples
 from zmqagents.errors import RemoteProtocolError
 from zmqagents.protocol.wire.record_pages import changed, paged
 from zmqagents.protocol.wire.records import (

@@ -8,8 +8,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from tests.effort import examples
 from tests.property.strategies import control_frames, damaged
+from tests.support.effort import examples
 from zmqagents.protocol.relay.relay import Relay
 from zmqagents.protocol.relay.rosters import KEEP_ALIVE_S
 from zmqagents.protocol.relay.state import RelayLimits

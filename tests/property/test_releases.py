@@ -11,7 +11,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.effort import soak
+from tests.support.effort import soak
 from tests.unit.protocol.agents.wiring import Wiring, active_at
 from zmqagents.protocol.wire.records import Phase, Release
 

@@ -21,7 +21,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretBytes, SecretStr, create_model
 
-from tests.effort import examples
+from tests.support.effort import examples
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import CborSerializer, MsgpackSerializer
 from zmqagents.runtime.serialization.content_types import JSON, TAGGED_JSON

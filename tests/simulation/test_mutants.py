@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.effort import soak
 from tests.simulation.mutants import MUTANTS, Mutant, hunt
+from tests.support.effort import soak
 
 SEEDS = range(30)
 """Each mutant is hunted in these, until one run notices it; test_soak.py proves that the core itself passes."""

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.effort import examples, soak
 from tests.simulation.application import STUCK, Handler
 from tests.simulation.campaign import explain
 from tests.simulation.faults import ALL, PROFILES, Fault, faults_named, name_of
 from tests.simulation.invariants import ALWAYS, KEPT
 from tests.simulation.world import Report, Scenario, World, run_seed
-from tests.timeouts import DEADLINE_S
+from tests.support.effort import examples, soak
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.runtime.context import RunningHandler
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import _extras
 
 COMMAND = "from zmqagents.cli.main import app; app([{!r}, '--discovery', 'none'])"

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.integration.agents import Echo, agent
-from tests.integration.clusters import new_cluster, within
-from tests.integration.messages import Text
+from tests.support.agents import Echo, agent
+from tests.support.clusters import new_cluster, within
+from tests.support.messages import Text
 from zmqagents.errors import ConfigError
 from zmqagents.keys import _warn_of_self_chosen_key, canonical_key, check_key, curve_secret, hkdf_sha256, make_key
 

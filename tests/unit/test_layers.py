@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -12,7 +12,7 @@ import pytest
 
 import zmqagents
 import zmqagents.errors
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 
 # What costs a program its start-up time, or must not be needed to ask for the version.
 HEAVY = ("autogen_core", "autogen_agentchat", "zmq", "zeroconf", "google.protobuf", "msgspec", "typer", "rich")

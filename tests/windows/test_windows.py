@@ -10,7 +10,7 @@ import socket
 import pytest
 from autogen_core import AgentId, TopicId
 
-from tests.integration.clusters import eventually, new_name, within
+from tests.support.clusters import eventually, new_name, within
 from tests.windows.tally import Tally
 from tests.windows.wine import ROOT
 from zmqagents.keys import make_key

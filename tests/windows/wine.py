@@ -9,9 +9,9 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from tests.cache import ROOT, cached, cached_packages, declared_requirements, uv
-from tests.requirements import require, require_tool
-from tests.timeouts import DEADLINE_S
+from tests.support.cache import ROOT, cached, cached_packages, declared_requirements, uv
+from tests.support.requirements import require, require_tool
+from tests.support.timeouts import DEADLINE_S
 
 WINE = Path("/usr/lib/wine/wine64")  # Debian's wrapper script asks for 32-bit Wine
 VERSION = "3.12"

@@ -13,7 +13,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from tests.integration.processes import Program
+from tests.support.processes import Program
 from tools.chaos_program.journal import Journal
 from tools.chaos_program.plan import BRANCHES, SPARED, TELLERS, Fault, Kind
 from tools.netlab_program.lab import PREFIX, Lab

@@ -1,6 +1,6 @@
 """Reads the messages of a conversation's history in forms that are easy to compare."""
 
-from tests.integration.clusters import within
+from tests.support.clusters import within
 from zmqagents.conversations import Conversation, host
 
 

@@ -9,8 +9,8 @@ from functools import wraps
 import httpx
 import pytest
 
-from tests.integration.openai_provider import client_of
-from tests.integration.strict_provider import DOWN, HOLD
+from tests.support.openai_provider import client_of
+from tests.support.strict_provider import DOWN, HOLD
 from zmqagents import Retry
 from zmqagents.conversations import ask
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
+from tests.support.clusters import eventually, within
 from tests.unit.runtime.durable.steps.test_users import ANN, BOB, CAROL, DAVE, decide, inbox
 from zmqagents import (
     AlreadyDecidedError,

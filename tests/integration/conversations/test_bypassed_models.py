@@ -13,7 +13,7 @@ from pydantic_ai.agent import WrapperAgent
 from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.models.test import TestModel as EchoModel
 
-from tests.integration.clusters import within
+from tests.support.clusters import within
 from zmqagents.conversations import Conversation, host
 
 pytestmark = pytest.mark.integration

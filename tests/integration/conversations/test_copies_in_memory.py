@@ -7,8 +7,8 @@ import tracemalloc
 
 import pytest
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.support.clusters import eventually, within
 from zmqagents.conversations import Conversation, File, host
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -6,11 +6,11 @@ from datetime import timedelta
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.conformance.script import Log, call, plan, refund, work
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.conversations.shops import as_job, scripted
 from tests.integration.conversations.test_approvers import Clerk
+from tests.support.clusters import eventually, within
 from tests.unit.runtime.durable.steps.test_users import ANN, BOB, decide, inbox
 from zmqagents import ConfigError, InvalidAnswerError, JobNotFoundError, NotApproverError, Retry
 from zmqagents.conversations import Conversation, Decision, ask, host

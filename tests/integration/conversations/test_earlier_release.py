@@ -8,9 +8,9 @@ import pytest
 pytest.importorskip("agent_framework_orchestrations", reason="needs Python 3.11 and the extra agent-framework")
 
 from tests.compatibility.releases import run_python
-from tests.integration.clusters import within
-from tests.integration.processes import ROOT
 from tests.integration.programs import hosted_peer
+from tests.support.clusters import within
+from tests.support.processes import ROOT
 from zmqagents import SerializationError
 from zmqagents.agentchat import RemoteAgent
 

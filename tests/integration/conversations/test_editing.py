@@ -6,12 +6,12 @@ import re
 
 import pytest
 
-from tests.integration.clusters import endpoint_of, eventually, within
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.http import clerks
 from tests.integration.http.clerks import CLERKS
 from tests.integration.http.stories import facts_in
+from tests.support.clusters import endpoint_of, eventually, within
 from zmqagents import BlockingClient, ConfigError, JobConflictError, ReplaceRefusedError
 from zmqagents.conversations import Conversation, File, TurnResponse, host
 from zmqagents.conversations.adapter import TurnResult

@@ -15,10 +15,10 @@ from autogen_core.memory import ListMemory
 from autogen_ext.models.replay import ReplayChatCompletionClient
 
 from tests.conformance.speakers import Speaker
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
-from tests.internals import lifecycle_of, registry_of
-from tests.timeouts import NEVER_S
+from tests.support.clusters import eventually, within
+from tests.support.internals import lifecycle_of, registry_of
+from tests.support.timeouts import NEVER_S
 from zmqagents.agentchat.wire import ChatControl
 from zmqagents.conversations import Conversation, host
 from zmqagents.conversations.hosting.captured import Captures

@@ -6,8 +6,8 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.conformance.speakers import Speaker
-from tests.integration.clusters import eventually, within
-from tests.internals import registry_of
+from tests.support.clusters import eventually, within
+from tests.support.internals import registry_of
 from zmqagents import persistent
 from zmqagents.agentchat import RemoteAgent, host
 from zmqagents.state.clock import StoreClock

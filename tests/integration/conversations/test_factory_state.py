@@ -7,11 +7,11 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 from autogen_core import AgentInstantiationContext
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations import shops
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.conversations.shops import as_call, as_job
+from tests.support.clusters import eventually, within
 from zmqagents import Retry
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.runtime.activations import eviction

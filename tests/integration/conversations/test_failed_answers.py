@@ -7,7 +7,7 @@ from pydantic_ai import Agent, Tool
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
-from tests.integration.clusters import eventually, within
+from tests.support.clusters import eventually, within
 from zmqagents import InvalidAnswerError, ReplaceRefusedError, Retry
 from zmqagents.conversations import Conversation, ask, host
 

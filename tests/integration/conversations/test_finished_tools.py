@@ -28,8 +28,8 @@ from pydantic import BaseModel
 from pydantic_ai import Agent, ModelResponse, RunContext, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
-from tests.integration.clusters import eventually
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import eventually
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import Retry, step
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.conversations.replay.recording import LOST_RESULT

@@ -2,13 +2,13 @@
 
 import pytest
 
-from tests.integration.clusters import within
 from tests.integration.conversations import shops
 from tests.integration.conversations.conformance import script
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.histories import chat_with, outlines
 from tests.integration.conversations.shops import as_call, as_job
-from tests.integration.stores.dumps import dump
+from tests.integration.state.dumps import dump
+from tests.support.clusters import within
 from zmqagents import Retry
 from zmqagents.conversations import ReasoningDelta, TextDelta, ToolCall, ask
 

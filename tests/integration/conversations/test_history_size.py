@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.support.clusters import within
 from zmqagents import JobConflictError
 from zmqagents.conversations import (
     Conversation,

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import endpoint_of, within
 from tests.integration.conversations.plain import Connection, PlainAdapter, PlainAgent, echo
+from tests.support.clusters import endpoint_of, within
 from zmqagents import BlockingClient, ConfigError, JobCancelledError, JobConflictError, Retry
 from zmqagents.conversations import (
     Conversation,

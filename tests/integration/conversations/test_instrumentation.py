@@ -4,11 +4,11 @@ import sys
 
 import pytest
 
-from tests.cache import instrumentation
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations import metered
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.shops import as_job
+from tests.support.cache import instrumentation
+from tests.support.clusters import eventually, within
 from zmqagents import Retry
 from zmqagents.conversations import Conversation
 

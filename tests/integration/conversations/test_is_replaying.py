@@ -5,11 +5,11 @@ from importlib import import_module
 
 import pytest
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations import metered
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.plain import KeepingAdapter
 from tests.integration.conversations.shops import as_call, as_job
+from tests.support.clusters import eventually, within
 from zmqagents import Retry, is_replaying, step, wait_for_signal
 from zmqagents.conversations import Conversation, Usage, ask, host
 

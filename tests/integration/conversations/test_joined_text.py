@@ -5,9 +5,9 @@ import asyncio
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
-from tests.integration.stores.dumps import dump
+from tests.integration.state.dumps import dump
+from tests.support.clusters import within
 from zmqagents import Retry, send_part
 from zmqagents.conversations import Conversation, CustomEvent, TextDelta, ToolResult, host
 from zmqagents.conversations.messages import ConversationPart

@@ -3,13 +3,13 @@
 import pytest
 from pydantic_ai.exceptions import ModelHTTPError
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.conversations.test_late_answers import expire
 from tests.integration.http import clerks
 from tests.integration.http.clerks import CLERKS
 from tests.integration.http.stories import facts_in
-from tests.timeouts import NEVER_S
+from tests.support.clusters import eventually, within
+from tests.support.timeouts import NEVER_S
 from zmqagents import ConfigError, JobCancelledError, ReplaceRefusedError, Retry, is_replaying
 from zmqagents.conversations import Conversation, host
 from zmqagents.errors import UnsupportedError

@@ -8,10 +8,10 @@ from typing import Annotated
 import pytest
 from typing_extensions import TypedDict
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations import real_clients
 from tests.integration.conversations.real_clients import Shop
-from tests.integration.strict_provider import ANSWER, HOLD, StrictProvider
+from tests.support.clusters import eventually, within
+from tests.support.strict_provider import ANSWER, HOLD, StrictProvider
 from zmqagents.conversations import Conversation, TurnContext, TurnInput, TurnResponse, ask, host
 from zmqagents.conversations.hosting.keeper import FAILED_CLOSING
 from zmqagents.conversations.hosting.registration import source_of

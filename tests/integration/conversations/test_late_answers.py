@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations import shops
 from tests.integration.conversations.conformance import script
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.shops import as_call, as_job
+from tests.support.clusters import eventually, within
 from zmqagents import InvalidAnswerError, ReplaceRefusedError, User
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.errors import JobNotFoundError

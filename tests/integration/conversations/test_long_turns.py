@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.integration.clusters import eventually
 from tests.integration.conversations import shops
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.notebooks import (
@@ -19,6 +18,7 @@ from tests.integration.conversations.notebooks import (
     note,
     notes_then,
 )
+from tests.support.clusters import eventually
 from zmqagents import JobError
 from zmqagents.conversations import Conversation, host
 

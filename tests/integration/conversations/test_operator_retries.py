@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.integration.clusters import within
 from tests.integration.conversations.plain import KeepingAdapter
+from tests.support.clusters import within
 from zmqagents import JobError
 from zmqagents.runtime.administration.actions import CHANGES, Operator, Subject
 from zmqagents.runtime.runtime import internals_of

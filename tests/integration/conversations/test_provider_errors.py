@@ -20,9 +20,9 @@ from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.anthropic import AnthropicProvider
 from pydantic_ai.providers.openai import OpenAIProvider
 
-from tests.integration.clusters import within
-from tests.integration.openai_provider import client_of
-from tests.integration.processes import ROOT
+from tests.support.clusters import within
+from tests.support.openai_provider import client_of
+from tests.support.processes import ROOT
 from zmqagents import Retry
 from zmqagents.conversations import Conversation, host
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.integration.clusters import within
+from tests.support.clusters import within
 from zmqagents import Retry
 from zmqagents.conversations import TextDelta, Usage, ask
 

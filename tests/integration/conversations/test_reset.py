@@ -6,8 +6,6 @@ import json
 import httpx
 import pytest
 
-from tests.integration.clusters import endpoint_of, within
-from tests.integration.commands import run
 from tests.integration.conversations import carts, shops
 from tests.integration.conversations.conformance.script import Log, plan
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
@@ -16,8 +14,10 @@ from tests.integration.http.clerks import CLERKS
 from tests.integration.http.doors import PROTOCOLS, door_of
 from tests.integration.http.servers import bearer_is_user, running
 from tests.integration.http.stories import facts_in
-from tests.internals import registry_of
-from tests.timeouts import DEADLINE_S, NEVER_S
+from tests.support.clusters import endpoint_of, within
+from tests.support.commands import run
+from tests.support.internals import registry_of
+from tests.support.timeouts import DEADLINE_S, NEVER_S
 from zmqagents import BlockingClient, JobCancelledError, JobError, ReplaceRefusedError, Retry
 from zmqagents.conversations import (
     Conversation,

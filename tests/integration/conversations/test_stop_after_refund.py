@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.conformance.script import Log
+from tests.support.clusters import eventually, within
 from zmqagents import Retry
 from zmqagents.conversations import Conversation, Usage
 

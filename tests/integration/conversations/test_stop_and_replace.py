@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import endpoint_of, eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
+from tests.support.clusters import endpoint_of, eventually, within
 from zmqagents import BlockingClient, JobCancelledError, JobError, ReplaceRefusedError, Retry, UnsupportedError
 from zmqagents.conversations import InputRequest, TurnResponse, Usage, ask, host
 

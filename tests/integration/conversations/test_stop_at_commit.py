@@ -7,9 +7,9 @@ from pydantic_ai import Agent, RunContext
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
-from tests.integration.clusters import within
 from tests.integration.conversations.conformance.script import Log, call, plan, refund
 from tests.integration.conversations.shops import scripted
+from tests.support.clusters import within
 from zmqagents.conversations import Conversation, host
 from zmqagents.conversations.hosting import agent as hosting
 from zmqagents.conversations.replay.journal import TurnJournal

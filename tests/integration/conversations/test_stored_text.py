@@ -21,7 +21,7 @@ from langchain_core.outputs import ChatGenerationChunk
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai.models.function import DeltaThinkingPart, DeltaToolCall, FunctionModel
 
-from tests.integration.stores.dumps import dump
+from tests.integration.state.dumps import dump
 from zmqagents import Retry
 from zmqagents.conversations import Conversation, host
 

@@ -8,10 +8,10 @@ import json
 
 import pytest
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations import real_clients
 from tests.integration.conversations.real_clients import REPORT, Shop
-from tests.integration.strict_provider import ANSWER, SEARCH, StrictProvider
+from tests.support.clusters import eventually, within
+from tests.support.strict_provider import ANSWER, SEARCH, StrictProvider
 from zmqagents.conversations import Conversation, host
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

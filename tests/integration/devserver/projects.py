@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 import httpx
 import psutil
 
-from tests.integration.clusters import eventually
-from tests.integration.processes import ROOT
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import eventually
+from tests.support.processes import ROOT
+from tests.support.timeouts import DEADLINE_S
 
 
 class DevProject:

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from playwright.async_api import async_playwright, expect
 
-from tests.integration.clusters import eventually
-from tests.requirements import require_tool
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import eventually
+from tests.support.requirements import require_tool
+from tests.support.timeouts import DEADLINE_S
 
 pytestmark = [pytest.mark.integration]
 

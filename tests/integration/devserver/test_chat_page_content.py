@@ -11,11 +11,11 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import async_playwright, expect
 
-from tests.integration.accessibility import contrast_violations
 from tests.integration.devserver.projects import dev_project
 from tests.integration.devserver.test_chat_page import MARKUP, Developer
-from tests.requirements import require_tool
-from tests.timeouts import DEADLINE_S
+from tests.support.accessibility import contrast_violations
+from tests.support.requirements import require_tool
+from tests.support.timeouts import DEADLINE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 needs_agent_framework = pytest.mark.skipif(sys.version_info < (3, 11), reason="Agent Framework needs Python 3.11")

@@ -12,10 +12,10 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from tests.integration.clusters import endpoint_of, eventually
 from tests.integration.devserver.projects import dev_project
 from tests.integration.http.ai_sdk_clients import chat_request
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import endpoint_of, eventually
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.cli.main import app
 from zmqagents.devserver.project import open_project
 

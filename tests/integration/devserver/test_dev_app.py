@@ -8,8 +8,8 @@ import httpx
 import pytest
 from starlette.responses import PlainTextResponse
 
-from tests.integration.clusters import eventually
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import eventually
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.devserver import app
 from zmqagents.runner.control import Inventory
 

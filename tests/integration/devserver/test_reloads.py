@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 
 pytestmark = [pytest.mark.integration]
 

@@ -5,8 +5,8 @@ import itertools
 
 import pytest
 
-from tests.effort import soak
 from tests.integration.http.node_clients import node_client
+from tests.support.effort import soak
 
 OLDEST, NEWEST = "6.0.250", "7.1.5"
 BETWEEN = "6.0.347", "7.0.70"

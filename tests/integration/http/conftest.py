@@ -6,16 +6,11 @@ import pytest
 
 from tests.integration.http import shop
 from tests.integration.http.servers import SERVED, bearer_is_user, running
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.http import create_app
 from zmqagents.state.clock import StoreClock
 
 pytest.register_assert_rewrite("tests.integration.http.stories")
-
-
-@pytest.fixture
-def store(tmp_path):
-    return f"sqlite:///{tmp_path}/state.db"
 
 
 @pytest.fixture

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from tests.integration.clusters import within
-from tests.internals import lifecycle_of
+from tests.support.clusters import within
+from tests.support.internals import lifecycle_of
 from zmqagents.http import user_key
 from zmqagents.runtime.inspection.summaries import BytesRequest
 

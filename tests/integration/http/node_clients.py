@@ -7,9 +7,9 @@ import subprocess
 from functools import partial
 from pathlib import Path
 
-from tests.cache import cached
-from tests.integration.processes import Program
-from tests.requirements import require_tool
+from tests.support.cache import cached
+from tests.support.processes import Program
+from tests.support.requirements import require_tool
 
 
 def install(packages, folder):

@@ -3,9 +3,9 @@
 import asyncio
 import contextlib
 
-from tests.integration.clusters import eventually, within
 from tests.integration.http.servers import stream
-from tests.internals import lifecycle_of
+from tests.support.clusters import eventually, within
+from tests.support.internals import lifecycle_of
 from zmqagents.runtime.inspection.summaries import STATE_VERSIONS
 
 

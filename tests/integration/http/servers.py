@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import uvicorn
 
-from tests.integration.clusters import eventually, within
+from tests.support.clusters import eventually, within
 from zmqagents.http.connection import HttpConnection
 
 SERVED = {"agents": ["shop", "faulty", "late"], "conversations": ["support"]}

@@ -6,7 +6,7 @@ Each story returns the tools that have had their effect.
 import asyncio
 import re
 
-from tests.integration.clusters import eventually, within
+from tests.support.clusters import eventually, within
 
 
 async def failure(door, log):

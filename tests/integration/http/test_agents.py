@@ -6,9 +6,9 @@ from dataclasses import dataclass
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.integration.clusters import eventually
 from tests.integration.http.servers import ASYNC, all_events, problem, stream
 from tests.integration.http.shop import SECRET, Order, Shop
+from tests.support.clusters import eventually
 from zmqagents.errors import SerializationError
 from zmqagents.http import user_key
 from zmqagents.runtime.serialization import registry, serializer

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http.a2a_clients import STATE, TaskTracker, connect, message
 from tests.integration.http.servers import ASYNC, BOB, all_events, problem, take_turn
-from tests.internals import limit_scheduler
+from tests.support.internals import limit_scheduler
 from zmqagents import User
 from zmqagents.cli.main import app
 from zmqagents.conversations import Conversation, ask, host

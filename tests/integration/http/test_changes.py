@@ -7,14 +7,14 @@ import httpx
 import pytest
 from sse_starlette.sse import AppStatus
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http import shop
 from tests.integration.http.clerks import CLERKS
 from tests.integration.http.pages import open_page, polls
 from tests.integration.http.servers import BOB, problem, stream, take_turn
-from tests.internals import lifecycle_of, registry_of
+from tests.support.clusters import eventually, within
+from tests.support.internals import lifecycle_of, registry_of
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import StoreError, User
 from zmqagents.conversations import Conversation, Labels, UnsupportedError, host

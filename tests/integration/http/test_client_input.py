@@ -10,13 +10,13 @@ from langgraph.func import entrypoint
 from langgraph.graph import START, StateGraph
 from typing_extensions import TypedDict
 
-from tests.integration.clusters import within
-from tests.integration.conversations.graphs.support import Model, chain
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.http.a2a_clients import TaskTracker, connect, message
 from tests.integration.http.ai_sdk_clients import chat_request
 from tests.integration.http.invoicing import DATA, Support, describe, put, support
 from tests.integration.http.servers import all_events, take_turn
+from tests.integration.langgraph.graphs import Model, chain
+from tests.support.clusters import within
 from zmqagents import ConfigError
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.http import user_key

@@ -8,8 +8,8 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import Response
 
-from tests.integration.clusters import within
 from tests.integration.http.servers import running
+from tests.support.clusters import within
 from zmqagents.http.connection import MAX_HEAD_BYTES, MAX_PIPELINED
 
 pytestmark = pytest.mark.integration

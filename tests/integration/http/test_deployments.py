@@ -16,13 +16,13 @@ from starlette.applications import Starlette
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Mount, Route
 
-from tests.integration.clusters import eventually, within
-from tests.integration.commands import ended
 from tests.integration.http.a2a_clients import TaskTracker, connect, message
 from tests.integration.http.servers import problem, stream, take_turn
 from tests.integration.http.test_serve import TOKEN, server
-from tests.requirements import require_tool
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import eventually, within
+from tests.support.commands import ended
+from tests.support.requirements import require_tool
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.http import server as uvicorn_server
 
 GUIDE = Path(__file__).parents[3] / "docs/http.md"

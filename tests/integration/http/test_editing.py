@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.conversations.test_late_answers import expire
@@ -17,6 +16,7 @@ from tests.integration.http.clerks import CLERKS
 from tests.integration.http.doors import CHAT, door_of
 from tests.integration.http.servers import all_events, problem
 from tests.integration.http.stories import facts_in
+from tests.support.clusters import eventually, within
 from zmqagents import User
 from zmqagents.conversations import Conversation, TurnResponse, ask, host
 from zmqagents.http import user_key

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.functions.clerks import Clerk
+from tests.integration.conversations.functions.clerks import Clerk
 from tests.integration.http.doors import PROTOCOLS, door_of
 from zmqagents import Retry, step
 from zmqagents.conversations import FunctionAdapter, ask, host

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.integration.clusters import within
+from tests.support.clusters import within
 from zmqagents.http import guard
 from zmqagents.runtime.calls.client import RpcClient
 

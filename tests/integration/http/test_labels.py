@@ -5,12 +5,12 @@ import math
 
 import pytest
 
-from tests.integration.clusters import endpoint_of, eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http.indexes import all_listed
 from tests.integration.http.servers import BOB, problem, take_turn
 from tests.integration.http.test_user_indexes import command
-from tests.internals import registry_of
+from tests.support.clusters import endpoint_of, eventually, within
+from tests.support.internals import registry_of
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import BlockingClient, StateError, StoreError
 from zmqagents.conversations import Conversation, Labels, host

@@ -4,9 +4,9 @@ import pytest
 
 from tests.integration.conversations.conformance.script import Log
 from tests.integration.http import clerks
+from tests.integration.http.ai_sdk.test_routes import chat_request
 from tests.integration.http.doors import door_of
 from tests.integration.http.servers import all_events
-from tests.integration.http.test_ai_sdk_routes import chat_request
 from zmqagents.conversations import host
 
 pytestmark = pytest.mark.slow

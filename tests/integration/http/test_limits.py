@@ -5,9 +5,9 @@ import contextlib
 
 import pytest
 
-from tests.integration.clusters import eventually
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http.servers import ASYNC, BOB, problem, stream, take_turn
+from tests.support.clusters import eventually
 from zmqagents.conversations import host
 from zmqagents.http import shares
 

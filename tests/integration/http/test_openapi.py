@@ -8,9 +8,9 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests.integration.clusters import within
 from tests.integration.http.servers import take_turn
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import within
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.http import TokenFile
 
 TOKEN = "0123456789abcdef"

@@ -7,8 +7,8 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from tests.integration.devserver.teams import agentchat_team, graph_without_messages
-from tests.requirements import require_tool
-from tests.timeouts import DEADLINE_S
+from tests.support.requirements import require_tool
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.conversations import host
 from zmqagents.errors import ConfigError
 from zmqagents.http import chat_page

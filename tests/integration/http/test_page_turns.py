@@ -9,11 +9,11 @@ from playwright.async_api import async_playwright, expect
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from tests.integration.accessibility import contrast_violations
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
 from tests.integration.http.cashier import Cashier
-from tests.requirements import require_tool
-from tests.timeouts import DEADLINE_S, NEVER_S
+from tests.support.accessibility import contrast_violations
+from tests.support.requirements import require_tool
+from tests.support.timeouts import DEADLINE_S, NEVER_S
 from zmqagents import User
 from zmqagents.conversations import Conversation, TurnResponse, host
 from zmqagents.http import chat_page, user_key

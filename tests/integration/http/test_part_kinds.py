@@ -12,7 +12,7 @@ import pytest
 import zmqagents.http
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.http.servers import all_events
-from tests.requirements import require_tool
+from tests.support.requirements import require_tool
 from zmqagents.conversations import Conversation, CustomEvent, ReasoningDelta, TextDelta, ToolCall, ToolResult, host
 from zmqagents.conversations.messages import TurnPart
 from zmqagents.http.conversations import PART_EVENTS

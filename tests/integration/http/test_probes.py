@@ -5,10 +5,10 @@ from autogen_core import AgentId
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from tests.integration.clusters import eventually, joined_peers
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http.servers import bearer_is_user, problem
 from tests.integration.http.shop import Shop, respond
+from tests.support.clusters import eventually, joined_peers
 from zmqagents.conversations import host
 from zmqagents.http import create_app
 

@@ -7,8 +7,8 @@ import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
+from tests.integration.http.ai_sdk.test_routes import chat_request
 from tests.integration.http.servers import ASYNC, all_events, take_turn
-from tests.integration.http.test_ai_sdk_routes import chat_request
 
 PHOTO = bytes(3_000)
 SAME_ORIGIN = {"sec-fetch-site": "same-origin"}

@@ -19,16 +19,16 @@ import pytest_asyncio
 from playwright.async_api import async_playwright, expect
 from starlette.staticfiles import StaticFiles
 
-from tests.cache import ROOT, cached
-from tests.integration.accessibility import contrast_violations
-from tests.integration.clusters import eventually, new_cluster, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.http import shop
 from tests.integration.http.node_clients import install
 from tests.integration.http.servers import running
-from tests.integration.processes import programs
-from tests.requirements import require_tool
-from tests.timeouts import DEADLINE_S, NEVER_S
+from tests.support.accessibility import contrast_violations
+from tests.support.cache import ROOT, cached
+from tests.support.clusters import eventually, new_cluster, within
+from tests.support.processes import programs
+from tests.support.requirements import require_tool
+from tests.support.timeouts import DEADLINE_S, NEVER_S
 from zmqagents import User
 from zmqagents.conversations import Conversation, CustomEvent, InputRequest, TextDelta, TurnResponse, ask, host
 from zmqagents.http import create_app, user_key

@@ -3,11 +3,11 @@
 import pytest
 from a2a.types import a2a_pb2 as pb
 
-from tests.integration.clusters import eventually
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.http.a2a_clients import TaskTracker, connect, message
 from tests.integration.http.ag_ui_clients import ag_ui_client, texts
 from tests.integration.http.servers import all_events
+from tests.support.clusters import eventually
 from zmqagents.conversations import Conversation, TextDelta, TurnResponse, host
 from zmqagents.conversations.messages import REFUSAL_TEXT, dump
 from zmqagents.http import user_key

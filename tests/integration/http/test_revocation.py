@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.integration.clusters import within
 from tests.integration.http.ai_sdk_clients import chat_request
 from tests.integration.http.servers import problem, stream
+from tests.support.clusters import within
 from zmqagents.http import TokenFile, event_stream, token_file
 
 pytestmark = pytest.mark.integration

@@ -13,14 +13,14 @@ from sse_starlette.sse import AppStatus
 from starlette.responses import Response
 from typer.testing import CliRunner
 
-from tests.integration.clusters import eventually, within
-from tests.integration.commands import command, ended
 from tests.integration.http.a2a_clients import TaskTracker, connect, message
 from tests.integration.http.ag_ui_clients import ag_ui_client, shown, texts
 from tests.integration.http.servers import all_events, stream
 from tests.integration.http.shop import setup
-from tests.requirements import require_tool
-from tests.timeouts import DEADLINE_S, NEVER_S
+from tests.support.clusters import eventually, within
+from tests.support.commands import command, ended
+from tests.support.requirements import require_tool
+from tests.support.timeouts import DEADLINE_S, NEVER_S
 from zmqagents.cli.main import app
 from zmqagents.http.server import serve
 

@@ -20,11 +20,11 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.ui import StateDeps
 
-from tests.integration.clusters import within
-from tests.integration.conversations.graphs.support import Model, calling, chain
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.http.ag_ui_clients import ag_ui_client, texts
 from tests.integration.http.servers import all_events, problem
+from tests.integration.langgraph.graphs import Model, calling, chain
+from tests.support.clusters import within
 from zmqagents import User
 from zmqagents.conversations import Conversation, SharedStateError, ask, host
 from zmqagents.errors import ConfigError

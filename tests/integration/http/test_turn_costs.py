@@ -13,12 +13,12 @@ from pydantic_ai.capabilities import ProcessHistory
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, UserPromptPart
 from pydantic_ai.models.function import FunctionModel
 
-from tests.integration.clusters import within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.http.ai_sdk_clients import chat_request
 from tests.integration.http.indexes import backfilled
 from tests.integration.http.servers import all_events
-from tests.internals import registry_of
+from tests.support.clusters import within
+from tests.support.internals import registry_of
 from zmqagents.conversations import TextDelta, ask, host
 from zmqagents.conversations.history import blocks
 from zmqagents.http import turns

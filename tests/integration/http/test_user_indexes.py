@@ -12,13 +12,13 @@ import pytest
 from autogen_core import AgentId
 from typer.testing import CliRunner
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http.indexes import all_listed, backfilled, stored_bytes
 from tests.integration.http.servers import ASYNC, BOB, problem, take_turn
 from tests.integration.http.test_users import dump_of
-from tests.internals import lifecycle_of, registry_of
-from tests.replication import lost_writes
+from tests.support.clusters import eventually, within
+from tests.support.internals import lifecycle_of, registry_of
+from tests.support.replication import lost_writes
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import PeerLost
 from zmqagents.cli.main import app

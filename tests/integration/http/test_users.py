@@ -16,11 +16,11 @@ import redis
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, event, rpc, type_subscription
 from typer.testing import CliRunner
 
-from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http.indexes import backfilled
 from tests.integration.http.servers import ASYNC, BOB, problem, take_turn
-from tests.internals import limit_scheduler, registry_of
+from tests.support.clusters import eventually, within
+from tests.support.internals import limit_scheduler, registry_of
 from zmqagents import User, persistent, step, wait_for_signal
 from zmqagents.cli.main import app
 from zmqagents.conversations import Conversation, File, TurnEnded, ask, host

@@ -12,8 +12,8 @@ import pytest
 from starlette.responses import PlainTextResponse
 from uvicorn.protocols.http import h11_impl, httptools_impl
 
-from tests.integration.clusters import within
-from tests.timeouts import DEADLINE_S
+from tests.support.clusters import within
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.http import connection, server
 
 pytestmark = pytest.mark.integration

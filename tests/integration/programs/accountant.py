@@ -4,7 +4,7 @@ import asyncio
 
 from tests.compatibility import expenses
 from tests.integration.programs.reporting import SETTINGS, Commands, report
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime, __version__
 
 

@@ -12,11 +12,11 @@ from typing import Any, TypeAlias
 
 from autogen_core import AgentId, TopicId, TypeSubscription, UnknownPayload
 
-from tests.integration.fault_messages import Add
-from tests.integration.messages import Number, Text
 from tests.integration.programs.fault_agents import KINDS, Holder, Listener, Tally
 from tests.integration.programs.reporting import SETTINGS, Commands, report
-from tests.timeouts import DEADLINE_S
+from tests.support.fault_messages import Add
+from tests.support.messages import Number, Text
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 Command: TypeAlias = Callable[..., Awaitable[Any]]

@@ -6,9 +6,9 @@ import asyncio
 
 from autogen_core import AgentId
 
-from tests.integration.messages import Text
 from tests.integration.programs.reporting import SETTINGS, Commands, report
-from tests.timeouts import DEADLINE_S
+from tests.support.messages import Text
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 IN_FLIGHT = 64

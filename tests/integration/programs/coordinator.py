@@ -6,8 +6,8 @@ import asyncio
 
 from autogen_core import AgentId
 
-from tests.integration.messages import Text
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.support.messages import Text
 from zmqagents import ZmqAgentRuntime
 
 

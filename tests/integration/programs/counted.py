@@ -10,8 +10,8 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TypeSubscription,
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import HistogramDataPoint, InMemoryMetricReader
 
-from tests.integration.messages import Number, Text
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.support.messages import Number, Text
 from zmqagents import ZmqAgentRuntime
 
 HANDLED: Counter[str] = Counter()

@@ -10,10 +10,10 @@ from typing import Any, ClassVar
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, message_handler
 
-from tests.integration.fault_messages import Add, Added
-from tests.integration.messages import Number, Text
 from tests.integration.programs.reporting import report
-from tests.timeouts import DEADLINE_S
+from tests.support.fault_messages import Add, Added
+from tests.support.messages import Number, Text
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import idempotent
 
 

@@ -11,10 +11,10 @@ from typing import Any
 
 from autogen_core import AgentId, DefaultTopicId, RoutedAgent
 
-from tests.integration.agents import Echo
-from tests.integration.messages import Text
 from tests.integration.programs.reporting import SETTINGS, report
-from tests.timeouts import DEADLINE_S
+from tests.support.agents import Echo
+from tests.support.messages import Text
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 ECHO = AgentId("echo", "default")

@@ -7,8 +7,8 @@ import asyncio
 from autogen_core import MessageContext, RoutedAgent, message_handler
 from autogen_ext.runtimes.grpc import GrpcWorkerAgentRuntime
 
-from tests.integration.messages import Text
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.support.messages import Text
 
 
 class Patient(RoutedAgent):

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from tests.integration.jobs.ledgers import Ledger
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.integration.runtime.durable.ledgers import Ledger
 from tests.unit.runtime.durable.workers import Serial
 from zmqagents import ZmqAgentRuntime
 

@@ -20,9 +20,9 @@ from autogen_core import (
 )
 from autogen_core._serialization import UnknownPayload
 
-from tests.integration.messages import Number, Text
 from tests.integration.programs.reporting import SETTINGS, Commands, report
-from tests.timeouts import DEADLINE_S
+from tests.support.messages import Number, Text
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 

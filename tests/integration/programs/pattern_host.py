@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.integration.clusters import endpoint_of
-from tests.integration.frameworks.patterns import PROCESSES, register
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.integration.runtime.patterns import PROCESSES, register
+from tests.support.clusters import endpoint_of
 from zmqagents import ZmqAgentRuntime
 
 

@@ -7,8 +7,8 @@ import os
 
 from autogen_core import MessageContext, RoutedAgent, TopicId, event, rpc, type_subscription
 
-from tests.integration.messages import Number, Text
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.support.messages import Number, Text
 from zmqagents import ZmqAgentRuntime
 
 

@@ -9,8 +9,8 @@ from typing import ClassVar
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
 
-from tests.integration.messages import Number, Text
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.support.messages import Number, Text
 from zmqagents import ZmqAgentRuntime
 
 ASKS = {

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.integration.functions.research.services import serving
+from tests.integration.conversations.functions.research.services import serving
 from tests.integration.programs.reporting import SETTINGS, Commands, report
 from zmqagents import ZmqAgentRuntime
 

@@ -8,7 +8,7 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from tests.integration.crash_tests import zoo
+from tests.integration.testing import zoo
 from zmqagents import ZmqAgentRuntime
 from zmqagents.state import file_of
 from zmqagents.testing.store import ObservedStore

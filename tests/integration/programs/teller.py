@@ -8,8 +8,8 @@ import time
 
 from autogen_core import MessageContext, RoutedAgent, message_handler
 
-from tests.integration.messages import Number, Text
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.support.messages import Number, Text
 from zmqagents import ZmqAgentRuntime, idempotent, send_part
 
 

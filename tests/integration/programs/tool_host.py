@@ -8,9 +8,9 @@ from autogen_core import DefaultInterventionHandler, FunctionCall, TypeSubscript
 from autogen_core.tool_agent import ToolAgent, ToolException
 from autogen_core.tools import FunctionTool
 
-from tests.integration.agents import Echo
-from tests.integration.messages import Text
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.support.agents import Echo
+from tests.support.messages import Text
 from zmqagents import ZmqAgentRuntime
 
 

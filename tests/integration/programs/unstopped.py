@@ -9,9 +9,9 @@ import threading
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, message_handler
 
-from tests.integration.messages import Text
 from tests.integration.programs.reporting import SETTINGS, report
-from tests.timeouts import DEADLINE_S
+from tests.support.messages import Text
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 
 import psutil
 
-from tests.integration.clusters import eventually
-from tests.integration.processes import Launch
+from tests.support.clusters import eventually
+from tests.support.processes import Launch
 
 CONNECTIONS = 1_000
 SECONDS = 10.0

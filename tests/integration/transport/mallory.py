@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 import msgpack
 import zmq
 
-from tests.integration.clusters import endpoint_of, eventually, node_of
+from tests.support.clusters import endpoint_of, eventually, node_of
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Delta, Heartbeat, encode_envelope, encode_gossip, pack_records

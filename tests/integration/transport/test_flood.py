@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from tests.effort import soak
-from tests.integration.actors import ask, start, told
-from tests.integration.clusters import new_name
-from tests.integration.processes import Launch
 from tests.integration.transport.flood import flood
+from tests.support.actors import ask, start, told
+from tests.support.clusters import new_name
+from tests.support.effort import soak
+from tests.support.processes import Launch
 from zmqagents.keys import make_key
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -13,17 +13,6 @@ import pytest
 import zmq
 from autogen_core import TopicId, TypeSubscription
 
-from tests.integration.agents import Echo, agent
-from tests.integration.clusters import (
-    Cluster,
-    endpoint_of,
-    eventually,
-    gossip_endpoint_of,
-    node_of,
-    strays_of,
-    within,
-)
-from tests.integration.messages import Text
 from tests.integration.transport.mallory import (
     INSTANCE_ID,
     Mallory,
@@ -33,6 +22,17 @@ from tests.integration.transport.mallory import (
     random_bytes,
     truncated,
 )
+from tests.support.agents import Echo, agent
+from tests.support.clusters import (
+    Cluster,
+    endpoint_of,
+    eventually,
+    gossip_endpoint_of,
+    node_of,
+    strays_of,
+    within,
+)
+from tests.support.messages import Text
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.wire import frames as f
 

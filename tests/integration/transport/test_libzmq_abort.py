@@ -12,8 +12,8 @@ from dataclasses import replace
 import pytest
 
 from tests.contract.transports import FAST, Node, port_of
-from tests.integration.clusters import within
 from tests.integration.transport.zmtp import GREETING, accepted, framed, ready
+from tests.support.clusters import within
 from zmqagents.transport.zeromq import ZeroMqTransport
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="counts bytes as Linux does")]

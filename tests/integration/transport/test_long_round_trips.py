@@ -5,11 +5,11 @@ import contextlib
 
 import pytest
 
-from tests.integration.agents import Echo, agent
-from tests.integration.clusters import endpoint_of, eventually, within
-from tests.integration.forwarders import new_lab
-from tests.integration.messages import Text
-from tests.timeouts import DEADLINE_S
+from tests.support.agents import Echo, agent
+from tests.support.clusters import endpoint_of, eventually, within
+from tests.support.forwarders import new_lab
+from tests.support.messages import Text
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.endpoints import parse_endpoint
 from zmqagents.keys import make_key
 

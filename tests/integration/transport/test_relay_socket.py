@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import zmq
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.transport.base import MAX_PARTS
 from zmqagents.transport.zeromq.relay_socket import RelaySocket

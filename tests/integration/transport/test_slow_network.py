@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from tests.integration.agents import Echo, agent
-from tests.integration.cluster.test_seeds import free_port
-from tests.integration.clusters import Cluster, within
-from tests.integration.lines import new_line
-from tests.integration.messages import Text
+from tests.integration.discovery.test_seeds import free_port
+from tests.support.agents import Echo, agent
+from tests.support.clusters import Cluster, within
+from tests.support.lines import new_line
+from tests.support.messages import Text
 
 pytestmark = pytest.mark.integration
 

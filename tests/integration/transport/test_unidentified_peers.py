@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from tests.contract.transports import FAST, Node, port_of
-from tests.integration.actors import ask, start
-from tests.integration.agents import agent
-from tests.integration.clusters import Cluster, endpoint_of, eventually, within
-from tests.integration.messages import Text
-from tests.integration.processes import Launch
 from tests.integration.transport.zmtp import GREETING, accepted, framed, ready
+from tests.support.actors import ask, start
+from tests.support.agents import agent
+from tests.support.clusters import Cluster, endpoint_of, eventually, within
+from tests.support.messages import Text
+from tests.support.processes import Launch
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, encode_envelope
 from zmqagents.protocol.wire.ids import ANYONE

@@ -21,7 +21,7 @@ import zmq
 
 from tests.contract.transports import FAST, Node, at_ports_of, eventually, port_of
 from tests.integration.transport.zeromq_peer import NODE_ID as PEER_ID
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.transport.base import Bound, TransportOptions
 from zmqagents.transport.zeromq import ZeroMqTransport
 

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from tests.internals import lifecycle_of, registry_of
 from tests.simulation.cluster import agents, office
 from tests.simulation.cluster.incidents import Harm
 from tests.simulation.cluster.kernel import Machine, Process
 from tests.simulation.cluster.network import SimulatedTransport, endpoint_of
 from tests.simulation.cluster.store import ENGINES
+from tests.support.internals import lifecycle_of, registry_of
 from zmqagents import ZmqAgentRuntime, ZmqAgentsError
 
 RESTART_S = 1.0  # after a start that has failed

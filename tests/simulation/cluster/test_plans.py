@@ -6,11 +6,11 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from tests.effort import soak
 from tests.simulation.cluster.mutants import MUTANTS
 from tests.simulation.cluster.oracle import Waiver
 from tests.simulation.cluster.plan import FAULTS, SAGA_MOVES, SAVED, STORIES, TURN_MOVES, WORKFLOWS, Plan, plan_of
 from tests.simulation.cluster.runner import ROOT, Simulator
+from tests.support.effort import soak
 
 FIXED_SEEDS = (*range(14), 16, 17, 18, 20, 21, 22, 26, 27, 28, 31, 41, 48, 49, 52, 58, 62, 87, 90, 102)
 """Each adds a story, a move or a fault to those before it."""

@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from tests.effort import soak
 from tests.simulation.cluster.faults import AIM_S
 from tests.simulation.cluster.plan import PERMANENT, plan_of
 from tests.simulation.cluster.scenarios.backlog import Backlog
@@ -11,6 +10,7 @@ from tests.simulation.cluster.scenarios.deploys import Deploys, DeploysWithoutRo
 from tests.simulation.cluster.scenarios.poison import BYSTANDERS, POISON, PoisonEvent, PoisonJob
 from tests.simulation.cluster.scenarios.rate_limit import DURATION_S, PER_MINUTE, Saturation
 from tests.simulation.cluster.world import WARM_S
+from tests.support.effort import soak
 
 pytestmark = pytest.mark.slow
 

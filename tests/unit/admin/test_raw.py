@@ -14,9 +14,9 @@ from autogen_core import (
     UnknownPayload,
 )
 
-from tests.integration.agents import Counter, Echo, agent
-from tests.integration.clusters import eventually, instance_of, node_of, within
-from tests.internals import registry_of
+from tests.support.agents import Counter, Echo, agent
+from tests.support.clusters import eventually, instance_of, node_of, within
+from tests.support.internals import registry_of
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.admin.raw import describe_response, json_message, parse_agent, parse_topic
 from zmqagents.errors import SerializationError

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from tests.unit.cli.builders import a_peer
 from zmqagents.cli.checks import cluster as cluster_checks
 from zmqagents.cli.checks import host, key, multicast, network

@@ -10,7 +10,7 @@ import typer
 from typer.testing import CliRunner
 
 import zmqagents
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.cli.main import app
 
 COMMANDS = ("peers", "call", "publish", "doctor")

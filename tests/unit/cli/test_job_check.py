@@ -1,4 +1,4 @@
-"""The check of stored jobs, on many jobs of one agent. ``test_cli_jobs_check.py`` has each kind of change."""
+"""The check of stored jobs, on many jobs of one agent. ``test_jobs_check.py`` has each kind of change."""
 
 import asyncio
 from dataclasses import make_dataclass

@@ -10,9 +10,9 @@ from autogen_core import AgentId, TopicId, TypeSubscription, UnknownPayload
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
-from tests import phases
-from tests.integration.clusters import eventually, new_cluster
-from tests.internals import lifecycle_of
+from tests.support import phases
+from tests.support.clusters import eventually, new_cluster
+from tests.support.internals import lifecycle_of
 from tests.unit.runtime.durable.workers import WORKER, Work, Worker
 from zmqagents import JobFailedError
 from zmqagents.cli.main import app

@@ -9,10 +9,10 @@ from autogen_core import AgentId
 from msgspec.structs import replace
 from typer.testing import CliRunner
 
-from tests import phases
-from tests.integration.clusters import eventually, new_cluster, within
-from tests.internals import limit_scheduler
-from tests.timeouts import NEVER_S
+from tests.support import phases
+from tests.support.clusters import eventually, new_cluster, within
+from tests.support.internals import limit_scheduler
+from tests.support.timeouts import NEVER_S
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, reach, script
 from zmqagents import JobCancelledError, Retry, step, wait_for_job, wait_for_signal
 from zmqagents.cli.main import app

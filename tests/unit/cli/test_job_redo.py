@@ -2,7 +2,7 @@
 
 from autogen_core import AgentId
 
-from tests.integration.clusters import eventually, within
+from tests.support.clusters import eventually, within
 from tests.unit.cli import test_job_journals as journals
 from tests.unit.cli.test_job_journals import document, reaching, run, ship
 from tests.unit.runtime.durable.steps.scripts import calls, paid, reach, script

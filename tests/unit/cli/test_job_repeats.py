@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from tests.integration.clusters import within
+from tests.support.clusters import within
 from tests.unit.cli import test_job_journals as journals
 from tests.unit.cli.test_job_journals import OTHER, cleaned_up, document, reaching, run, ship, timeline
 from tests.unit.runtime.durable.steps.scripts import ACTOR, calls, paid, reach, script

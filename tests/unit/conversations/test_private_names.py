@@ -5,7 +5,7 @@ from importlib import metadata
 
 import pytest
 
-from tests.cache import ROOT
+from tests.support.cache import ROOT
 from zmqagents._extras import importing_extra
 from zmqagents.conversations.private_names import NEWEST_TESTED, require_names
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from autogen_core.exceptions import UndeliverableException
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from tests.unit.cli.builders import a_peer
 from zmqagents import ZmqAgentRuntime
 from zmqagents.dashboard import feed

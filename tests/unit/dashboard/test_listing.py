@@ -7,7 +7,7 @@ from collections import defaultdict
 import pytest
 from msgspec.structs import replace
 
-from tests import phases
+from tests.support import phases
 from zmqagents import User
 from zmqagents.http import user_key
 from zmqagents.runtime.context import add_user

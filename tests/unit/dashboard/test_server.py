@@ -7,7 +7,7 @@ import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from tests.integration.clusters import endpoint_of, eventually, new_cluster
+from tests.support.clusters import endpoint_of, eventually, new_cluster
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, reach, script
 from zmqagents import wait_for_signal
 from zmqagents.admin.inspection import InspectingRuntime

@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import Callable
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.discovery import Advertisement, DiscoveredPeer
 from zmqagents.protocol.wire.ids import make_node_id
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 
 
 def test_discovery_imports_neither_zeroconf_nor_autogen_until_mdns_is_asked_for() -> None:

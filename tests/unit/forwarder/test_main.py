@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.forwarder import main as program
 from zmqagents.forwarder.settings import ForwarderSettings
 from zmqagents.keys import make_key

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.gateway.send_queue import SendQueue
 
 

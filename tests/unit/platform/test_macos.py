@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.unit.discovery.seen import advertisement, random_cluster
 from zmqagents import RuntimeConfig
 from zmqagents._platform.memory import memory_bytes

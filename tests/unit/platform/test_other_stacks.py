@@ -3,7 +3,7 @@
 import pytest
 
 from tests.compatibility.releases import run_python
-from tests.integration.processes import ROOT
+from tests.support.processes import ROOT
 
 WALKER = """
 import gc, random, sys, threading, time, traceback

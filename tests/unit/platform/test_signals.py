@@ -3,7 +3,7 @@ import signal
 
 import pytest
 
-from tests.integration.clusters import eventually, new_cluster, within
+from tests.support.clusters import eventually, new_cluster, within
 from zmqagents._platform import signals
 from zmqagents._platform.signals import signals_handled
 

@@ -3,7 +3,7 @@ import sys
 
 import pytest
 
-from tests.integration.processes import ROOT
+from tests.support.processes import ROOT
 
 
 @pytest.mark.soak

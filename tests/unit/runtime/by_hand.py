@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.clusters import eventually, node_of
-from tests.internals import lifecycle_of
+from tests.support.clusters import eventually, node_of
+from tests.support.internals import lifecycle_of
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.wire import frames as f

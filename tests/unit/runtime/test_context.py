@@ -16,9 +16,9 @@ from autogen_core import (
     rpc,
 )
 
-from tests.integration.agents import agent
-from tests.integration.clusters import eventually, joined_peers, within
-from tests.integration.messages import Number, Text
+from tests.support.agents import agent
+from tests.support.clusters import eventually, joined_peers, within
+from tests.support.messages import Number, Text
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.wire.ids import AgentKey, ChainId

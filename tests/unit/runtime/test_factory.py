@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from autogen_core import DefaultTopicId
 
-from tests.integration.clusters import new_name, within
+from tests.support.clusters import new_name, within
 from zmqagents import ConfigError, ZmqAgentRuntime, create_distributed_runtime
 from zmqagents.state import default_url
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from tests.unit.protocol.builders import node_id
 from zmqagents.driver import Driver
 from zmqagents.errors import BackpressureError, RuntimeNotStartedError, SerializationError

@@ -10,11 +10,11 @@ import signal
 import pytest
 from autogen_core import DefaultTopicId
 
-from tests.integration.agents import Echo, Patient, agent
-from tests.integration.clusters import eventually, node_of, within
-from tests.integration.messages import Text
-from tests.internals import lifecycle_of, registry_of
-from tests.timeouts import DEADLINE_S
+from tests.support.agents import Echo, Patient, agent
+from tests.support.clusters import eventually, node_of, within
+from tests.support.internals import lifecycle_of, registry_of
+from tests.support.messages import Text
+from tests.support.timeouts import DEADLINE_S
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import ConfigError

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from tests.integration.clusters import eventually, joined_peers, node_of
+from tests.support.clusters import eventually, joined_peers, node_of
 from tests.twins.clock import wall_s
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import ZmqAgentRuntime

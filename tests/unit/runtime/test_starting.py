@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 import pytest
 from autogen_core import MessageContext, RoutedAgent, message_handler
 
-from tests.integration.agents import agent
-from tests.integration.clusters import eventually, within
-from tests.integration.messages import Text
+from tests.support.agents import agent
+from tests.support.clusters import eventually, within
+from tests.support.messages import Text
 from tests.twins.clock import block_loop
 from tests.unit.runtime.by_hand import ByHand
 from tests.unit.runtime.wired import WiredCluster

@@ -8,7 +8,7 @@ from contextvars import Context, ContextVar
 
 import pytest
 
-from tests.integration.clusters import eventually, within
+from tests.support.clusters import eventually, within
 from zmqagents import RemoteCallError
 from zmqagents.runtime.operations import flow_control as waiting_room
 from zmqagents.runtime.operations.flow_control import StartupQueue

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from autogen_core import AgentId, CancellationToken, DefaultInterventionHandler, TopicId, TypeSubscription
 
-from tests.integration.agents import Echo, agent
-from tests.integration.clusters import within
-from tests.integration.messages import Text
+from tests.support.agents import Echo, agent
+from tests.support.clusters import within
+from tests.support.messages import Text
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import ZmqAgentRuntime
 

@@ -14,8 +14,8 @@ from unittest import mock
 
 import pytest
 
-from tests.integration.clusters import Cluster, node_of
-from tests.internals import lifecycle_of
+from tests.support.clusters import Cluster, node_of
+from tests.support.internals import lifecycle_of
 from tests.twins.transport import MemoryHub
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.wire.codec import decode_envelope

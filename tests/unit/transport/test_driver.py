@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from tests.twins.transport import MemoryHub
 from zmqagents.driver import FEW_WAITERS, MAX_BATCH, Driver
 from zmqagents.protocol import effects as e

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 
 _WORK = """
 import resource, sys

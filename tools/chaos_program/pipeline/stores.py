@@ -12,7 +12,7 @@ from pathlib import Path
 import psycopg
 import redis
 
-from tests.databases import PostgresqlServer, RedisServer, Server, running
+from tests.support.databases import PostgresqlServer, RedisServer, Server, running
 from tools.chaos_program.pipeline.network import WORKER_HOSTS
 from tools.chaos_program.site import START_S
 

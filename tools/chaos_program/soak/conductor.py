@@ -19,8 +19,8 @@ import httpx
 from autogen_core import AgentId
 from autogen_core.exceptions import UndeliverableException
 
-from tests.integration.processes import Program
-from tests.integration.stores.dumps import dump
+from tests.integration.state.dumps import dump
+from tests.support.processes import Program
 from tools.chaos_program.site import LEAVE_S, ROOT, START_S, ChaosError
 from tools.chaos_program.soak.agents import Deposit
 from tools.chaos_program.soak.growth import OBJECTS, Growth, Sample, growths

@@ -10,11 +10,11 @@ import psutil
 import pytest
 import pytest_asyncio
 
-from tests.cache import mcp_2
-from tests.integration.clusters import eventually, new_cluster, within
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.histories import outlines
-from tests.integration.processes import programs
+from tests.support.cache import mcp_2
+from tests.support.clusters import eventually, new_cluster, within
+from tests.support.processes import programs
 from zmqagents import InvalidAnswerError, JobCancelledError, JobError, ReplaceRefusedError, Retry
 from zmqagents.conversations import Conversation, InputRequiredError, TextDelta, ToolCall, ToolResult
 

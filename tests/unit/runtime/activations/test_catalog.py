@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from autogen_core import AgentId, BaseAgent, SingleThreadedAgentRuntime
 
-from tests.integration.agents import Counter, Echo, agent
-from tests.integration.clusters import within
+from tests.support.agents import Counter, Echo, agent
+from tests.support.clusters import within
 from zmqagents.runtime.activations.catalog import Catalog, Factories
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.telemetry.event_log import EventLog

@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 
 import pytest
 
-from tests.integration.agents import Counter, agent
-from tests.integration.clusters import eventually, node_of, within
-from tests.integration.messages import Number
-from tests.internals import lifecycle_of
+from tests.support.agents import Counter, agent
+from tests.support.clusters import eventually, node_of, within
+from tests.support.internals import lifecycle_of
+from tests.support.messages import Number
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.runtime.activations import migration as states
 

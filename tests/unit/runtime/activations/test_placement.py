@@ -11,7 +11,7 @@ import pytest
 from autogen_core import BaseAgent, MessageContext, RoutedAgent, event, message_handler, rpc
 from msgspec.structs import replace
 
-from tests.integration.clusters import eventually, node_of, within
+from tests.support.clusters import eventually, node_of, within
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import ConfigError, MsgpackSerializer, Placement, RuntimeConfig, idempotent, persistent, placement
 from zmqagents.protocol.members.placement import Policy

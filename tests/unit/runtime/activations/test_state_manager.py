@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from autogen_core import AgentId, DefaultTopicId, MessageContext, default_subscription, message_handler
 
-from tests.integration.agents import Counter, agent
-from tests.integration.clusters import eventually, instance_of, joined_peers, node_of, within
-from tests.integration.messages import Number
-from tests.internals import registry_of
+from tests.support.agents import Counter, agent
+from tests.support.clusters import eventually, instance_of, joined_peers, node_of, within
+from tests.support.internals import registry_of
+from tests.support.messages import Number
 from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import PolicyConflictError, StateError, persistent, placement

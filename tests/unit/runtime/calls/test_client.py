@@ -9,10 +9,10 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, message_handler
 from autogen_core.exceptions import UndeliverableException
 
-from tests.integration.agents import Counter, Echo, Patient, agent
-from tests.integration.clusters import eventually, instance_of, node_of, within
-from tests.integration.messages import Number, Text
-from tests.internals import lifecycle_of, registry_of
+from tests.support.agents import Counter, Echo, Patient, agent
+from tests.support.clusters import eventually, instance_of, node_of, within
+from tests.support.internals import lifecycle_of, registry_of
+from tests.support.messages import Number, Text
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import CallTimeoutError, PeerLost
 from zmqagents.errors import RuntimeNotStartedError

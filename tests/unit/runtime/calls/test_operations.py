@@ -5,9 +5,9 @@ from functools import partial
 
 import pytest
 
-from tests.integration.clusters import eventually, joined_peers, node_of, within
-from tests.internals import lifecycle_of
-from tests.timeouts import NEVER_S
+from tests.support.clusters import eventually, joined_peers, node_of, within
+from tests.support.internals import lifecycle_of
+from tests.support.timeouts import NEVER_S
 from zmqagents.errors import CallTimeoutError, PeerLost, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.operations.requests import UNREACHABLE, OperationSpec

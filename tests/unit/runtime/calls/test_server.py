@@ -10,10 +10,10 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, message_handler
 from msgspec.structs import replace
 
-from tests.integration.agents import Counter, Echo, Patient, agent
-from tests.integration.clusters import eventually, instance_of, node_of, within
-from tests.integration.messages import Text
-from tests.internals import registry_of
+from tests.support.agents import Counter, Echo, Patient, agent
+from tests.support.clusters import eventually, instance_of, node_of, within
+from tests.support.internals import registry_of
+from tests.support.messages import Text
 from tests.unit.runtime.by_hand import ByHand
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.protocol.effects import Incoming

@@ -18,7 +18,7 @@ from autogen_core import (
 )
 from msgspec.structs import replace
 
-from tests.integration.clusters import eventually, node_of, within
+from tests.support.clusters import eventually, node_of, within
 from tests.unit.runtime.wired import delay
 from zmqagents import CallTimeoutError, ConfigError, ZmqAgentRuntime, call_timeout
 from zmqagents.protocol.link.events import EventLimits

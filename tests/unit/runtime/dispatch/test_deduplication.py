@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 from autogen_core import CancellationToken, MessageContext, message_handler
 
-from tests.integration.agents import Counter, agent
-from tests.integration.clusters import eventually, instance_of, within
-from tests.integration.messages import Number, Text, Whatever
-from tests.internals import lifecycle_of
+from tests.support.agents import Counter, agent
+from tests.support.clusters import eventually, instance_of, within
+from tests.support.internals import lifecycle_of
+from tests.support.messages import Number, Text, Whatever
 from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import SerializationError, ZmqAgentRuntime, idempotent

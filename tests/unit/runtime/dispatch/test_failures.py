@@ -7,7 +7,7 @@ import pytest
 from autogen_core.exceptions import MessageDroppedException
 from msgspec.structs import replace
 
-from tests import phases
+from tests.support import phases
 from zmqagents.errors import StateVersionError
 from zmqagents.runtime.dispatch.delivery import Status, UnhandledError, cause_of
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, RetryLimits, Work, decide

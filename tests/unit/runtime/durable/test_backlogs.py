@@ -10,10 +10,10 @@ import pytest
 from autogen_core import AgentId
 from msgspec.structs import replace
 
-from tests import phases
-from tests.integration.clusters import eventually, node_of
-from tests.internals import lifecycle_of, limit_scheduler
-from tests.timeouts import NEVER_S
+from tests.support import phases
+from tests.support.clusters import eventually, node_of
+from tests.support.internals import lifecycle_of, limit_scheduler
+from tests.support.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
 from zmqagents import JobCancelledError, JobNotFoundError, concurrency

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 from autogen_core import AgentId, MessageContext, message_handler, type_subscription
 
-from tests.integration.clusters import eventually, within
+from tests.support.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.books import BOOK, NOTES, Note, SerialBook
 from tests.unit.runtime.durable.test_events import booked, stored

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.integration.clusters import eventually
-from tests.internals import registry_of
+from tests.support.clusters import eventually
+from tests.support.internals import registry_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
 from zmqagents import JobConflictError, step

@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from msgspec.structs import replace
 
-from tests import phases
+from tests.support import phases
 from zmqagents import Reminder
 from zmqagents.runtime.durable.core.cron import Cron
 from zmqagents.runtime.durable.core.message import Body

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from zmqagents.runtime.durable.attempt import dispatch_order
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 

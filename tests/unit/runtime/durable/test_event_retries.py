@@ -3,8 +3,8 @@
 import pytest
 from autogen_core import MessageContext, message_handler, type_subscription
 
-from tests.integration.clusters import eventually, node_of, within
-from tests.internals import lifecycle_of
+from tests.support.clusters import eventually, node_of, within
+from tests.support.internals import lifecycle_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import BOOK, DESK, NOTES, Book, Desk, Note, Numbers
 from tests.unit.runtime.durable.test_events import booked, is_settled, stored

@@ -8,9 +8,9 @@ import json
 import pytest
 from autogen_core import AgentId, DefaultInterventionHandler
 
-from tests import phases
-from tests.integration.clusters import eventually, node_of, within
-from tests.internals import lifecycle_of, registry_of
+from tests.support import phases
+from tests.support.clusters import eventually, node_of, within
+from tests.support.internals import lifecycle_of, registry_of
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.books import BOOK, DESK, NOTES, Book, Desk, Mailer, Note, SerialBook
 from tests.unit.runtime.durable.workers import gates, started

@@ -6,7 +6,7 @@ from contextlib import aclosing
 
 import pytest
 
-from tests.integration.clusters import eventually, node_of, within
+from tests.support.clusters import eventually, node_of, within
 from tests.unit.runtime.durable import speakers
 from tests.unit.runtime.durable.speakers import TOKEN_S, Speaker, Speech, gates, shown, starts, submit
 from tests.unit.runtime.wired import delay

@@ -10,8 +10,8 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from tests.integration.clusters import eventually, node_of
-from tests.internals import limit_scheduler
+from tests.support.clusters import eventually, node_of
+from tests.support.internals import limit_scheduler
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import NOTES, Book, Desk, Mailer, Note
 from tests.unit.runtime.durable.test_events import booked, stored

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.twins.records import MemoryRecordStore
 from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.hosts.absent_types import RENEWALS, RenewedRecords

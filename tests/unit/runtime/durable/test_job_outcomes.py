@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from autogen_core import AgentId, MessageContext, rpc
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.unit.runtime.durable.workers import WORKER, Serial, Work, Worker, done_by, gates, started
 from zmqagents import CallTimeoutError, JobCancelledError, JobFailedError, JobNotFoundError, RemoteCallError, Retry
 

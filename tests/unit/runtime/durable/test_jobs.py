@@ -9,7 +9,7 @@ import pytest
 from autogen_core import AgentId, DefaultInterventionHandler, DropMessage, UnknownPayload
 from autogen_core.exceptions import MessageDroppedException
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, done_by, gates, started

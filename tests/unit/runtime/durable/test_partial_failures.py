@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, event, rpc
 
-from tests.integration.clusters import eventually, instance_of, joined_peers, node_of, within
-from tests.internals import lifecycle_of, limit_scheduler, registry_of
-from tests.timeouts import NEVER_S
+from tests.support.clusters import eventually, instance_of, joined_peers, node_of, within
+from tests.support.internals import lifecycle_of, limit_scheduler, registry_of
+from tests.support.timeouts import NEVER_S
 from tests.twins.clock import block_loop, wall_s
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, done_by, gates, started

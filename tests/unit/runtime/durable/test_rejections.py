@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from tests.integration.clusters import eventually, within
+from tests.support.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script

@@ -8,10 +8,10 @@ import pytest
 from autogen_core import MessageContext, message_handler
 from msgspec.structs import replace
 
-from tests.integration.agents import Counter, agent
-from tests.integration.clusters import eventually, joined_peers, within
-from tests.integration.messages import Number, Text
-from tests.internals import registry_of
+from tests.support.agents import Counter, agent
+from tests.support.clusters import eventually, joined_peers, within
+from tests.support.internals import registry_of
+from tests.support.messages import Number, Text
 from tests.twins.clock import wall_s
 from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster

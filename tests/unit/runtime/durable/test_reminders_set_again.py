@@ -10,7 +10,7 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, event, rpc
 from msgspec.structs import replace
 
-from tests.integration.clusters import eventually, joined_peers, within
+from tests.support.clusters import eventually, joined_peers, within
 from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from zmqagents import StateError, concurrency

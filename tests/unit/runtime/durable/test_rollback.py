@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 import pytest
 from autogen_core import MessageContext, rpc
 
-from tests.integration.clusters import eventually, joined_peers, node_of
-from tests.internals import registry_of
+from tests.support.clusters import eventually, joined_peers, node_of
+from tests.support.internals import registry_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, Serial, Work, done_by, gates, started
 from zmqagents import step

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import pytest
 from autogen_core import AgentId, DefaultInterventionHandler, DropMessage, MessageContext, RoutedAgent, rpc
 
-from tests.integration.clusters import eventually, instance_of, joined_peers, node_of
-from tests.internals import registry_of
+from tests.support.clusters import eventually, instance_of, joined_peers, node_of
+from tests.support.internals import registry_of
 from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import gates, started

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 from autogen_core import AgentId
 
-from tests import phases
-from tests.integration.clusters import eventually, node_of
-from tests.internals import lifecycle_of, limit_scheduler
+from tests.support import phases
+from tests.support.clusters import eventually, node_of
+from tests.support.internals import lifecycle_of, limit_scheduler
 from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Work, Worker, done_by, gates, started

@@ -7,8 +7,8 @@ from autogen_core import AgentId, TopicId, type_subscription
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.integration.clusters import eventually, within
-from tests.internals import lifecycle_of, limit_scheduler, registry_of
+from tests.support.clusters import eventually, within
+from tests.support.internals import lifecycle_of, limit_scheduler, registry_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import Book, Note
 from tests.unit.runtime.durable.workers import WORKER, Work, started

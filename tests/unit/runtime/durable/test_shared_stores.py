@@ -8,7 +8,7 @@ import logging
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TypeSubscription, rpc
 
-from tests.integration.clusters import eventually, within
+from tests.support.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.steps.scripts import reach
 from zmqagents import ConfigError, StateError, concurrency, step, wait_for_signal

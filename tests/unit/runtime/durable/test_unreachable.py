@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from autogen_core.exceptions import UndeliverableException
 
-from tests.integration.clusters import eventually, joined_peers, node_of
+from tests.support.clusters import eventually, joined_peers, node_of
 from tests.unit.runtime.durable.books import NOTES, Book, Note
 from tests.unit.runtime.durable.workers import WORKER, Work, Worker, gates, started
 from zmqagents import CallTimeoutError, StateError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.internals import lifecycle_of
+from tests.support.internals import lifecycle_of
 from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from zmqagents.protocol.wire.frames import Operation

@@ -8,10 +8,10 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
 from msgspec.structs import replace
 
-from tests.integration.agents import Patient
-from tests.integration.clusters import eventually, instance_of, node_of, within
-from tests.integration.messages import Text
-from tests.internals import lifecycle_of, registry_of
+from tests.support.agents import Patient
+from tests.support.clusters import eventually, instance_of, node_of, within
+from tests.support.internals import lifecycle_of, registry_of
+from tests.support.messages import Text
 from tests.unit.runtime.by_hand import ByHand
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import DeadLetter, MsgpackSerializer, ZmqAgentRuntime

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.internals import registry_of
+from tests.support.internals import registry_of
 from tests.twins.records import RecordData
 from tests.unit.runtime.durable.steps.scripts import Actor, Soloist, calls
 from zmqagents.runtime.durable.replay import control

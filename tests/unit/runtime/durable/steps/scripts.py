@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.integration.clusters import DEADLINE_S, eventually
+from tests.support.clusters import DEADLINE_S, eventually
 from zmqagents import concurrency, wait_for_signal
 
 ACTOR, SOLOIST = AgentId("actor", "1"), AgentId("soloist", "1")

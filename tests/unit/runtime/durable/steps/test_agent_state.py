@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import eventually, within
-from tests.internals import lifecycle_of
+from tests.support.clusters import eventually, within
+from tests.support.internals import lifecycle_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.steps.scripts import (
     ACTOR,

@@ -9,9 +9,9 @@ import pytest
 from autogen_core import AgentId
 from msgspec.structs import replace
 
-from tests import phases
-from tests.integration.clusters import eventually, within
-from tests.internals import lifecycle_of
+from tests.support import phases
+from tests.support.clusters import eventually, within
+from tests.support.internals import lifecycle_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, calls, flaky, paid, script, scripts, warnings_of
 from zmqagents import JobFailedError, RemoteCallError, Retry, durable_sleep, step, wait_for_job, wait_for_signal
 from zmqagents.runtime.dispatch import failures

@@ -8,8 +8,8 @@ from contextlib import suppress
 import pytest
 from autogen_core import AgentId, MessageContext, rpc
 
-from tests.integration.clusters import eventually, within
-from tests.internals import lifecycle_of, limit_scheduler
+from tests.support.clusters import eventually, within
+from tests.support.internals import lifecycle_of, limit_scheduler
 from tests.unit.runtime.durable.books import NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import gates

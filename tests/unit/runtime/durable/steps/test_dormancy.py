@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, event, rpc
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import (

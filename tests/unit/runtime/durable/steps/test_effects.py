@@ -6,8 +6,8 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from tests.integration.clusters import eventually
-from tests.internals import limit_scheduler
+from tests.support.clusters import eventually
+from tests.support.internals import limit_scheduler
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.books import BOOK, NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel, Field
 
-from tests.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S
 from tests.unit.runtime.durable.steps.scripts import after_a_wait, signalled, warnings_of
 from zmqagents import step, wait_for_signal
 from zmqagents.errors import SerializationError

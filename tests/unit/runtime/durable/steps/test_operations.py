@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from autogen_core import AgentId, TopicId
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.steps.scripts import (
     ACTOR,

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, flaky, paid, reach, script, scripts
 from zmqagents import Retry, durable_sleep, patched, step, wait_for_job, wait_for_signal
 

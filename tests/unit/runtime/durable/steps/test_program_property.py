@@ -18,9 +18,9 @@ from autogen_core import AgentId
 from hypothesis import HealthCheck, Phase, event, example, given, note, settings
 from hypothesis import strategies as st
 
-from tests import effort
-from tests.integration.clusters import within
-from tests.internals import lifecycle_of
+from tests.support import effort
+from tests.support.clusters import within
+from tests.support.internals import lifecycle_of
 from tests.twins.clock import run_in_virtual_time
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.steps import programs

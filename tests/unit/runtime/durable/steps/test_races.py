@@ -10,8 +10,8 @@ from contextlib import suppress
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.effort import soak
-from tests.integration.clusters import within
+from tests.support.clusters import within
+from tests.support.effort import soak
 from zmqagents import JobCancelledError, JobFinishedError, StateError, concurrency, durable_sleep, step, wait_for_signal
 from zmqagents.runtime.dispatch import ordering
 from zmqagents.runtime.durable.store import retries

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import DEADLINE_S, eventually, joined_peers
+from tests.support.clusters import DEADLINE_S, eventually, joined_peers
 from tests.unit.runtime.durable.steps.scripts import (
     ACTOR,
     SOLOIST,

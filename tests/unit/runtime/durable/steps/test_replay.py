@@ -18,7 +18,7 @@ from urllib.error import HTTPError, URLError
 import httpx
 import pytest
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.twins.clock import wall_s
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, after_a_wait, calls, flaky, paid, reach, script
 from tests.unit.runtime.durable.workers import gates

@@ -9,7 +9,7 @@ import pytest
 from autogen_core import AgentId
 from pydantic import BaseModel
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, after_a_wait, calls, paid, reach, script, signalled
 from zmqagents import StateError, step, wait_for_job, wait_for_signal
 from zmqagents.runtime.durable.replay import control

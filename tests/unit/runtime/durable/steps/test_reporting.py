@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from pydantic import TypeAdapter, ValidationError
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import (
     ACTOR,
     Actor,

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.integration.clusters import within
+from tests.support.clusters import within
 from tests.unit.runtime.durable.steps.scripts import (
     ACTOR,
     SOLOIST,

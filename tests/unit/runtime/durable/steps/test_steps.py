@@ -11,8 +11,8 @@ from uuid import uuid4
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import eventually
-from tests.internals import lifecycle_of, limit_scheduler
+from tests.support.clusters import eventually
+from tests.support.internals import lifecycle_of, limit_scheduler
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import (

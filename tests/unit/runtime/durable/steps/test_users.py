@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, event, type_subscription
 
-from tests.integration.clusters import eventually, within
+from tests.support.clusters import eventually, within
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, reach, script
 from zmqagents import (
     AlreadyDecidedError,

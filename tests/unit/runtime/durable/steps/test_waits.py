@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 from autogen_core import AgentId, UnknownPayload
 
-from tests.integration.clusters import eventually
+from tests.support.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import (

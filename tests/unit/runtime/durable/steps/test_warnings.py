@@ -13,8 +13,8 @@ import pytest
 from autogen_core import AgentId
 from pydantic import BaseModel
 
-from tests.integration.clusters import eventually
-from tests.internals import lifecycle_of
+from tests.support.clusters import eventually
+from tests.support.internals import lifecycle_of
 from tests.unit.runtime.durable.steps.scripts import (
     ACTOR,
     SOLOIST,

@@ -1,0 +1,122 @@
+"""The project's documents have short lines and working links, and name all that is public."""
+
+from __future__ import annotations
+
+import re
+from configparser import ConfigParser
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from tests.compatibility.interface import MODULES, is_available
+
+ROOT = Path(__file__).resolve().parents[3]
+DOCUMENTS = sorted(
+    path
+    for top in ROOT.iterdir()
+    if not top.name.startswith(".") and top.name not in {"build", "dist"}  # which pip and tools make
+    for path in ([top] if top.suffix == ".md" else top.rglob("*.md"))
+    if {".pytest_cache", "node_modules"}.isdisjoint(path.parts)
+)
+LINE = 120
+PAGES = sorted((ROOT / "docs").glob("*.md"))
+# The version, an alias for programs of 0.1.0, and what zmqagents.state exports for the rest of the package.
+UNDOCUMENTED = {"__version__", "Figures", "OUTCOMES_KEPT_S", "default_url", "describe_store", "file_of", "open_store"}
+
+
+def name_of(document: Path) -> str:
+    return str(document.relative_to(ROOT))
+
+
+def prose(document: Path) -> str:
+    """The document without what stands between fences."""
+    return re.sub(r"^```.*?^```", "", document.read_text(), flags=re.DOTALL | re.MULTILINE)
+
+
+def anchors(document: Path) -> set[str]:
+    """The names that GitHub gives to the headings."""
+    headings = re.findall(r"^#+ (.*)$", prose(document), flags=re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=name_of)
+def test_lines_of_a_document_are_short_outside_of_tables(document: Path) -> None:
+    lines = enumerate(document.read_text().splitlines(), start=1)
+    assert [number for number, line in lines if len(line) > LINE and not line.startswith("|")] == []
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=name_of)
+def test_links_of_a_document_lead_to_files_and_headings_that_exist(document: Path) -> None:
+    for link in re.findall(r"\]\(([^)\s]+)\)", prose(document)):
+        if "://" in link:
+            continue
+        path, _, anchor = link.partition("#")
+        target = (document.parent / path).resolve() if path else document
+        assert target.exists(), link
+        assert not anchor or anchor in anchors(target), link
+
+
+def test_each_release_after_the_first_begins_with_its_required_edits() -> None:
+    _introduction, *releases, first = prose(ROOT / "CHANGELOG.md").split("\n## ")
+    assert first.startswith("0.1.0\n")
+    for release in releases:
+        version, _, body = release.partition("\n\n")
+        heading, _, edits = body.split("\n### ")[0].partition("\n")
+        assert heading == "### Required edits", version
+        assert edits.strip(), version
+
+
+def test_pages_that_source_files_mention_exist() -> None:
+    sources = [
+        path
+        for top in ("benchmarks", "dotnet", "examples", "tests", "tools", "zmqagents")
+        for path in (ROOT / top).rglob("*")
+        if path.suffix in {".py", ".cs", ".js", ".html", ".yml", ".yaml", ".Dockerfile"}
+        and "node_modules" not in path.parts
+    ]
+    mentions = {
+        (name_of(path), page, anchor)
+        for path in sources
+        for page, anchor in re.findall(r"(?<![\w/])(docs/[\w-]+\.md)(?:#([\w-]+))?", path.read_text(encoding="utf-8"))
+    }
+    assert mentions
+    for source, page, anchor in mentions:
+        assert (ROOT / page).exists(), f"{source} mentions {page}"
+        assert not anchor or anchor in anchors(ROOT / page), f"{source} mentions {page}#{anchor}"
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=name_of)
+def test_documents_install_existing_extras_from_a_path(document: Path) -> None:
+    setup = ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    for source, extras in re.findall(r"pip install [^\n`]*?'([./\w]*(?:zmqagents|\.))\[(.*?)]'", document.read_text()):
+        assert source.startswith("."), "zmqagents is not on PyPI"
+        assert set(extras.split(",")) <= set(setup["options.extras_require"])
+
+
+def test_every_document_can_be_reached_from_the_readme() -> None:
+    reached, new = set(), {ROOT / "README.md"}
+    while new:
+        reached |= new
+        links = {(page.parent / link).resolve() for page in new for link in re.findall(r"\]\(([^)#\s]+)", prose(page))}
+        new = {link for link in links if link.suffix == ".md"} - reached
+    assert reached == set(DOCUMENTS)
+
+
+def test_tables_of_the_readme_have_short_lines_too() -> None:
+    assert [line for line in (ROOT / "README.md").read_text().splitlines() if len(line) > LINE] == []
+
+
+@pytest.mark.parametrize("module", [module for module in MODULES if is_available(module)])
+def test_every_exported_name_appears_in_the_manual(module: str) -> None:
+    words = {word for page in PAGES for word in re.findall(r"\w+", page.read_text())}
+    exported = set(getattr(import_module(module), "__all__", ()))
+    assert sorted(exported - words - UNDOCUMENTED) == []
+
+
+def test_modules_that_architecture_names_exist() -> None:
+    text = (ROOT / "ARCHITECTURE.md").read_text()
+    named = {name for name in re.findall(r"[\w/]+\.py\b", text) if "/" in name}
+    modules = [path.as_posix() for top in ("zmqagents", "tests") for path in (ROOT / top).rglob("*.py")]
+    assert [name for name in named if not any(path.endswith(f"/{name}") for path in modules)] == []
