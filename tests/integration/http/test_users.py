@@ -438,3 +438,25 @@ class TestDeletion:
         [request] = (await chat.send("claim", user="ann")).requests
         await within((await chat.answer({request.id: True}, user=User("bob", groups={"managers"}))).result())
         assert "has nothing" in (await invoke("state", "export", "--user", "bob", "--state", store)).output
+
+    @only_sqlite
+    @pytest.mark.parametrize("options", [{}, {"from_step": "copy", "force": True}], ids=["retry", "redo"])
+    async def test_child_is_deleted_although_its_parents_journal_has_dropped_it(self, worker, store, running, options):
+        class Approved(Archive):
+            @rpc
+            async def on_job(self, message: str, ctx: MessageContext) -> str:
+                await step("copy", lambda: message)
+                await wait_for_signal("go")
+                await self.runtime.submit(f"echo {message}", AgentId("archive", "other"), user="system")
+                raise ValueError("too late")
+
+        await Approved.register(worker, "approved", Approved)
+        for user in ("ann", "bob"):
+            job = await worker.submit(f"secret-of-{user}", AgentId("approved", "shared"), user=user)
+            await job.signal("go")
+            with pytest.raises(ValueError, match="too late"):
+                await within(job.result())
+            await job.retry(**options)
+        assert (await invoke("state", "forget", "--user", "ann", "--state", store)).exit_code == 0
+        assert traces_in(store, "ann") == []
+        assert [await job.message() async for job in worker.jobs(AgentId("archive", "other"))] == ["echo secret-of-bob"]

@@ -14,7 +14,7 @@ import msgspec
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import user_prefix
-from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.hosts.backfill import has_all_links
 from zmqagents.runtime.durable.retention import (
     BODIES_PAGE,
@@ -122,6 +122,8 @@ class UserDeletion:
         """The keys of the deleted messages that the user had sent to shared agents or other users' agents."""
         self._children: set[str] = set()
         """The jobs that their journals have named. One that was being submitted is found by the next pass."""
+        self._needs_scan = False
+        """Whether a ``retry()`` may have removed a child from one of those journals."""
 
     async def run(self) -> int:
         """Delete until nothing more is found. Return the number of agents, plus messages sent to other agents."""
@@ -171,7 +173,7 @@ class UserDeletion:
         # Listed first: a link that is written later may lead to a message that this pass misses.
         links = await records_under(store, TALLY.of_agents(LINKS + self._prefix))
         deleted: list[DurableMessage] = []
-        if (keys := await keys_of_user(store, self._user_id)) is not None:
+        if not self._needs_scan and (keys := await keys_of_user(store, self._user_id)) is not None:
             deleted += await self._delete_among(records, sorted({*keys, *self._children}))
         else:
             async for page in by_prefix(store.list_records, MESSAGE.prefix):
@@ -193,6 +195,7 @@ class UserDeletion:
                 # A child that has no user has no link. It goes first, so that a repeat finds it through its parent.
                 children = await self._children_of(message)
                 self._children.update(children)
+                self._needs_scan |= message.kind is Kind.JOB and message.planned_ms > 0
                 deleted += await self._delete_among(records, children)
                 # The journal goes first, so that a repeat finds its job, and again for what an attempt has added.
                 await delete_prefix(records, journal_of(message.key))
