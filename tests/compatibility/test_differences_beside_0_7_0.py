@@ -56,7 +56,10 @@ class Workers:
 
 
 @pytest.fixture(
-    params=[pytest.param(name, marks=() if name == "pydantic_ai" else pytest.mark.soak) for name in FRAMEWORKS]
+    params=[
+        pytest.param(name, marks=() if name == "pydantic_ai" else pytest.mark.soak)
+        for name in (*FRAMEWORKS, "langgraph_state")
+    ]
 )
 def workers(request, cluster, launch, package_of, tmp_path, monkeypatch):
     monkeypatch.setattr(Log, "folder", tmp_path)

@@ -1,6 +1,7 @@
 """An agent whose tools keep long notes in the run's data."""
 
 from base64 import b64encode
+from copy import deepcopy
 from dataclasses import dataclass, field
 from importlib import import_module
 from random import Random
@@ -53,12 +54,36 @@ def graph_of(tools):
     return module.create_agent(module.Model(), list(map(adapted, tools)), context_schema=Notebook)
 
 
+def graph_with_notes_in_its_state(tools):
+    """Each call replaces the whole value."""
+    graphs, by_name = import_module("langgraph.graph"), {tool.__name__: tool for tool in tools}
+
+    class State(graphs.MessagesState):
+        notebook: dict
+
+    async def model(state):
+        return {"messages": [await shops.scripted("langgraph").Model().ainvoke(state["messages"])]}
+
+    async def call_tool(state):
+        [called] = state["messages"][-1].tool_calls
+        notebook = Notebook(**deepcopy(state.get("notebook", {})))
+        result = {"role": "tool", "tool_call_id": called["id"], "content": await by_name[called["name"]](notebook)}
+        return {"messages": [result], "notebook": vars(notebook)}
+
+    builder = graphs.StateGraph(State).add_node(model).add_node(call_tool).set_entry_point("model")
+    builder.add_conditional_edges("model", lambda state: "call_tool" if state["messages"][-1].tool_calls else "__end__")
+    return builder.add_edge("call_tool", "model").compile()
+
+
+GRAPHS = {"langgraph": graph_of, "langgraph_state": graph_with_notes_in_its_state}
+
+
 async def host_notebook(runtime, framework, tools=(note, count, file), **options):
     def run_options(_turn):
         limit = {"max_turns": 100} if framework == "openai_agents" else {}
         return {"deps" if framework == "pydantic_ai" else "context": Notebook(), **limit}
 
-    agent = graph_of(tools) if framework == "langgraph" else carts.agent_of(framework, tools)
+    agent = GRAPHS[framework](tools) if framework in GRAPHS else carts.agent_of(framework, tools)
     await host(runtime, agent, name="notebook", options=run_options, **options)
     return Conversation(runtime, "notebook", "ann")
 
