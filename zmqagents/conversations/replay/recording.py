@@ -82,7 +82,7 @@ class StepScope:
         self.is_repeatable = is_repeatable
 
     def lose_result(self, call: StepArguments[Any], why: str) -> None:
-        """Decline a step whose call has returned a result that can't be stored."""
+        """Leave the step out of the journal, because its result can't be stored."""
         self.decline(f"its result can't be stored: {why}")
         has_failed = call.is_failure is not None and call.is_failure(call.results[0])
         self.has_placeholder = call.placeholder is not None and not has_failed

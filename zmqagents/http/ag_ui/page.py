@@ -169,7 +169,7 @@ class _Snapshot:
         return messages if self._left_detail_bytes >= 0 or self._retains(messages) else []
 
     def _as_on_page(self, card: Card) -> Card:
-        """Return the call with the page's version of what the history has abridged."""
+        """Restore a shortened call's full arguments and result from the page."""
         # A reused id loses its suffix once its first use has left the history, which is not worth a snapshot.
         if card.has_result and self._page.has_call(card.unique_id):
             card = replace(card, call_id=card.unique_id)

@@ -29,7 +29,6 @@ from zmqagents.http.threads.thread import Card, Text, Thread, is_frontend_call
 from zmqagents.http.turns import (
     HistoryAndFailure,
     MaskedConversation,
-    history_since,
     input_in,
     prompt_of,
     response_of,
@@ -206,20 +205,28 @@ class RunStream(ThreadStream[Thread]):
 
     async def _reconcile(self, turn_id: str, response: TurnResponse) -> bytes:
         """Bring the client to what the history has. Parts die with their worker, and not all that is said streams."""
-        own = (await history_since(self._chat, turn_id, 1))[:2]
-        if self._has_unkept:  # the host has kept it meanwhile, with more than its finished tools
-            self._earlier = _before(await self._chat.history(), turn_id)
+        history = await self._chat.history(2)
+        # The host has kept a failed turn with more than its finished tools, or another tab has sent at the same moment.
+        is_outdated = self._has_unkept or not self._is_expected_end(history, turn_id)
+        if is_outdated:
+            history = await self._chat.history()
+            self._earlier = _before(history, turn_id)
+        own = [entry for entry in history if entry.turn_id == turn_id]
         ends_with_text = response.refusal is None and any(message.kind == "text" for message in self._open.values())
         events = [self._end_texts()]
         for text in self._unstreamed(own, ends_with_text=ends_with_text):
             events += [self._text_events(TextDelta(text.text, text.source)), self._end_texts()]
         events += map(self._result_event, self._thread.end_turn(response.requests))
         events.append(self._requested_calls())
-        if self._has_unkept or not self._thread.replace_exchange(own):
+        if is_outdated or not self._thread.replace_exchange(own):
             events.append(self._show(Thread([*self._earlier, *own])))
         elif not self._page.shows_last_exchange(self._thread):
             events.append(self._show(self._thread))
         return b"".join(events)
+
+    def _is_expected_end(self, latest: list[HistoryEntry], turn_id: str) -> bool:
+        """Return whether the history's last two turns are at most this one and the one that it was to follow."""
+        return {entry.turn_id for entry in latest} <= {turn_id, *(entry.turn_id for entry in self._earlier[-1:])}
 
     def _unstreamed(self, entries: list[HistoryEntry], *, ends_with_text: bool) -> list[TurnMessage]:
         """Return the texts of a finished turn that events can add."""

@@ -1,5 +1,6 @@
 """When a page gets a snapshot, and what that leaves of the page, through AG-UI's own client."""
 
+import asyncio
 import json
 from functools import partial
 
@@ -19,6 +20,8 @@ from zmqagents.conversations import (
     host,
 )
 from zmqagents.conversations.messages import TextEdit
+from zmqagents.http.ag_ui.runs import RunStarter
+from zmqagents.http.ag_ui.stream import RunStream
 
 pytestmark = pytest.mark.slow
 
@@ -99,6 +102,34 @@ async def test_snapshot_corrects_a_page_that_differs_but_shortens_and_drops_noth
     assert (caught_up["messages"][:-2], texts(caught_up)[-1]) == (reports[-1]["messages"], "xxx")
     edited = [*caught_up["messages"][:-1], {**caught_up["messages"][-1], "content": "It is free."}]
     assert (await run(messages=edited))["messages"] == caught_up["messages"]
+
+
+@pytest.mark.parametrize("earlier", [[], ["say 1", "say 2"]])
+async def test_page_gets_the_turn_that_another_tab_has_submitted_just_before_its_own(start, monkeypatch, earlier):
+    is_streaming = asyncio.Event()
+    start_run, begin_turn = RunStarter.start, RunStream._begin_turn
+
+    async def slow_for_the_other_tab(turn):
+        if turn.input.text == "say 3":
+            await is_streaming.wait()
+        return await respond(turn)
+
+    async def start_second(*arguments):  # the run has already looked for unfinished turns
+        await client.put("/conversations/poet/c/turns/other", json={"text": "say 3"})
+        return await start_run(*arguments)
+
+    async def begin_and_release(*arguments):
+        events = await begin_turn(*arguments)
+        is_streaming.set()
+        return events
+
+    client, run = await start(slow_for_the_other_tab)
+    for number, script in enumerate(earlier):
+        await say(run, script, first=number)
+    monkeypatch.setattr(RunStarter, "start", start_second)
+    monkeypatch.setattr(RunStream, "_begin_turn", begin_and_release)
+    [report] = await say(run, "say 4", first=2)
+    assert texts(report)[2 * len(earlier) :] == ["say 3", "xxx", "say 4", "xxxx"]
 
 
 async def test_full_page_loses_its_oldest_turns_in_one_snapshot_and_can_always_be_sent(start):
