@@ -43,7 +43,7 @@ class _RepeatedSteps:
         self._original = change
         self.change = change._replace(rewrite=self._rewrite) if change.done == RETRY.done else change
 
-    async def _rewrite(self, store: RecordStore, job: DurableMessage, now_ms: int) -> administration.Rewritten:
+    async def _rewrite(self, store: RecordStore, job: DurableMessage, now_ms: int) -> administration.MessageChange:
         rewritten = await self._original.rewrite(store, job, now_ms)
         self._by_key[job.key] = rewritten.repeats
         return rewritten

@@ -258,7 +258,7 @@ class MdnsFinder:
         if not answer.valid or not answer.is_response() or answer.id != self._query_id:
             return
         for record in answer.answers():
-            if isinstance(record, DNSText) and _is_instance(record.name) and self._filter is not None:
+            if isinstance(record, DNSText) and _is_our_service(record.name) and self._filter is not None:
                 self._report(self._filter.peer_of(record.name, record.text))
 
     def _on_change(self, updates: list[RecordUpdate], now_ms: float) -> None:
@@ -270,7 +270,7 @@ class MdnsFinder:
             record = update.new
             if isinstance(record, DNSPointer) and record.key == SERVICE_TYPE:
                 expired[record.alias] = record.is_expired(now_ms)
-            elif isinstance(record, DNSText) and _is_instance(record.name) and not record.is_expired(now_ms):
+            elif isinstance(record, DNSText) and _is_our_service(record.name) and not record.is_expired(now_ms):
                 expired.setdefault(record.name, False)
                 if update.old is None:  # its content has changed
                     self._heard.discard(record.name)
@@ -359,7 +359,7 @@ def _advice() -> str:
     return with_permission_hint("use seeds=['tcp://host:port'] or broker_url= to reach other processes")
 
 
-def _is_instance(name: str) -> bool:
+def _is_our_service(name: str) -> bool:
     return name.lower().endswith(f".{SERVICE_TYPE}")
 
 

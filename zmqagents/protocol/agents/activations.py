@@ -80,9 +80,9 @@ class ActivationEntry(Struct, eq=False, gc=False):
             raise LocalProtocolError(f"{self.key} can't become {state.name} after {self.state.name}")
         self.state = state
 
-    def is_claimed(self, against: NodeId) -> bool:
+    def may_claim_against(self, node: NodeId) -> bool:
         """Return whether this node may claim the agent against that node: it is here, and was not sent there."""
-        return self.state in _CLAIMED and self.bound_for != against
+        return self.state in _CLAIMED and self.bound_for != node
 
 
 class ActivationDirectory:

@@ -322,7 +322,10 @@ class CensusTaker:
                 census.tokens[node_id] = self._last_token
 
     def _await_reports(self, agent_type: str, unasked: list[NodeId], wait: _Wait) -> set[NodeId]:
-        """Request reports if that saves dials. Returns the nodes to wait for, instead of sending them CENSUS."""
+        """Ask hosts to report their agents, if a census would need many new connections.
+
+        Returns the nodes to wait for, instead of sending them CENSUS.
+        """
         if not self._takes_part(self._state.node_id, agent_type):
             return set()
         reporting = [

@@ -141,7 +141,7 @@ class Claims:
             keys = []
             for _ in range(min(len(left), SCAN_BATCH)):
                 activation = left.popleft()
-                if self._activations.get(activation.key) is not activation or not activation.is_claimed(peer):
+                if self._activations.get(activation.key) is not activation or not activation.may_claim_against(peer):
                     continue
                 home = self._directory.last_home(activation.key)
                 if home == peer or (not same_view and self._outranks_us(peer, activation.key)):
@@ -178,7 +178,7 @@ class Claims:
         activation = self._activations.get(key)
         if activation is not None and activation.bound_for == peer:
             return  # we have just handed the agent to that peer
-        if activation is not None and activation.is_claimed(peer):
+        if activation is not None and activation.may_claim_against(peer):
             self._resolve_duplicate(activation, peer)
             return
         other = self._entries.get(key)
@@ -254,7 +254,7 @@ class Claims:
         own = self._state.node_id
         winner = self._entries.get(key)
         activation = self._activations.get(key)
-        here = activation is not None and activation.is_claimed(loser)
+        here = activation is not None and activation.may_claim_against(loser)
         if loser == own and not here:
             return False
         if here and own not in self._contested.get(key, ()):
@@ -264,7 +264,7 @@ class Claims:
     def rival(self, peer: NodeId, frame: f.Rival) -> None:
         """Handle a home's RIVAL: end the duplicate if its node id is higher, or disclaim an agent that is gone."""
         activation = self._activations.get(frame.agent)
-        if activation is None or not activation.is_claimed(frame.node) or activation.bound_for is not None:
+        if activation is None or not activation.may_claim_against(frame.node) or activation.bound_for is not None:
             if activation is not None:
                 activation.claimed_at = None  # if the agent stays after all, claim it again
             self._send(peer, f.Disclaim(frame.agent))
@@ -274,7 +274,7 @@ class Claims:
     def yielded(self, peer: NodeId, frame: f.Yield) -> None:
         """Handle a YIELD: end the local activation if the peer, which has a duplicate, has the lower id."""
         activation = self._activations.get(frame.agent)
-        if activation is not None and activation.is_claimed(peer) and peer < self._state.node_id:
+        if activation is not None and activation.may_claim_against(peer) and peer < self._state.node_id:
             self._migrations.evict(activation, peer)
 
     def disclaimed(self, peer: NodeId, frame: f.Disclaim) -> None:
@@ -299,7 +299,7 @@ class Claims:
                     activation.claimed_at = None
                     continue
                 self._homes.setdefault(agent_type, set()).add(home)
-                if activation.claimed_at != home and activation.is_claimed(home):
+                if activation.claimed_at != home and activation.may_claim_against(home):
                     activation.claimed_at = home
                     claims.setdefault(home, []).append(activation.key)
             for home, keys in claims.items():

@@ -236,7 +236,7 @@ class AgentRouter:
 
     def active(self) -> list[AgentKey]:
         """Return the agents of keyed policies that are active here, without pinned ones."""
-        return [activation.key for activation in self.activations if activation.is_claimed(self.state.node_id)]
+        return [activation.key for activation in self.activations if activation.may_claim_against(self.state.node_id)]
 
 
 def _draws(seed: bytes) -> Iterator[float]:

@@ -489,7 +489,10 @@ class Link:
         self._pacer.window_bytes = math.inf
 
     def hello(self, session: int, known_session: int) -> Greeting:
-        """Handle a HELLO. On RESET_FIRST, call ``reset``, then this again with known session 0."""
+        """Handle a HELLO.
+
+        If this returns RESET_FIRST, the caller must call ``reset``, and then this again with known session 0.
+        """
         if known_session not in (0, self.session):
             return Greeting.GREET
         if session < self.peer_session or session == 0:
@@ -503,7 +506,7 @@ class Link:
         return Greeting.ADOPTED
 
     def welcome(self, session: int, known_session: int) -> Greeting:
-        """Handle a WELCOME. On RESET_FIRST, call ``reset`` and send HELLO."""
+        """Handle a WELCOME. If this returns RESET_FIRST, the caller must call ``reset`` and send HELLO."""
         if known_session != self.session or session == 0 or session < self.peer_session:
             self.counters.stale_envelopes += 1
             return Greeting.IGNORE

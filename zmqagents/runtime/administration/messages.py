@@ -43,7 +43,7 @@ PAGE = 100  # records read at a time; each may have megabytes
 SUBMISSION_S = 0.5  # for a running job's ``submit`` to reach the store
 
 
-class Rewritten(NamedTuple):
+class MessageChange(NamedTuple):
     """A message's replacement, the writes of its journal that go with it, and the finished work that it repeats."""
 
     message: DurableMessage | None
@@ -51,7 +51,7 @@ class Rewritten(NamedTuple):
     repeats: Repeats | None = None
 
 
-Rewrite: TypeAlias = Callable[[RecordStore, DurableMessage, int], Awaitable[Rewritten]]
+Rewrite: TypeAlias = Callable[[RecordStore, DurableMessage, int], Awaitable[MessageChange]]
 """A function that returns what a message becomes at a given time; None deletes it. It raises JobError to refuse."""
 
 
@@ -159,23 +159,27 @@ async def change(
     return False
 
 
-async def cancelled(_store: RecordStore, job: DurableMessage, now_ms: int) -> Rewritten:
+async def cancelled(_store: RecordStore, job: DurableMessage, now_ms: int) -> MessageChange:
     """Rewrite a job as cancelled. A job with steps stays queued until a host has run its clean-up."""
-    return Rewritten(apply(job, CancelRequested(), now_ms=now_ms).message)
+    return MessageChange(apply(job, CancelRequested(), now_ms=now_ms).message)
 
 
-async def retried(store: RecordStore, message: DurableMessage, now_ms: int) -> Rewritten:
+async def retried(store: RecordStore, message: DurableMessage, now_ms: int) -> MessageChange:
     """Rewrite a message for a retry. It refuses during a clean-up, since there may be no host to finish that."""
     _refuse_during_cleanup(message)
     await _refuse_kept_turn(store, message)
-    return Rewritten(apply(message, Retried(), now_ms=now_ms).message, repeats=await repeated_by_retry(store, message))
+    return MessageChange(
+        apply(message, Retried(), now_ms=now_ms).message, repeats=await repeated_by_retry(store, message)
+    )
 
 
-async def redone(store: RecordStore, job: DurableMessage, now_ms: int, *, start: FromStep, force: bool) -> Rewritten:
+async def redone(
+    store: RecordStore, job: DurableMessage, now_ms: int, *, start: FromStep, force: bool
+) -> MessageChange:
     """Rewrite a finished job to run again from the step ``start``."""
     _refuse_during_cleanup(job)
     cut, event, writes = await prepare_redo(store, job, start, now_ms, force=force)
-    return Rewritten(apply(job, event, now_ms=now_ms).message, writes, repeats_in(cut.discarded))
+    return MessageChange(apply(job, event, now_ms=now_ms).message, writes, repeats_in(cut.discarded))
 
 
 def _refuse_during_cleanup(job: DurableMessage) -> None:
@@ -186,13 +190,13 @@ def _refuse_during_cleanup(job: DurableMessage) -> None:
 
 async def resumed(
     store: RecordStore, message: DurableMessage, now_ms: int, *, rerun: Collection[str] = ()
-) -> Rewritten:
+) -> MessageChange:
     """Rewrite a failed job to continue with its journal. Reminders and events have no journal, and are retried."""
     if message.kind is not Kind.JOB:
-        return Rewritten(apply(message, Retried(), now_ms=now_ms).message)
+        return MessageChange(apply(message, Retried(), now_ms=now_ms).message)
     resumption, others = await resumption_of(store, message, rerun)
     await _refuse_kept_turn(store, message)
-    return Rewritten(apply(message, resumption, now_ms=now_ms).message, others)
+    return MessageChange(apply(message, resumption, now_ms=now_ms).message, others)
 
 
 async def _refuse_kept_turn(store: RecordStore, job: DurableMessage) -> None:
@@ -203,9 +207,9 @@ async def _refuse_kept_turn(store: RecordStore, job: DurableMessage) -> None:
         raise JobError(f"{job.label} is a turn that was stopped and kept: continue with a new turn")
 
 
-async def deleted(_store: RecordStore, _message: DurableMessage, _now_ms: int) -> Rewritten:
+async def deleted(_store: RecordStore, _message: DurableMessage, _now_ms: int) -> MessageChange:
     """Return the rewrite that deletes a message."""
-    return Rewritten(None)
+    return MessageChange(None)
 
 
 async def cancel_descendants(records: MessageStore, jobs: list[DurableMessage]) -> list[DurableMessage]:

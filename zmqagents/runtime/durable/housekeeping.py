@@ -419,7 +419,7 @@ class EventUpkeep:
                     return False
                 # A live process may still deliver the event. If it denies holding it, a later run expires the event.
                 if self._relay.is_held(header):
-                    self._relay.passed_over(header)
+                    self._relay.on_skipped(header)
                     return False
                 message = await self._records.get(header.key)
                 if message is not None and message.version == header.version:  # else a new host has taken it

@@ -39,7 +39,7 @@ class EventStorage(Protocol):
     has_absent_subscribers: bool
 
     def warn_of_absent(self, topic_type: str) -> None:
-        """Log the subscribers without a host that miss a plain event on this topic."""
+        """Warn if some subscribers to this topic have no host, and so miss an event that is not durable."""
 
     async def accept(self, event: Event, publisher: AgentKey | None) -> Accepted:
         """Store an event that has a token: with the next commit of ``publisher``, or now if that is None."""

@@ -40,12 +40,12 @@ def test_activation_allows_only_the_transitions_of_the_table(before: ActivationS
 
 
 def test_activation_is_claimed_unless_it_is_awaited_or_was_sent_to_the_requester() -> None:
-    assert not ActivationEntry("worker/a", ActivationState.AWAITED).is_claimed(PEER)
+    assert not ActivationEntry("worker/a", ActivationState.AWAITED).may_claim_against(PEER)
     resident = ActivationEntry("worker/a", ActivationState.PACKED)
-    assert resident.is_claimed(PEER)
+    assert resident.may_claim_against(PEER)
     resident.bound_for = PEER
-    assert not resident.is_claimed(PEER)
-    assert resident.is_claimed(OTHER)
+    assert not resident.may_claim_against(PEER)
+    assert resident.may_claim_against(OTHER)
 
 
 def test_agent_is_found_by_its_key_and_its_type_until_it_is_removed() -> None:

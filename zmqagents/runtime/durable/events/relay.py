@@ -95,7 +95,7 @@ class EventRelay:
         # A scheduler sets ``started_ms`` when it takes an event. A publisher doesn't.
         return message.started_ms > 0 and message.runner != self._view.own
 
-    def passed_over(self, message: DurableMessage) -> None:
+    def on_skipped(self, message: DurableMessage) -> None:
         """Audit the holder of an event that the scheduler has skipped, if this process is holder or scheduler."""
         own = self._view.own
         if message.runner and own in (message.runner, self._records.scheduler_of(message.agent)):

@@ -53,7 +53,7 @@ class QueueOwner(Protocol):
     def is_ours(self, message: DurableMessage) -> bool:
         """Return whether this process schedules the message."""
 
-    def passed_over(self, message: DurableMessage) -> None:
+    def on_skipped(self, message: DurableMessage) -> None:
         """Handle a pending message that the queue has skipped because ``is_ours`` returned False."""
 
     def is_home(self, agent: AgentKey) -> bool:
@@ -262,7 +262,7 @@ class DueQueue:
         if known is not None and known.due_ms <= due_ms:
             return
         if not self._owner.is_ours(message):
-            self._owner.passed_over(message)
+            self._owner.on_skipped(message)
             return
         is_due = due_ms <= now_ms
         # The reader checks the capacity before each page, and would never advance if its due messages were refused.

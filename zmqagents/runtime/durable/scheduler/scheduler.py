@@ -75,7 +75,7 @@ class EventDeliverer(Protocol):
     def is_ours(self, message: DurableMessage) -> bool:
         """Return whether this process is responsible for delivering the stored event."""
 
-    def passed_over(self, message: DurableMessage) -> None:
+    def on_skipped(self, message: DurableMessage) -> None:
         """Handle a stored event that the scheduler has skipped because ``is_ours`` returned False."""
 
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
@@ -147,11 +147,11 @@ class Scheduler:
             return not self.closed and self._relay.is_ours(message) and not self.view.is_store_foreign
         return self.is_home(message.agent)
 
-    def passed_over(self, message: DurableMessage) -> None:
+    def on_skipped(self, message: DurableMessage) -> None:
         """Check in the background that another process is really delivering an event that the queue has skipped."""
         # Jobs and reminders need no check, because their scheduler sends a request to the process that runs them.
         if message.kind is Kind.EVENT and self._relay is not None:
-            self._relay.passed_over(message)
+            self._relay.on_skipped(message)
 
     def queue(self, agent_type: str) -> DueQueue:
         """Return the agent type's queue of due messages, creating it if needed."""
