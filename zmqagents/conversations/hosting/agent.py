@@ -2,12 +2,14 @@
 
 A conversation is the snapshot that was taken after its last successful turn: the adapter's state and the transcript.
 A turn reads it and, if it succeeds, replaces it. So nothing needs undoing after a failure, and ``save_state`` never
-waits for a turn. ``keeper.py`` has the exceptions: the turns that are kept although they have not succeeded.
+waits for a turn.
+
+This module runs turns. ``keeper.py`` decides what a failed turn leaves behind, and which turns are kept although they
+have not succeeded. ``ending.py`` handles the messages that end one early, and ``reading.py`` answers queries.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from contextlib import suppress
 from dataclasses import replace
@@ -29,40 +31,30 @@ from zmqagents.conversations.admission import (
     TurnStart,
 )
 from zmqagents.conversations.context import PausedError, TurnContext
-from zmqagents.conversations.history.phases import AnsweringJob, Idle, Move
-from zmqagents.conversations.history.transcript import is_to_be_kept
+from zmqagents.conversations.history.phases import Move
 from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.base import TurnOutcome, is_job
-from zmqagents.conversations.hosting.deadlines import is_reminder, may_decline, stored_retry
-from zmqagents.conversations.hosting.keeper import RunProgress, TurnKeeper
-from zmqagents.conversations.hosting.options import DEFAULT_MAX_HISTORY
+from zmqagents.conversations.hosting.deadlines import stored_retry
+from zmqagents.conversations.hosting.ending import EarlyEndings
+from zmqagents.conversations.hosting.keeper import RunProgress
 from zmqagents.conversations.hosting.parts import send_text, send_turn_part
-from zmqagents.conversations.hosting.source import AgentSource
+from zmqagents.conversations.hosting.reading import ConversationReader
 from zmqagents.conversations.hosting.taker import stored_turn
 from zmqagents.conversations.messages import (
-    ConversationDismissal,
-    ConversationQuery,
-    ConversationReset,
     ConversationResponse,
-    ConversationStop,
     ConversationTurn,
-    ConversationView,
     ExtendedConversationTurn,
     TurnResponse,
     dump,
     to_json,
 )
-from zmqagents.conversations.order import UNFINISHED, TurnOrder
 from zmqagents.errors import (
     JobError,
-    JobNotFoundError,
-    ReplaceRefusedError,
     StateError,
-    UnsupportedError,
 )
-from zmqagents.runtime.api.agents import concurrency, interleave, persistent
+from zmqagents.runtime.api.agents import concurrency, persistent
 from zmqagents.runtime.api.client import internals_of
-from zmqagents.runtime.api.current_job import begin_turn, has_timed_out, hide_message, is_recording
+from zmqagents.runtime.api.current_job import begin_turn, hide_message, is_recording
 from zmqagents.runtime.api.records import OutcomeReport
 from zmqagents.runtime.api.users import User
 
@@ -71,14 +63,8 @@ logger = logging.getLogger("zmqagents")
 
 @concurrency(per_agent=1)
 @persistent(roll_back=False)  # a turn that is cut off changes only its notes, from which its retry continues
-class ConversationAgent(TurnKeeper):
+class ConversationAgent(EarlyEndings, ConversationReader):
     """One conversation with a hosted agent. Subclasses add the messages and stored forms of a ``RemoteAgent``."""
-
-    def __init__(self, source: AgentSource, name: str, max_history: int = DEFAULT_MAX_HISTORY) -> None:
-        super().__init__(source, name, max_history)
-        self._is_in_turn = False
-        self._stopping_id = ""
-        """The turn that a caller is about to cancel with ``keep=True``."""
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -95,110 +81,6 @@ class ConversationAgent(TurnKeeper):
         """Answers a text, and remembers the conversation."""
         outcome = await self._converse(replace(TurnRequest.of(message), send=send_text), ctx)
         return outcome.text
-
-    @interleave
-    @rpc
-    async def on_query(self, message: ConversationQuery, ctx: MessageContext) -> ConversationView:  # noqa: ARG002
-        """Report the conversation as of its last successful turn."""
-        transcript = self._transcript
-        state = self._pack(self._state)
-        adapter = self._source.first
-        end = transcript.index_of(message.before) if message.before else len(transcript.turns)
-        if message.turn_id:
-            turns = list(filter(None, [transcript.find(message.turn_id, state)]))
-        else:
-            surplus = max(len(transcript.turns) - self._max_history, 0)  # old turns are dropped in batches
-            count = max((end or 0) - surplus, 0)
-            turns = transcript.latest(count if message.last is None else min(message.last, count), state, end=end)
-        turns = [{**turn, "response": self.hosting.with_output_keys(turn["response"])} for turn in turns]
-        editable = admission.editable_requests(transcript, can_edit_arguments=adapter.can_edit_arguments)
-        view = ConversationView(turns, transcript.requests, adapter.can_keep, editable, has_before=end is not None)
-        view.media_types = list(self._options.media_types or adapter.media_types)
-        if message.data_schema:
-            view.data_schema = adapter.data_schema(self._options.input_keys)
-        if message.client_state is not None and self._options.shared_state:
-            shared = self._shared(self._state, transcript)
-            view.shared_state = {**shared.values(), **shared.changes(message.client_state)}
-        requester = transcript.phase.requester
-        view.requester = None if requester is None else requester.id
-        if message.replaces:
-            try:
-                await self._check_replaceable(message, message.turn_id)
-            except ReplaceRefusedError as error:
-                view.refusal, view.needs_force = str(error), error.needs_force
-        if self._options.max_replaceable > 1:
-            view.replaceable = transcript.replaceable
-        view.keeps_failed = self._options.keep_failed is not False
-        if message.failure and (failure := await self._standing_failure()) is not None and failure.get("tools"):
-            view.failure = failure
-        if message.stopping and adapter.can_keep:  # else the caller gives up, and may cancel the turn instead
-            self._stopping_id = message.stopping
-            self._order = TurnOrder()  # the next turn has to look for the job that keeps this one
-        return view
-
-    @rpc
-    async def on_dismissal(self, message: ConversationDismissal, ctx: MessageContext) -> bool:
-        """Drop the open requests, but not the tools that an answer has finished. Returns False if none is open."""
-        if not self._waits_after(message.turn_id):
-            return False
-        await self._dismiss(ctx)
-        return True
-
-    @rpc
-    async def on_stop(self, message: ConversationStop, ctx: MessageContext) -> bool:
-        """Keep what a cancelled or waiting turn has finished. Returns False if there is no such turn."""
-        if not self._source.first.can_keep:
-            raise admission.cannot_keep(self._name)
-        if is_job(ctx):
-            with suppress(JobNotFoundError):  # the caller cancels it too, unless it has died meanwhile
-                await self._cluster.job(self.id, message.turn_id).cancel()
-            await self._order.wait_as_job(self._cluster, self.id, ctx.message_id)
-        if self._waits_after(message.turn_id):
-            await (self._give_up_requests(ctx) if message.needs_tools else self._keep_waiting_turn(ctx))
-            return True
-        known = self._transcript.find(message.turn_id, self._pack(self._state))
-        if known is not None or not message.turn_id:
-            return known is not None and known.get("stopped", False)
-        return await self._keep_ended_turn(message.turn_id, ctx, needs_tools=message.needs_tools)
-
-    @rpc
-    async def on_conversation_reset(self, message: ConversationReset, ctx: MessageContext) -> bool:  # noqa: ARG002
-        """Replace the agent and its state, and retain the history.
-
-        It overtakes a turn that waits for a retry, since that may be unable to succeed before the reset.
-        """
-        self._check_not_in_turn()
-        if self._options.persisted_fields and type(self._source.first).state_after_reset is Adapter.state_after_reset:
-            raise UnsupportedError(f"{self._name!r} would lose its persisted fields: override state_after_reset")
-        # Finished tools first reach the history and the persisted fields, so that no later message has them to keep.
-        if not isinstance(self._transcript.phase, Idle):
-            await self._dismiss(ctx, keep=True)
-        elif (failure := await self._standing_failure()) is not None and is_to_be_kept(failure):
-            await self._keep_failed_message(failure, TurnRequest({}), ctx)
-        adapter: Adapter[Any] = await self._current_adapter()
-        self._replace_snapshot(adapter.state_after_reset(self._state), self._transcript.after_reset())
-        await self.close()  # an agent from a factory may remember more than its state has
-        return True
-
-    @rpc(match=is_reminder)  # AutoGen tries the handlers in alphabetical order
-    async def on_deadline(self, message: ConversationQuery, ctx: MessageContext) -> None:
-        """Take the next step toward closing the expired requests; see ``deadlines.py``."""
-        if all(request["id"] != message.deadline_of for request in self._transcript.asked):
-            self._deadlines.delete(message.deadline_of)  # an earlier release has closed them, or a state was loaded
-            return
-        await self._approvers.close_expired(self._transcript)
-        if [job async for job in self._cluster.jobs(self.id, state=UNFINISHED)]:
-            return
-        # Declining would contradict the tools that an answer has finished before its turn failed.
-        failed, has_lost_steps = await self._tools_under_answers(answering.FAILED)
-        if may_decline(self._transcript, self._source.first) and not (failed or has_lost_steps):
-            self._transcript = self._deadlines.decline(self._transcript)
-        else:  # this keeps a failed answer as a turn of its own, which shows who has decided
-            await self._dismiss(ctx, keep=True)
-
-    def _waits_after(self, turn_id: str) -> bool:
-        """Return whether requests are open, and this turn has made them. The empty id stands for any turn."""
-        return not isinstance(self._transcript.phase, Idle) and turn_id in ("", self._transcript.turns[-1]["id"])
 
     # -- admission -----------------------------------------------------------------------------------------------------
 
@@ -248,12 +130,6 @@ class ConversationAgent(TurnKeeper):
                 return await self._order.ahead_of_call(self._cluster, self.id)
         return ""
 
-    def _check_not_in_turn(self) -> None:
-        if self._is_in_turn:  # the runtime lets a call chain re-enter its own agent
-            raise RuntimeError(
-                f"{self.id} is called by its own turn, and could never respond: use another conversation"
-            )
-
     def _collect(self, request: TurnRequest, tally: AnswerTally, ctx: MessageContext) -> TurnOutcome:
         """End a turn that brings only some answers. Its response has the requests that are still open."""
         response = dump(TurnResponse(requests=tally.missing))
@@ -300,18 +176,19 @@ class ConversationAgent(TurnKeeper):
             result = TurnResult(start.state, TurnResponse(requests=tuple(turn.requests.values())))
             native = None
         except BaseException as error:
-            self._was_aborted = True
-            if isinstance(error, asyncio.CancelledError) and turn.identity.id == self._stopping_id:
-                await self.hosting.stopped.add(adapter, turn, revision, journal)
-            self._transcript = answering.after_failure(self._transcript, start, turn, is_job=is_job(ctx))
-            if revocations and not start.has_earlier_steps and turn.notes_after_failure() is None:
-                await self._approvers.unmark_decisions(revocations)
-            await self._store_failed_answer(start, turn, job)
-            cause = turn.token.cause_of(error) if isinstance(error, Exception) else error
-            if isinstance(error, Exception) or has_timed_out():
-                with suppress(StateError):  # it must not replace the error; the next message then drops this turn
-                    await self._note_failure(request, start, turn, progress, cause, ctx)
-            await self._after_abort(adapter, turn.token)
+            cause = await self._end_failed_run(
+                error,
+                request,
+                start,
+                progress,
+                ctx,
+                adapter=adapter,
+                turn=turn,
+                journal=journal,
+                revision=revision,
+                job=job,
+                revocations=revocations,
+            )
             if cause is error or not is_job(ctx):
                 raise
             raise cause from None  # so that Retry(on=...) matches
@@ -322,15 +199,6 @@ class ConversationAgent(TurnKeeper):
         if request.id and request.native is not None and request.native.is_cached and native is not None:
             self._recent.add(request.id, request.native.digest, native)
         return TurnOutcome(written, native)
-
-    async def _store_failed_answer(self, start: TurnStart, turn: TurnContext, job: AnsweringJob | None) -> None:
-        """Commit what the next answer needs to know of one that has failed or was cancelled."""
-        if job is not None and not answering.has_finished_tools(turn):
-            with suppress(StateError):  # it must not replace the turn's error; a late answer is then refused
-                await self._note_answering_job(None)
-        if turn.state_after_failure is not start.state:
-            with suppress(StateError):  # likewise; the next turn then starts where this one did
-                await self._commit_snapshot(turn.state_after_failure, self._transcript)
 
     def _finish_run(
         self, request: TurnRequest, start: TurnStart, turn: TurnContext, result: TurnResult, *, is_paused: bool
@@ -359,10 +227,6 @@ class ConversationAgent(TurnKeeper):
             messages=turn.messages,
             **members,
         )
-
-    async def _note_answering_job(self, job: AnsweringJob | None) -> None:
-        if self._transcript.phase.job != job:
-            await self._commit_snapshot(self._state, self._transcript.with_answering_job(job))
 
     async def _work(
         self, adapter: Adapter[Any], turn: TurnContext, request: TurnRequest, start: TurnStart

@@ -1,5 +1,8 @@
 """Decides what the model remembers of a turn that has not succeeded, whichever protocol or framework it has.
 
+A run that raises or is cancelled adds no turn to the history. ``_end_failed_run`` has all that it leaves behind, and
+``_settle_failure`` what the next message does about it. A failed answer leaves its requests open; see ``answering.py``.
+
 To *keep* a turn is to commit its message and its finished calls, as ``stopping.py`` recovers them, and a closing
 message. A caller asks for that with ``keep=True``. The host also keeps a failed message that has finished a tool:
 
@@ -23,6 +26,7 @@ such an error only defers these two steps: the first by one message, and the sec
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -33,11 +37,11 @@ from typing import Any, TypeAlias
 from autogen_core import MessageContext
 
 from zmqagents._text import abridged, counted
-from zmqagents.conversations.adapter import TurnResult
+from zmqagents.conversations.adapter import Adapter, TurnResult
 from zmqagents.conversations.admission import FailedAnswer, RunTurn, TurnRequest, TurnStart
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.history.message_log import messages_of
-from zmqagents.conversations.history.phases import Idle, Move, Paused
+from zmqagents.conversations.history.phases import AnsweringJob, Idle, Move, Paused
 from zmqagents.conversations.history.stored_turns import StoredTurn
 from zmqagents.conversations.history.transcript import Transcript, is_to_be_kept
 from zmqagents.conversations.hosting import answering
@@ -46,6 +50,7 @@ from zmqagents.conversations.hosting.stopping import StoppedReplay, StoppedTurn
 from zmqagents.conversations.hosting.taker import TurnTaker, stored_turn
 from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, TurnInput, TurnPart, TurnResponse, dump
 from zmqagents.conversations.order import UNFINISHED
+from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.ledger import is_outage
 from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.conversations.tool_errors import ToolErrors
@@ -61,8 +66,9 @@ from zmqagents.errors import (
     UnsupportedError,
 )
 from zmqagents.runtime.api.client import internals_of
-from zmqagents.runtime.api.current_job import has_finished_steps, has_stored_steps, notes
+from zmqagents.runtime.api.current_job import has_finished_steps, has_stored_steps, has_timed_out, notes
 from zmqagents.runtime.api.jobs import Job, JobState
+from zmqagents.state.records import Write
 
 logger = logging.getLogger("zmqagents")
 
@@ -124,6 +130,55 @@ Run: TypeAlias = Callable[[TurnRequest, TurnStart, RunProgress], Awaitable[TurnO
 
 class TurnKeeper(TurnTaker):
     """The base of ``ConversationAgent`` that keeps or rolls back failed, stopped and dismissed turns."""
+
+    # -- a failed run --------------------------------------------------------------------------------------------------
+
+    async def _end_failed_run(
+        self,
+        error: BaseException,
+        request: TurnRequest,
+        start: TurnStart,
+        progress: RunProgress,
+        ctx: MessageContext,
+        *,
+        adapter: Adapter[Any],
+        turn: TurnContext,
+        journal: TurnJournal | None,
+        revision: int,
+        job: AnsweringJob | None,
+        revocations: Sequence[Write],
+    ) -> BaseException:
+        """Record what later messages need of a run that has raised or was cancelled, and return the error's cause.
+
+        ``revision`` is the transcript's when the run began. ``job`` is what an answer has noted before it acted, and
+        ``revocations`` are the writes that mark its approvers' decisions as unused again.
+        """
+        self._was_aborted = True
+        # A stop with keep=True. Only the adapter knows the unrecorded calls, so ask it before it recovers.
+        if isinstance(error, asyncio.CancelledError) and turn.identity.id == self._stopping_id:
+            await self.hosting.stopped.add(adapter, turn, revision, journal)
+        self._transcript = answering.after_failure(self._transcript, start, turn, is_job=is_job(ctx))
+        # No tool has finished under the approvers' decisions, so they may still decide otherwise.
+        if revocations and not start.has_earlier_steps and turn.notes_after_failure() is None:
+            await self._approvers.unmark_decisions(revocations)
+        # The next answer can't repeat a tool, so it must not be refused once this job has expired.
+        if job is not None and not answering.has_finished_tools(turn):
+            with suppress(StateError):  # it must not replace the turn's error; a late answer is then refused
+                await self._note_answering_job(None)
+        if turn.state_after_failure is not start.state:  # as when a graph has counted a missed answer
+            with suppress(StateError):  # likewise; the next turn then starts where this one did
+                await self._commit_snapshot(turn.state_after_failure, self._transcript)
+        cause = turn.token.cause_of(error) if isinstance(error, Exception) else error
+        # An attempt's timeout arrives as a cancellation. Any other, such as a stop or a suspension, is no failure.
+        if isinstance(error, Exception) or has_timed_out():
+            with suppress(StateError):  # it must not replace the error; the next message then drops this turn
+                await self._note_failure(request, start, turn, progress, cause, ctx)
+        await self._after_abort(adapter, turn.token)
+        return cause
+
+    async def _note_answering_job(self, job: AnsweringJob | None) -> None:
+        if self._transcript.phase.job != job:
+            await self._commit_snapshot(self._state, self._transcript.with_answering_job(job))
 
     # -- failed messages -----------------------------------------------------------------------------------------------
 

@@ -29,7 +29,7 @@ from zmqagents.conversations.hosting.approvers import Approvers
 from zmqagents.conversations.hosting.base import Hosting, has_reader
 from zmqagents.conversations.hosting.deadlines import Deadlines, is_expiry
 from zmqagents.conversations.hosting.loaded import LoadedConversation
-from zmqagents.conversations.hosting.options import HostOptions
+from zmqagents.conversations.hosting.options import DEFAULT_MAX_HISTORY, HostOptions
 from zmqagents.conversations.hosting.repeats import WatchedTurn
 from zmqagents.conversations.hosting.replacing import ReplaceCheck, needs_force
 from zmqagents.conversations.hosting.source import AgentSource
@@ -66,12 +66,15 @@ class TurnTaker(LoadedConversation):
     hosting: ClassVar[Hosting] = Hosting(HostOptions())
     """What the agent's conversations share. ``host`` registers a subclass with its own."""
 
-    def __init__(self, source: AgentSource, name: str, max_history: int) -> None:
+    def __init__(self, source: AgentSource, name: str, max_history: int = DEFAULT_MAX_HISTORY) -> None:
         super().__init__(source, name)
         self._max_history = max_history
         self._options = self.hosting.options
         self._untried_ids: object = None
         """The ``ids`` of the requests that this instance has made, until a turn begins to answer them."""
+        self._is_in_turn = False
+        self._stopping_id = ""
+        """The turn that a caller is about to cancel with ``keep=True``."""
 
     @property
     def _cluster(self) -> ZmqAgentRuntime:
@@ -90,6 +93,12 @@ class TurnTaker(LoadedConversation):
         return SharedKeys(self._options.shared_state or (), self._source.first, state, transcript)
 
     # -- admission -----------------------------------------------------------------------------------------------------
+
+    def _check_not_in_turn(self) -> None:
+        if self._is_in_turn:  # the runtime lets a call chain re-enter its own agent
+            raise RuntimeError(
+                f"{self.id} is called by its own turn, and could never respond: use another conversation"
+            )
 
     async def _admit(self, request: TurnRequest, job_id: str, *, is_stopped: bool = False) -> TurnAdmission:
         """Decide on a request with a new id. Raises ReplaceRefusedError, and what ``Approvers.bind`` does."""
