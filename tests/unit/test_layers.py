@@ -21,6 +21,7 @@ DOWN = "Imports point down only"
 RUNTIME = "Within the runtime, too, imports point down only"
 CORE = "Within the protocol, too, imports point down only"
 CONVERSATIONS = "Within conversations, too, imports point down only"
+HTTP = "The HTTP server imports nothing from the host of conversations"
 CIRCLES = "No imports run in a circle"
 ZMQ = "Only transport.zeromq imports zmq"
 ZEROCONF = "Only discovery.mdns imports zeroconf"
@@ -86,6 +87,7 @@ OFFENCES = [
     ("zmqagents.protocol.connections.offender27 -> zmqagents.protocol.gossip.deltas", CORE),
     ("zmqagents.protocol.gossip.offender28 -> zmqagents.protocol.agents.call_chains", CORE),
     ("zmqagents.conversations.client.offender36 -> zmqagents.conversations.hosting.agent", CONVERSATIONS),
+    ("zmqagents.http.offender42 -> zmqagents.conversations.hosting.deadlines", HTTP),
 ]
 # Two modules that import each other, one of them for type checkers only.
 CIRCLE = ("zmqagents/discovery/base.py", "zmqagents.discovery.static")

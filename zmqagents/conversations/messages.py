@@ -145,6 +145,9 @@ class TurnInput:
 FORCE_ADVICE = "pass force=True"
 """How every release ends the text of a ``ReplaceRefusedError`` that ``force`` would lift."""
 
+DECLINE = {"approved": False, "reason": "expired"}
+"""The answer that an approval gets at its deadline."""
+
 REFUSAL_TEXT = "Sorry, I can't help with that."
 """The text of a refusal for callers that take only text. It doesn't name the guardrail."""
 

@@ -14,7 +14,7 @@ from tests.support.clusters import eventually, within
 from tests.unit.runtime.durable.steps.test_users import ANN, BOB, decide, inbox
 from zmqagents import ConfigError, InvalidAnswerError, JobNotFoundError, NotApproverError, Retry
 from zmqagents.conversations import Conversation, Decision, ask, host
-from zmqagents.conversations.hosting.deadlines import DECLINE
+from zmqagents.conversations.messages import DECLINE
 from zmqagents.runtime.durable.store import approvals
 from zmqagents.testing import AgentCluster
 

@@ -26,7 +26,7 @@ from zmqagents.conversations.admission import (
 from zmqagents.conversations.history.phases import Paused
 from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.hosting import deadlines
-from zmqagents.conversations.messages import Decision, InputRequest, TurnInput, load
+from zmqagents.conversations.messages import DECLINE, Decision, InputRequest, TurnInput, load
 from zmqagents.errors import InvalidAnswerError, StateError, StateStoreError, StoreError
 from zmqagents.runtime.api import approvals
 from zmqagents.runtime.api.approvals import (
@@ -189,7 +189,7 @@ class Approvers:
     async def declined(self, transcript: Transcript) -> AnswerTally:
         """Return the answers at the deadline: those that were collected, and a refusal of every other approval."""
         standing = [request for request in await self._stored(transcript) if request.approval.stage == "collected"]
-        defaults = {asked["id"]: deadlines.DECLINE for asked in transcript.asked if asked.get("kind") == "approval"}
+        defaults = {asked["id"]: DECLINE for asked in transcript.asked if asked.get("kind") == "approval"}
         return self._tally(TurnInput(), transcript, standing, defaults)
 
     def _answers_in(self, given: TurnInput, transcript: Transcript) -> Mapping[str, Any]:

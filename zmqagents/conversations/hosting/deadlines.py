@@ -32,7 +32,7 @@ from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.admission import TurnRequest
 from zmqagents.conversations.history.phases import Idle
 from zmqagents.conversations.history.transcript import Transcript
-from zmqagents.conversations.messages import ConversationQuery, InputRequest, TurnInput, load, to_json
+from zmqagents.conversations.messages import DECLINE, ConversationQuery, InputRequest, TurnInput, load, to_json
 from zmqagents.errors import InvalidAnswerError
 from zmqagents.runtime.api.approvals import answering_turn
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
@@ -42,7 +42,6 @@ from zmqagents.runtime.api.records import Body, Clock, Kind, RetryPolicy, key_of
 from zmqagents.runtime.api.serialization import JSON, json_text
 from zmqagents.state.records import Write
 
-DECLINE = {"approved": False, "reason": "expired"}
 REPEAT_MS = 5_000  # for so long, a user can't write after the declining turn has failed
 
 

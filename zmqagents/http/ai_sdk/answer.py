@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from zmqagents.conversations import Decision, File, HistoryEntry, InputRequest, TurnInput, Usage
-from zmqagents.conversations.hosting.deadlines import DECLINE
+from zmqagents.conversations.messages import DECLINE
 from zmqagents.http.threads.thread import REJECTED, Card, Text, Thread
 from zmqagents.http.turns import prompt_of
 
