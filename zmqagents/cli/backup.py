@@ -1,8 +1,6 @@
 """``zmqagents state export`` and ``import``: states, reminders and jobs as lines of JSON.
 
-A line is ``{"agent": "type/key", "state": {...}}``, or ``{"reminder": {...}}`` with the fields of ``ReminderRow``.
-The line of a state that JSON alone would change also has ``types``, its type tree. Jobs, dead letters, reminders with
-a cron schedule or a user, and all other records are ``{"record": {...}}``.
+``runtime/administration/backup.py`` has their format.
 """
 
 from __future__ import annotations
@@ -13,11 +11,10 @@ import io
 import json
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
-import msgspec
 import typer
 
 from zmqagents._text import abridged, printable
@@ -25,20 +22,13 @@ from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.backup_file import Marks, marked, read_lines
 from zmqagents.cli.output import print_json, print_note, progress
 from zmqagents.cli.session import CommandError
-from zmqagents.cli.state_actions import agents_of, reminders_of
 from zmqagents.cli.store import StoreTarget
-from zmqagents.errors import StoreError
 from zmqagents.runtime.api import administration
-from zmqagents.runtime.api.administration import CLAIM_KEY, owner_in, reminders
-from zmqagents.runtime.api.records import REMINDER_ROWS, reminder_row_of
-from zmqagents.runtime.api.serialization import join_state, split_state
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord
-from zmqagents.state.store import Change
 
 BATCH_ROWS = 500
 BATCH_BYTES = 8 << 20
-MAX_ATTEMPTS = 20  # to write an agent that others activate meanwhile
 
 
 async def export_states(target: StoreTarget, prefix: str) -> None:
@@ -46,7 +36,7 @@ async def export_states(target: StoreTarget, prefix: str) -> None:
     damaged: list[str] = []
     with progress("exported", shown=not sys.stdout.isatty()) as done:
         async with target.opened() as (store, _):
-            async for line in marked(_documents(store, prefix, damaged)):
+            async for line in marked(administration.export_documents(store, prefix, damaged)):
                 sys.stdout.write(line)
                 done(1)
             sys.stdout.flush()
@@ -66,25 +56,6 @@ async def export_user(target: StoreTarget, user_id: str) -> None:
             raise CommandError(f"the copy is incomplete, since the user has damaged data: {error}") from None
     if not count:
         raise CommandError(f"{name} has nothing of the user {user_id!r}")
-
-
-async def _documents(store: GroupCommit, prefix: str, damaged: list[str]) -> AsyncIterator[dict[str, Any]]:
-    """Yield the object of each line. The keys of rows that can't be read are added to ``damaged``."""
-    # Records come first: a job that finishes during the export is then repeated after an import, and not lost.
-    async for record in administration.export_records(store, prefix):
-        yield {"record": record}
-    async for key, value in agents_of(store, prefix):
-        try:
-            state, types = split_state(value)
-        except (ValueError, RecursionError):
-            damaged.append(key)
-            continue
-        if isinstance(state, dict):
-            yield {"agent": key, "state": state} | ({"types": types} if types else {})
-        else:
-            damaged.append(key)
-    async for row in reminders_of(store, prefix, damaged.append):
-        yield {"reminder": msgspec.to_builtins(msgspec.structs.asdict(row))}
 
 
 async def import_states(target: StoreTarget, path: str, *, partial: bool, max_line_chars: int, as_json: bool) -> None:
@@ -122,9 +93,8 @@ async def load_export(
                 if records:
                     await _write_records(store, records, reports_claim=not is_private)
                     counts["records"] = counts.get("records", 0) + len(records)
-                await _write_rows(store, rows)
+                reminder_count = await administration.import_rows(store, rows)
                 done(len(rows) + len(records))
-                reminder_count = sum(key.startswith(REMINDER_ROWS) for key in rows)
                 counts["reminders"] += reminder_count
                 counts["agents"] += len(rows) - reminder_count
     return name, counts
@@ -153,7 +123,9 @@ async def _check(file: BinaryIO, checked: io.BufferedIOBase, *, partial: bool, m
         async for number, line in read_lines(file, max_line_chars):
             try:
                 if (document := marks.read(line)) is not None:
-                    _row(document)[0].encode()  # fails for a lone surrogate, as the store would
+                    administration.parse_document(document, parse_agent)[
+                        0
+                    ].encode()  # fails for a lone surrogate, as the store would
                     checked.write(f"{line}\n".encode())
             except (ValueError, TypeError, KeyError, RecursionError) as error:
                 raise CommandError(f"line {number} is not a line of an export: {abridged(repr(error), 200)}") from None
@@ -172,7 +144,7 @@ def _batches(lines: Iterable[bytes]) -> Iterator[tuple[dict[str, bytes], dict[st
     records: dict[str, StoredRecord] = {}
     size_bytes = 0
     for line in lines:
-        key, value = _row(json.loads(line))
+        key, value = administration.parse_document(json.loads(line), parse_agent)
         if isinstance(value, bytes):
             rows[key] = value
         else:
@@ -186,42 +158,11 @@ def _batches(lines: Iterable[bytes]) -> Iterator[tuple[dict[str, bytes], dict[st
     yield rows, records
 
 
-def _row(document: Any) -> tuple[str, bytes | StoredRecord]:
-    """Return a line's key, and its row value or record. Raises ValueError, TypeError or KeyError."""
-    if "record" in document:
-        record = administration.parse_record(document["record"])
-        return record.key, record
-    if "reminder" in document:
-        given = document["reminder"]
-        fields = [given[name] for name in reminders.ReminderRow.__struct_fields__]
-        row = msgspec.convert(fields, reminders.ReminderRow)
-        return reminder_row_of(str(parse_agent(row.agent)), row.name), reminders.encode(row)
-    if not isinstance(document["state"], dict):
-        raise TypeError("a state is an object")
-    return str(parse_agent(str(document["agent"]))), join_state(document["state"], document.get("types"))
-
-
 async def _write_records(store: GroupCommit, records: dict[str, StoredRecord], *, reports_claim: bool) -> None:
     """Write the records, and report a changed claim at once: it takes effect even if the import is interrupted."""
-    owner = owner_in(records.values())
-    earlier = None if owner is None else owner_in(await store.get_records([CLAIM_KEY]))
-    await administration.import_records(store, records.values())
+    earlier, owner = await administration.import_records(store, records.values())
     if reports_claim and owner != earlier:
         print_note(
             f"the store is now claimed by cluster {owner!r}{'' if earlier is None else f' instead of {earlier!r}'}, as"
             " the exported one was. Other clusters can't use it; `zmqagents state claim` moves or releases the claim"
         )
-
-
-async def _write_rows(store: GroupCommit, rows: dict[str, bytes]) -> None:
-    """Write the rows. A host on which one of the agents is active can no longer commit it, and reloads it."""
-    for _ in range(MAX_ATTEMPTS):
-        claimed = await store.claim(list(rows))
-        committed = await administration.import_states(
-            store, [Change(row.key, row.version, rows[row.key]) for row in claimed]
-        )
-        # A commit fails if a host has loaded the agent since it was claimed here.
-        rows = {row.key: rows[row.key] for row, succeeded in zip(claimed, committed, strict=True) if not succeeded}
-        if not rows:
-            return
-    raise StoreError(f"{next(iter(rows))} is so busy that it can't be replaced: stop the processes that host it")

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-import heapq
 import json
 import shlex
 import textwrap
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
 import msgspec
 import typer
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from zmqagents._text import abridged, counted, printable
@@ -23,48 +20,30 @@ from zmqagents.cli.output import format_duration, format_time, print_json, print
 from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import JobError, JobNotFoundError
-from zmqagents.runtime.api import administration
-from zmqagents.runtime.api.administration import CANCEL, RETRY, MessageFilter, Operator, OperatorAction, Subject
-from zmqagents.runtime.api.inspection import details_of, iso_time, readable, summary_of
-from zmqagents.runtime.api.records import DurableMessage, Kind, MessageStore, Signal
+from zmqagents.runtime.api.administration import MessageFilter, Operator, OperatorAction, Subject
+from zmqagents.runtime.api.inspection import details_of, readable, summary_of
+from zmqagents.runtime.api.records import DurableMessage, Kind, Signal
 from zmqagents.runtime.api.reports import NOT_RETRIED, JobDetails, Repeats, TimelineEntry
 from zmqagents.state.group_commit import GroupCommit
-from zmqagents.state.records import RecordStore
 
 MAX_DETAIL_CHARS = 60
 MAX_NAMED_JOBS = 10  # whose repeated steps a retry prints
 
 
-class _RepeatedSteps:
-    """Collects the finished steps that a retry makes each job repeat."""
+def _repeats_document(repeats: Sequence[tuple[DurableMessage, Repeats]]) -> dict[str, Any]:
+    found = [{"agent": job.agent, "id": job.id, **msgspec.to_builtins(steps)} for job, steps in repeats]
+    return {"repeats": found} if found else {}
 
-    def __init__(self, change: OperatorAction) -> None:
-        self._by_key: dict[str, Repeats | None] = {}
-        self._original = change
-        self.change = change._replace(rewrite=self._rewrite) if change.done == RETRY.done else change
 
-    async def _rewrite(self, store: RecordStore, job: DurableMessage, now_ms: int) -> administration.MessageChange:
-        rewritten = await self._original.rewrite(store, job, now_ms)
-        self._by_key[job.key] = rewritten.repeats
-        return rewritten
-
-    def document(self, changed: Sequence[DurableMessage]) -> dict[str, Any]:
-        found = [{"agent": job.agent, "id": job.id, **msgspec.to_builtins(steps)} for job, steps in self._of(changed)]
-        return {"repeats": found} if found else {}
-
-    def print(self, changed: Sequence[DurableMessage]) -> None:
-        found = self._of(changed)
-        for job, steps in found[:MAX_NAMED_JOBS]:
-            print_note(f"{job.label} repeats what had finished: {steps}")
-        if len(found) > MAX_NAMED_JOBS:
-            print_note(f"and so on for {counted(len(found) - MAX_NAMED_JOBS, 'more job')}; --json lists every job")
-        if found and self._original is RETRY:
-            print_note("`zmqagents jobs resume` continues a failed job without repeating finished steps")
-        elif found:
-            print_note("idempotency keys stay the same, so a service that has seen one may ignore the new request")
-
-    def _of(self, changed: Sequence[DurableMessage]) -> list[tuple[DurableMessage, Repeats]]:
-        return [(job, steps) for job in changed if (steps := self._by_key.get(job.key))]
+def _print_repeats(repeats: Sequence[tuple[DurableMessage, Repeats]], change: OperatorAction) -> None:
+    for job, steps in repeats[:MAX_NAMED_JOBS]:
+        print_note(f"{job.label} repeats what had finished: {steps}")
+    if len(repeats) > MAX_NAMED_JOBS:
+        print_note(f"and so on for {counted(len(repeats) - MAX_NAMED_JOBS, 'more job')}; --json lists every job")
+    if repeats and change.is_redo:
+        print_note("idempotency keys stay the same, so a service that has seen one may ignore the new request")
+    elif repeats:
+        print_note("`zmqagents jobs resume` continues a failed job without repeating finished steps")
 
 
 class Actions:
@@ -78,18 +57,8 @@ class Actions:
 
     async def list(self, selection: MessageFilter, limit: int) -> None:
         """Print the newest ``limit`` messages, without payloads."""
-        newest: list[tuple[int, int, DurableMessage]] = []
-        total = 0
         async with self._target.opened() as (store, name):
-            async for message in self._select(store, selection):
-                total += 1
-                heapq.heappush(newest, (message.created_us, total, message))
-                if 0 < limit < total:
-                    heapq.heappop(newest)
-            found = [message for _, _, message in sorted(newest)]
-            users = (
-                await administration.users_of(store, found) if self._subject is Subject.JOBS else [UNSET] * len(found)
-            )
+            found, users, total = await Operator(store, name).newest(self._subject, selection, limit)
         if self._as_json:
             summaries = [
                 msgspec.to_builtins(replace(summary_of(message), user=user))
@@ -107,31 +76,8 @@ class Actions:
             print_table(headings, rows)
         print_note(f"{counted(total, self._noun)} in {name}" + ("; --limit 0 shows all" if total > len(found) else ""))
 
-    async def _select(
-        self, store: GroupCommit, selection: MessageFilter, *, is_pending: bool = False
-    ) -> AsyncIterator[DurableMessage]:
-        await store.open()  # reads its clock
-        now_ms = store.now_ms()
-        if self._subject is Subject.DEAD_LETTERS:
-            candidates = administration.dead_letters(store)
-        elif selection.user is not None:
-            candidates = administration.candidates_of(store, selection.user, selection.prefix)
-        elif is_pending or self._subject is not Subject.JOBS or selection.state in ("queued", "running", "waiting"):
-            candidates = administration.pending_messages(store, selection.prefix)
-        else:
-            candidates = administration.messages_of(store, selection.prefix)
-        matches = (
-            candidate
-            async for candidate in candidates
-            if self._subject.covers(candidate) and selection.matches(candidate, now_ms)
-        )
-        async for message in (
-            matches if selection.user is None else administration.of_user(store, selection.user, matches)
-        ):
-            yield message
-
     def _row(self, message: DurableMessage) -> tuple[str, ...]:
-        submitted = format_time(iso_time(message.created_us // 1_000))
+        submitted = format_time(summary_of(message).submitted)
         status = message.kind.value if self._subject is Subject.DEAD_LETTERS else message.status
         error = textwrap.shorten(message.error or "-", MAX_DETAIL_CHARS, placeholder=" ...")
         if message.is_cleaning_up:
@@ -144,64 +90,29 @@ class Actions:
 
     async def change_all(self, change: OperatorAction, selection: MessageFilter, *, children: bool = False) -> None:
         """Change the selected messages that are eligible. Raises typer.Exit at the end if it is refused for any."""
-        repeated = _RepeatedSteps(change)
         async with self._target.opened() as (store, name):
-
-            def is_eligible(message: DurableMessage) -> bool:
-                return change.applies(self._subject, message) and selection.matches(message, start_ms)
-
-            is_pending = change is CANCEL and not children  # a finished job may have unfinished children
-            matches = [message async for message in self._select(store, selection, is_pending=is_pending)]
-            records, start_ms = MessageStore(store), store.now_ms()
-            found = sorted(filter(is_eligible, matches), key=lambda message: message.created_us)
-            changed, refused = await self._change_each(records, repeated.change, found, is_eligible)
-            ancestors = [*changed, *(message for message in matches if message.has_outcome)] if children else []
-            descendants = await administration.cancel_descendants(records, ancestors)
-            if change is CANCEL:  # only now, or a parent that is about to be cancelled could act on its child's end
-                await administration.wake_parents(records, changed)
-        skipped = len(found) - len(changed) - len(refused)
+            result = await Operator(store, name).change_all(
+                change, self._subject, selection, progress(change.done, shown=not self._as_json), children=children
+            )
         if self._as_json:
-            document = {"store": name, change.done: len(changed), "skipped": skipped, "refused": refused}
-            document |= repeated.document(changed)
-            print_json(document | {"descendants": len(descendants)} if children else document)
+            document = {
+                "store": name,
+                change.done: len(result.changed),
+                "skipped": result.skipped,
+                "refused": result.refused,
+                **_repeats_document(result.repeats),
+            }
+            print_json(document | {"descendants": result.descendants} if children else document)
         else:
-            also = f" and {counted(len(descendants), 'descendant')}" if children else ""
-            typer.echo(f"{change.done} {counted(len(changed), self._noun)}{also}")
-            repeated.print(changed)
-            if skipped:
-                print_note(f"skipped {skipped:,} that had changed meanwhile")
-            for refusal in refused:
+            also = f" and {counted(result.descendants, 'descendant')}" if children else ""
+            typer.echo(f"{change.done} {counted(len(result.changed), self._noun)}{also}")
+            _print_repeats(result.repeats, change)
+            if result.skipped:
+                print_note(f"skipped {result.skipped:,} that had changed meanwhile")
+            for refusal in result.refused:
                 print_note(refusal["reason"])
-        if refused:
+        if result.refused:
             raise typer.Exit(FAILED)
-
-    async def _change_each(
-        self,
-        records: MessageStore,
-        change: OperatorAction,
-        messages: Sequence[DurableMessage],
-        is_eligible: Callable[[DurableMessage], bool],
-    ) -> tuple[Sequence[DurableMessage], Sequence[dict[str, str]]]:
-        """Change each message, and return the changed ones and the refusals. Requeued messages keep their order."""
-        changed: list[DurableMessage] = []
-        refused: list[dict[str, str]] = []
-
-        async def change_or_refuse(message: DurableMessage, now_ms: int) -> None:
-            try:
-                if await administration.change(records, message, is_eligible, change.rewrite, now_ms):
-                    changed.append(message)
-            except JobError as refusal:
-                refused.append({"agent": message.agent, "id": message.id, "reason": str(refusal)})
-
-        page_ms = 0
-        with progress(change.done, shown=not self._as_json) as advance:
-            for start in range(0, len(messages), administration.PAGE):
-                # Hosts restore the order of submission only among a page of messages with one due time.
-                page_ms = max(records.clock.now_ms(), page_ms + 1)
-                batch = messages[start : start + administration.PAGE]
-                await asyncio.gather(*(change_or_refuse(message, page_ms) for message in batch))
-                advance(len(batch))
-        return changed, refused
 
     async def show(self, agent: str, message_id: str, *, verbose: bool) -> None:
         """Print one message: why it failed, its payloads, and a job's timeline. ``verbose`` adds the traceback."""
@@ -250,25 +161,21 @@ class Actions:
 
     async def change_one(self, change: OperatorAction, agent: str, message_id: str, *, children: bool = False) -> None:
         """Cancel, retry, resume or delete a message. With ``children``, a job that has finished is no error."""
-        repeated = _RepeatedSteps(change)
         async with self._found(agent, message_id) as (_, operator, found):
             try:
-                message, is_changed, descendants = await operator.change(
-                    repeated.change, self._subject, found, children=children
+                message, is_changed, descendants, repeats = await operator.change(
+                    change, self._subject, found, children=children
                 )
             except JobError as refusal:
                 raise CommandError(str(refusal)) from None
         if self._as_json:
             identity = {"agent": message.agent, "id": message.id}
-            document: dict[str, object] = {
-                change.done: identity if is_changed else None,
-                **repeated.document([message]),
-            }
+            document: dict[str, object] = {change.done: identity if is_changed else None, **_repeats_document(repeats)}
             print_json(document | {"descendants": descendants} if children else document)
         elif is_changed:
             also = f" and {counted(descendants, 'descendant')}" if children else ""
             typer.echo(f"{change.done} {message.label}{also}")
-            repeated.print([message])
+            _print_repeats(repeats, change)
         else:
             count = counted(descendants, "descendant")
             typer.echo(f"cancelled {count} of {message.label}, whose state is {message.status}")

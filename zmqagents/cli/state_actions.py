@@ -7,10 +7,9 @@ deletion, but its next call may fail.
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Sequence
 from datetime import datetime, timezone
 
-import msgspec
 import typer
 
 from zmqagents.admin.raw import parse_agent
@@ -22,51 +21,18 @@ from zmqagents.cli.target import Target
 from zmqagents.config import make_config
 from zmqagents.conversations import Conversation
 from zmqagents.runtime.api import administration
-from zmqagents.runtime.api.administration import CLAIM_KEY, live_clusters, owner_in, owns_anything, reminders, set_owner
+from zmqagents.runtime.api.administration import (
+    Operator,
+    agents_of,
+    pending_reminders,
+)
 from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.records import REMINDER_ROWS, DurableMessage, Kind, MessageStore, by_prefix, reminder_row_of
-from zmqagents.state.group_commit import GroupCommit
-from zmqagents.state.store import Store, read_value
-
-PAGE = 100  # rows read at a time; each may have megabytes
-
-
-async def rows_of(store: Store, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
-    """Yield the rows whose keys have this prefix, if they have a value."""
-    async for page in by_prefix(store.rows, prefix, PAGE):
-        for row in page:
-            if row.value:
-                yield row.key, row.value
-
-
-async def agents_of(store: Store, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
-    """Yield the agents that have a state, with that state as JSON."""
-    async for key, value in rows_of(store, prefix):
-        if not key.startswith("@"):
-            yield key, value
+from zmqagents.runtime.api.records import DurableMessage
+from zmqagents.state.store import read_value
 
 
 def _note_damage(key: str) -> None:
     print_note(f"skipped the damaged row {key!r}")
-
-
-async def reminders_of(
-    store: GroupCommit, prefix: str, damaged: Callable[[str], None] = _note_damage
-) -> AsyncIterator[reminders.ReminderRow]:
-    """Yield the reminders of agents whose ids have this prefix.
-
-    ``damaged`` is called with the key of each unreadable one.
-    """
-    rows = set()
-    async for key, value in rows_of(store, REMINDER_ROWS + prefix):
-        rows.add(key)
-        try:
-            yield reminders.decode(value)
-        except (ValueError, msgspec.DecodeError):
-            damaged(key)
-    async for row in administration.reminders_of(store, prefix):
-        if reminder_row_of(row.agent, row.name) not in rows:  # an imported row replaces the record when it is migrated
-            yield row
 
 
 async def list_agents(target: StoreTarget, prefix: str, *, as_json: bool) -> None:
@@ -84,13 +50,7 @@ async def list_agents(target: StoreTarget, prefix: str, *, as_json: bool) -> Non
 async def list_reminders(target: StoreTarget, prefix: str, *, as_json: bool) -> None:
     """Print the pending reminders. Raises typer.Exit if that fails."""
     async with target.opened() as (store, name):
-        messages = administration.messages_of(store, prefix)
-        by_key = {
-            message.key: message async for message in messages if message.kind is Kind.REMINDER and message.is_pending
-        }
-        rows = [row.reminder() async for row in reminders_of(store, prefix)]
-    by_key |= {row.key: row for row in rows}
-    found = sorted(by_key.values(), key=lambda row: row.due_ms)
+        found = await pending_reminders(store, prefix, _note_damage)
     if as_json:
         print_json({"store": name, "reminders": [_as_document(row) for row in found]})
         return
@@ -147,11 +107,8 @@ async def forget_agents(target: StoreTarget, agents: Sequence[str], *, as_json: 
     keys = list(dict.fromkeys(str(read_id(parse_agent, agent, "AGENT")) for agent in agents))
 
     async with target.opened() as (store, name):
-        unknown = [key for key in keys if not await owns_anything(store, key)]
-        if unknown:
+        if unknown := await Operator(store, name).forget(keys):
             raise CommandError(f"{name} has no state of {', '.join(unknown)}; nothing was forgotten")
-        for key in keys:
-            await administration.forget(store, MessageStore(store), key)
     if as_json:
         print_json({"forgotten": keys})
     else:
@@ -175,12 +132,9 @@ async def claim_store(target: StoreTarget, cluster: str | None, *, release: bool
     if cluster is not None:
         make_config({"cluster": cluster}, {})
     async with target.opened() as (store, name):
-        owner = earlier = owner_in(await store.get_records([CLAIM_KEY]))
-        if release and cluster is not None and earlier not in (None, cluster):
+        earlier, owner, live = await Operator(store, name).claim(cluster, release=release)
+        if release and owner is not None:
             raise CommandError(f"{name} is claimed by cluster {earlier!r}, not by {cluster!r}; nothing was released")
-        if release or cluster is not None:
-            await set_owner(store, owner := None if release else cluster)
-        live = await live_clusters(store)
     if as_json:
         print_json({"owner": owner, "previous": earlier, "live": live})
         return

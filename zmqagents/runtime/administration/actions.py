@@ -1,4 +1,4 @@
-"""What an operator can do to one job, reminder, dead letter or request, from the command line or the dashboard.
+"""What an operator can do to jobs, reminders, dead letters, requests and agents, from the command line or the dashboard.
 
 Both act on the store itself, so that they need no host, and INSPECT stays read-only. The dashboard names a job's time
 of submission too, and so can't hit a namesake in another store.
@@ -6,19 +6,26 @@ of submission too, and so can't hit a namesake in another store.
 
 from __future__ import annotations
 
+import asyncio
+import heapq
 import json
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from enum import Enum
 from functools import partial
 from typing import NamedTuple
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from zmqagents.errors import JobError, JobNotFoundError, NotApproverError
 from zmqagents.runtime.administration import messages
+from zmqagents.runtime.administration.messages import MessageFilter
 from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.core.entries import Entry, FromStep, label_of
 from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Kind, Payload, RetryPolicy
+from zmqagents.runtime.durable.hosts.heartbeats import live_clusters
+from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in, set_owner
+from zmqagents.runtime.durable.retention import owns_anything
 from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_all, send_signal
 from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.redo import prepare_redo
@@ -54,6 +61,7 @@ class OperatorAction(NamedTuple):
     states: tuple[str, ...]
     """The states to which the action applies, as applications see them."""
     rewrite: messages.Rewrite
+    is_redo: bool = False
 
     def applies(self, subject: Subject, message: DurableMessage) -> bool:
         """Return whether this action can change a message."""
@@ -81,7 +89,9 @@ def change_for(name: str, subject: Subject, *, rerun: Collection[str] = ()) -> O
 def redo_from(step: str, *, force: bool, includes_succeeded: bool = True) -> OperatorAction:
     """Return the change that redoes a job from a step, which is named as in its timeline."""
     states = (*RETRY.states, "succeeded") if includes_succeeded else RETRY.states
-    return RETRY._replace(states=states, rewrite=partial(messages.redone, start=FromStep(step), force=force))
+    return RETRY._replace(
+        states=states, rewrite=partial(messages.redone, start=FromStep(step), force=force), is_redo=True
+    )
 
 
 class Changed(NamedTuple):
@@ -91,6 +101,20 @@ class Changed(NamedTuple):
     is_changed: bool
     descendants: int
     """The number of descendants that were cancelled with the message."""
+    repeats: list[tuple[DurableMessage, Repeats]]
+    """The message with the finished steps that it will repeat, if there are any."""
+
+
+class BulkChange(Struct):
+    """The result of ``Operator.change_all``. ``descendants`` and ``repeats`` are as in ``Changed``."""
+
+    changed: list[DurableMessage] = []
+    refused: list[dict[str, str]] = []
+    """The agent, the id and the reason of each refusal."""
+    skipped: int = 0
+    """The number of selected messages that were no longer eligible when their turn came."""
+    descendants: int = 0
+    repeats: list[tuple[DurableMessage, Repeats]] = []
 
 
 class RedoPreview(Struct):
@@ -105,9 +129,13 @@ def _is_listed(entry: Entry) -> bool:
 
 
 class Operator:
-    """Acts directly on a store that has been opened, so that no host needs to run. Methods raise StoreError."""
+    """Acts directly on a store, so that no host needs to run. Methods raise StoreError.
+
+    Open the store before changing a single message or request, since that needs the store's clock.
+    """
 
     def __init__(self, store: GroupCommit, store_name: str) -> None:
+        self._store = store
         self._records = MessageStore(store)
         self._store_name = store_name
 
@@ -119,6 +147,47 @@ class Operator:
                 return message
         raise JobNotFoundError(f"{self._store_name} has no {subject.value} {message_id!r} of {agent}")
 
+    async def newest(
+        self, subject: Subject, selection: MessageFilter, limit: int
+    ) -> tuple[list[DurableMessage], Sequence[str | UnsetType], int]:
+        """Return the newest ``limit`` selected messages, oldest first, their users, and how many are selected in all.
+
+        A limit of 0 returns them all. The messages have no bodies, and users are read only for jobs.
+        """
+        newest: list[tuple[int, int, DurableMessage]] = []
+        total = 0
+        async for message in self._select(subject, selection):
+            total += 1
+            heapq.heappush(newest, (message.created_us, total, message))
+            if 0 < limit < total:
+                heapq.heappop(newest)
+        found = [message for _, _, message in sorted(newest)]
+        users = await messages.users_of(self._store, found) if subject is Subject.JOBS else [UNSET] * len(found)
+        return found, users, total
+
+    async def _select(
+        self, subject: Subject, selection: MessageFilter, *, is_pending: bool = False
+    ) -> AsyncIterator[DurableMessage]:
+        await self._store.open()  # reads its clock
+        now_ms = self._store.now_ms()
+        if subject is Subject.DEAD_LETTERS:
+            candidates = messages.dead_letters(self._store)
+        elif selection.user is not None:
+            candidates = messages.candidates_of(self._store, selection.user, selection.prefix)
+        elif is_pending or subject is not Subject.JOBS or selection.state in ("queued", "running", "waiting"):
+            candidates = messages.pending_messages(self._store, selection.prefix)
+        else:
+            candidates = messages.messages_of(self._store, selection.prefix)
+        matches = (
+            candidate
+            async for candidate in candidates
+            if subject.covers(candidate) and selection.matches(candidate, now_ms)
+        )
+        async for message in (
+            matches if selection.user is None else messages.of_user(self._store, selection.user, matches)
+        ):
+            yield message
+
     async def change(
         self, change: OperatorAction, subject: Subject, message: DurableMessage, *, children: bool
     ) -> Changed:
@@ -127,19 +196,64 @@ class Operator:
         Raises JobError if it is refused. With ``children``, a job that has finished is no error.
         """
         records = self._records
-
-        def is_eligible(latest: DurableMessage) -> bool:
-            return change.applies(subject, latest)
-
-        is_changed = await messages.change(records, message, is_eligible, change.rewrite, records.clock.now_ms())
-        if not is_changed:
+        is_eligible = partial(change.applies, subject)
+        made = await messages.change(records, message, is_eligible, change.rewrite, records.clock.now_ms())
+        if made is None:
             message = await self.find(subject, message.agent, message.id, message.kind)
             if not children:
                 raise JobError(f"{message.label} can't be {change.done}: its state is {message.status}")
         descendants = await messages.cancel_descendants(records, [message] if children else [])
-        if change is CANCEL and is_changed:
+        if change is CANCEL and made is not None:
             await messages.wake_parents(records, [message])
-        return Changed(message, is_changed, len(descendants))
+        repeats = [(message, made.repeats)] if made is not None and made.repeats else []
+        return Changed(message, made is not None, len(descendants), repeats)
+
+    async def change_all(
+        self,
+        change: OperatorAction,
+        subject: Subject,
+        selection: MessageFilter,
+        progress: AbstractContextManager[Callable[[int], None]],
+        *,
+        children: bool,
+    ) -> BulkChange:
+        """Apply an action to the selected messages that are eligible. Requeued messages keep their order.
+
+        ``progress`` is entered once they are selected. It yields a function that takes the size of each finished batch.
+        """
+        is_pending = change is CANCEL and not children  # a finished job may have unfinished children
+        matches = [message async for message in self._select(subject, selection, is_pending=is_pending)]
+        start_ms = self._store.now_ms()
+        result = BulkChange()
+
+        def is_eligible(message: DurableMessage) -> bool:
+            return change.applies(subject, message) and selection.matches(message, start_ms)
+
+        async def change_or_refuse(message: DurableMessage, now_ms: int) -> None:
+            try:
+                if made := await messages.change(self._records, message, is_eligible, change.rewrite, now_ms):
+                    result.changed.append(message)
+                    if made.repeats:
+                        result.repeats.append((message, made.repeats))
+                else:
+                    result.skipped += 1
+            except JobError as refusal:
+                result.refused.append({"agent": message.agent, "id": message.id, "reason": str(refusal)})
+
+        found = sorted(filter(is_eligible, matches), key=lambda message: message.created_us)
+        page_ms = 0
+        with progress as advance:
+            for start in range(0, len(found), messages.PAGE):
+                # Hosts restore the order of submission only among a page of messages with one due time.
+                page_ms = max(self._records.clock.now_ms(), page_ms + 1)
+                batch = found[start : start + messages.PAGE]
+                await asyncio.gather(*(change_or_refuse(message, page_ms) for message in batch))
+                advance(len(batch))
+        ancestors = [*result.changed, *(message for message in matches if message.has_outcome)] if children else []
+        result.descendants = len(await messages.cancel_descendants(self._records, ancestors))
+        if change is CANCEL:  # only now, or a parent that is about to be cancelled could act on its child's end
+            await messages.wake_parents(self._records, result.changed)
+        return result
 
     async def preview_redo(self, job: DurableMessage, step: str) -> RedoPreview:
         """Describe what a redo from this step would do, without changing anything. Raises JobError."""
@@ -178,3 +292,23 @@ class Operator:
         if job is not None and job.is_idle:
             await self._records.swap_with_notice(job, job)  # fails only if a host has got ahead of us
         return request
+
+    async def forget(self, agents: Sequence[str]) -> list[str]:
+        """Delete all that the agents own. If some own nothing, return those instead, and delete nothing."""
+        unknown = [agent for agent in agents if not await owns_anything(self._store, agent)]
+        if not unknown:
+            for agent in agents:
+                await messages.forget(self._store, self._records, agent)
+        return unknown
+
+    async def claim(self, cluster: str | None, *, release: bool) -> tuple[str | None, str | None, list[str]]:
+        """Give the store to ``cluster``, if one is named, or release it, unless another than that one owns it.
+
+        Returns the previous owner, the present one, and the clusters that are running on the store.
+        """
+        owner = earlier = owner_in(await self._store.get_records([CLAIM_KEY]))
+        if release and (cluster is None or earlier in (None, cluster)):
+            await set_owner(self._store, owner := None)
+        elif not release and cluster is not None:
+            await set_owner(self._store, owner := cluster)
+        return earlier, owner, await live_clusters(self._store)

@@ -1,4 +1,9 @@
-"""Exports the records of a store, and imports records and states together with their indexes."""
+"""Lists and exports the contents of a store, and imports records and states together with their indexes.
+
+A line is ``{"agent": "type/key", "state": {...}}``, or ``{"reminder": {...}}`` with the fields of ``ReminderRow``.
+The line of a state that JSON alone would change also has ``types``, its type tree. Jobs, dead letters, reminders with
+a cron schedule or a user, and all other records are ``{"record": {...}}``.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +15,13 @@ from typing import Any
 
 import msgspec
 
+from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.summaries import summary_writes
-from zmqagents.runtime.administration.messages import PAGE, candidates_of, of_user
+from zmqagents.runtime.administration.messages import PAGE, candidates_of, messages_of, of_user
 from zmqagents.runtime.context import user_in
-from zmqagents.runtime.durable.core.message import Kind, decode_body
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
+from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in
 from zmqagents.runtime.durable.retention import links_to
 from zmqagents.runtime.durable.store.storage import (
     MessageStore,
@@ -28,6 +35,7 @@ from zmqagents.runtime.durable.user_data import rows_of_user
 from zmqagents.runtime.inspection.readers import turns
 from zmqagents.runtime.inspection.runs import is_owner
 from zmqagents.runtime.inspection.stored import details_of, expanded
+from zmqagents.runtime.legacy import reminders
 from zmqagents.runtime.legacy.reminders import ReminderRow
 from zmqagents.runtime.schema import (
     BACKFILL,
@@ -36,18 +44,22 @@ from zmqagents.runtime.schema import (
     MESSAGE,
     PENDING,
     POSITION,
+    REMINDER_ROWS,
     SUMMARY_INDEX,
     TALLY,
     kind_of,
     labels_of,
     owned_by_agents,
     queue_of,
+    reminder_row_of,
     split_key,
 )
+from zmqagents.runtime.serialization.state import join_state, split_state
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
-from zmqagents.state.store import Change, read_value
+from zmqagents.state.store import Change, Store, read_value
 
+MAX_ATTEMPTS = 20  # to write an agent that others activate meanwhile
 # What a user's copy has of a message. Hosts, tracebacks and the like are about the application.
 _COPIED = ("agent", "id", "message_type", "submitted", "state", "message", "result", "timeline")
 
@@ -60,11 +72,76 @@ class _Exported(msgspec.Struct):
     body: bytes
 
 
+async def _rows_of(store: Store, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
+    """Yield the rows whose keys have this prefix, if they have a value."""
+    async for page in by_prefix(store.rows, prefix, PAGE):
+        for row in page:
+            if row.value:
+                yield row.key, row.value
+
+
+async def agents_of(store: Store, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
+    """Yield the agents that have a state, with that state as JSON."""
+    async for key, value in _rows_of(store, prefix):
+        if not key.startswith("@"):
+            yield key, value
+
+
+async def _reminder_rows(store: GroupCommit, prefix: str, damaged: Callable[[str], None]) -> AsyncIterator[ReminderRow]:
+    """Yield what ``reminders_of`` does, and the reminders that are still stored as rows.
+
+    ``damaged`` is called with the key of each unreadable one.
+    """
+    rows = set()
+    async for key, value in _rows_of(store, REMINDER_ROWS + prefix):
+        rows.add(key)
+        try:
+            yield reminders.decode(value)
+        except (ValueError, msgspec.DecodeError):
+            damaged(key)
+    async for row in reminders_of(store, prefix):
+        if reminder_row_of(row.agent, row.name) not in rows:  # an imported row replaces the record when it is migrated
+            yield row
+
+
+async def pending_reminders(store: GroupCommit, prefix: str, damaged: Callable[[str], None]) -> list[DurableMessage]:
+    """Return the pending reminders of agents whose ids have this prefix, the earliest first.
+
+    ``damaged`` is called with the key of each unreadable row.
+    """
+    messages = messages_of(store, prefix)
+    by_key = {
+        message.key: message async for message in messages if message.kind is Kind.REMINDER and message.is_pending
+    }
+    rows = [row.reminder() async for row in _reminder_rows(store, prefix, damaged)]
+    by_key |= {row.key: row for row in rows}
+    return sorted(by_key.values(), key=lambda row: row.due_ms)
+
+
 async def reminders_of(store: RecordStore, prefix: str) -> AsyncIterator[ReminderRow]:
     """Yield the pending reminders that a row can hold, of the agents whose ids have this prefix."""
     async for record in _records(store, MESSAGE.of_agents(prefix), _is_reminder):
         if (row := _as_row(record)) is not None:
             yield row
+
+
+async def export_documents(store: GroupCommit, prefix: str, damaged: list[str]) -> AsyncIterator[dict[str, Any]]:
+    """Yield the object of each line of an export. The keys of rows that can't be read are added to ``damaged``."""
+    # Records come first: a job that finishes during the export is then repeated after an import, and not lost.
+    async for record in export_records(store, prefix):
+        yield {"record": record}
+    async for key, value in agents_of(store, prefix):
+        try:
+            state, types = split_state(value)
+        except (ValueError, RecursionError):
+            damaged.append(key)
+            continue
+        if isinstance(state, dict):
+            yield {"agent": key, "state": state} | ({"types": types} if types else {})
+        else:
+            damaged.append(key)
+    async for row in _reminder_rows(store, prefix, damaged.append):
+        yield {"reminder": msgspec.to_builtins(msgspec.structs.asdict(row))}
 
 
 async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
@@ -103,6 +180,24 @@ def _is_exported(prefix: str, record: StoredRecord) -> bool:
     return kind.is_exported
 
 
+def parse_document(document: Any, parse_agent: Callable[[str], object]) -> tuple[str, bytes | StoredRecord]:
+    """Return the key, and the row's value or the record, for an object of ``export_documents``.
+
+    ``parse_agent`` checks and completes an agent's id. Raises ValueError, TypeError or KeyError.
+    """
+    if "record" in document:
+        record = parse_record(document["record"])
+        return record.key, record
+    if "reminder" in document:
+        given = document["reminder"]
+        fields = [given[name] for name in ReminderRow.__struct_fields__]
+        row = msgspec.convert(fields, ReminderRow)
+        return reminder_row_of(str(parse_agent(row.agent)), row.name), reminders.encode(row)
+    if not isinstance(document["state"], dict):
+        raise TypeError("a state is an object")
+    return str(parse_agent(str(document["agent"]))), join_state(document["state"], document.get("types"))
+
+
 def parse_record(exported: Any) -> StoredRecord:
     """Return the record for a value of ``export_records``. Raises ValueError."""
     try:
@@ -114,13 +209,19 @@ def parse_record(exported: Any) -> StoredRecord:
     return StoredRecord(record.key, new_version(), record.queue, record.due_ms, record.header, record.body)
 
 
-async def import_records(store: RecordStore, records: Iterable[StoredRecord]) -> None:
-    """Write records in place of any others with their keys, and index the jobs among them."""
+async def import_records(store: RecordStore, records: Iterable[StoredRecord]) -> tuple[str | None, str | None]:
+    """Write records in place of any others with their keys, and index the jobs among them.
+
+    If they include a claim, this returns the store's previous owner and its new one. Otherwise both are None.
+    """
     # An export by an earlier release has the positions or the tallies too, since it doesn't know them.
     wanted = [record for record in records if not record.key.startswith((POSITION.prefix, TALLY.prefix))]
+    owner = owner_in(wanted)
+    earlier = None if owner is None else owner_in(await store.get_records([CLAIM_KEY]))
     await store.transact(
         [Transaction([Write(record.key, None, record), *_index(record), *links_to(record)]) for record in wanted]
     )
+    return earlier, owner
 
 
 def _index(record: StoredRecord) -> list[Write]:
@@ -129,7 +230,23 @@ def _index(record: StoredRecord) -> list[Write]:
     return [position_write(message, None), *tally_writes(message)] if message is not None and is_job else []
 
 
-async def import_states(store: GroupCommit, changes: Sequence[Change]) -> list[bool]:
+async def import_rows(store: GroupCommit, rows: dict[str, bytes]) -> int:
+    """Write the rows, and return how many of them are reminders.
+
+    A host on which one of the agents is active can no longer commit it, and reloads it.
+    """
+    reminder_count = sum(key.startswith(REMINDER_ROWS) for key in rows)
+    for _ in range(MAX_ATTEMPTS):
+        claimed = await store.claim(list(rows))
+        committed = await _commit_states(store, [Change(row.key, row.version, rows[row.key]) for row in claimed])
+        # A commit fails if a host has loaded the agent since it was claimed here.
+        rows = {row.key: rows[row.key] for row, succeeded in zip(claimed, committed, strict=True) if not succeeded}
+        if not rows:
+            return reminder_count
+    raise StoreError(f"{next(iter(rows))} is so busy that it can't be replaced: stop the processes that host it")
+
+
+async def _commit_states(store: GroupCommit, changes: Sequence[Change]) -> list[bool]:
     """Commit states together with their conversations' summaries, and return which commits succeeded."""
     if store.engine is None:
         return await store.commit(changes)

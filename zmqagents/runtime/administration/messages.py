@@ -148,15 +148,15 @@ async def change(
     is_eligible: Callable[[DurableMessage], bool],
     rewrite: Rewrite,
     now_ms: int,
-) -> bool:
-    """Replace or delete a message that hosts may be changing too. Returns False once it is not eligible."""
+) -> MessageChange | None:
+    """Replace or delete a message that hosts may be changing too. Returns None once it is not eligible."""
     latest: DurableMessage | None = message
     while latest is not None and is_eligible(latest):
         rewritten = await rewrite(records.store, latest, now_ms)
         if await records.swap_with_notice(latest, rewritten.message, rewritten.others):
-            return True
+            return rewritten
         latest = await records.get(message.key)
-    return False
+    return None
 
 
 async def cancelled(_store: RecordStore, job: DurableMessage, now_ms: int) -> MessageChange:

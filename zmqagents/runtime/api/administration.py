@@ -1,8 +1,6 @@
 """What an operator changes directly in a store: jobs, dead letters, backups and ownership."""
 
 from zmqagents.runtime.administration.actions import (
-    CANCEL,
-    RETRY,
     Operator,
     OperatorAction,
     RedoPreview,
@@ -11,70 +9,37 @@ from zmqagents.runtime.administration.actions import (
     redo_from,
 )
 from zmqagents.runtime.administration.backup import (
-    export_records,
+    agents_of,
+    export_documents,
     export_user,
     import_records,
-    import_states,
-    parse_record,
-    reminders_of,
+    import_rows,
+    parse_document,
+    pending_reminders,
 )
 from zmqagents.runtime.administration.messages import (
-    PAGE,
-    MessageChange,
     MessageFilter,
     Moment,
-    cancel_descendants,
-    candidates_of,
-    change,
-    dead_letters,
-    forget,
     forget_user,
-    messages_of,
-    of_user,
-    pending_messages,
-    users_of,
-    wake_parents,
 )
-from zmqagents.runtime.durable.hosts.heartbeats import announce_stop_of, live_clusters
-from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in, set_owner
-from zmqagents.runtime.durable.retention import owns_anything
-from zmqagents.runtime.legacy import reminders
+from zmqagents.runtime.durable.hosts.heartbeats import announce_stop_of
 
 __all__ = [
-    "CANCEL",
-    "CLAIM_KEY",
-    "PAGE",
-    "RETRY",
-    "MessageChange",
     "MessageFilter",
     "Moment",
     "Operator",
     "OperatorAction",
     "RedoPreview",
     "Subject",
+    "agents_of",
     "announce_stop_of",
-    "cancel_descendants",
-    "candidates_of",
-    "change",
     "change_for",
-    "dead_letters",
-    "export_records",
+    "export_documents",
     "export_user",
-    "forget",
     "forget_user",
     "import_records",
-    "import_states",
-    "live_clusters",
-    "messages_of",
-    "of_user",
-    "owner_in",
-    "owns_anything",
-    "parse_record",
-    "pending_messages",
+    "import_rows",
+    "parse_document",
+    "pending_reminders",
     "redo_from",
-    "reminders",
-    "reminders_of",
-    "set_owner",
-    "users_of",
-    "wake_parents",
 ]

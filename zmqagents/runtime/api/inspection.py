@@ -3,13 +3,12 @@
 from zmqagents.runtime.inspection import listing
 from zmqagents.runtime.inspection.inspector import INSPECT
 from zmqagents.runtime.inspection.stored import details_of, expanded, readable, request_summary_of, summary_of
-from zmqagents.runtime.inspection.timeline import iso_time, nest_in_recorded
+from zmqagents.runtime.inspection.timeline import nest_in_recorded
 
 __all__ = [
     "INSPECT",
     "details_of",
     "expanded",
-    "iso_time",
     "listing",
     "nest_in_recorded",
     "readable",

@@ -5,7 +5,7 @@ from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, P
 from zmqagents.runtime.durable.reminders import new_reminder
 from zmqagents.runtime.durable.store.journal_records import Signal, entry_in
 from zmqagents.runtime.durable.store.reports import OutcomeReport, reporter_type
-from zmqagents.runtime.durable.store.storage import Clock, Codec, MessageStore, by_prefix, message_of, messages_in
+from zmqagents.runtime.durable.store.storage import Clock, Codec, MessageStore, message_of, messages_in
 from zmqagents.runtime.schema import (
     APPROVALS,
     ENTRIES,
@@ -13,7 +13,6 @@ from zmqagents.runtime.schema import (
     MESSAGE,
     REMINDER_ROWS,
     key_of,
-    reminder_row_of,
     split_key,
 )
 
@@ -33,14 +32,12 @@ __all__ = [
     "Payload",
     "RetryPolicy",
     "Signal",
-    "by_prefix",
     "entry_in",
     "key_of",
     "label_of",
     "message_of",
     "messages_in",
     "new_reminder",
-    "reminder_row_of",
     "reporter_type",
     "split_key",
 ]

@@ -15,7 +15,8 @@ from tests.unit.runtime.durable.workers import WORKER, Work, started
 from tests.unit.runtime.wired import is_in_schema, wired_cluster
 from zmqagents import JobNotFoundError, persistent
 from zmqagents.runtime import schema
-from zmqagents.runtime.api import administration as admin
+from zmqagents.runtime.administration import messages as admin
+from zmqagents.runtime.administration.backup import export_records
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.retention import owns_anything
 from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time, by_prefix
@@ -165,7 +166,7 @@ async def test_agent_that_has_only_receipts_is_known_to_the_command(data):
 
 
 async def test_export_of_a_prefix_has_all_that_its_agents_own_but_reminders(books, data):
-    exported = [one["key"] async for one in admin.export_records(MemoryRecordStore(data), str(ANNA))]
+    exported = [one["key"] async for one in export_records(MemoryRecordStore(data), str(ANNA))]
     assert sorted(exported) == sorted(key for key in owned_keys(data, ANNA) if "\x1freminder\x1f" not in key)
 
 
