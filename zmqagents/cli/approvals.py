@@ -79,14 +79,11 @@ async def _list(target: StoreTarget, prefix: str, group: str | None, *, as_json:
     from msgspec import to_builtins
 
     from zmqagents.cli.output import format_time, print_json, print_note, print_table
-    from zmqagents.runtime.api.approvals import read_all
-    from zmqagents.runtime.api.inspection import request_summary_of
-    from zmqagents.runtime.api.records import APPROVALS, MessageStore
+    from zmqagents.runtime.api.inspection import list_requests
 
     async with target.opened() as (store, name):
         await store.open()  # reads its clock
-        found = await read_all(MessageStore(store), [kind.of_agents(prefix) for kind in APPROVALS])
-    requests = [request for request in map(request_summary_of, found) if group in (None, request.approvers)]
+        requests = [request for request in await list_requests(store, prefix) if group in (None, request.approvers)]
     if as_json:
         print_json({"store": name, "approvals": to_builtins(requests)})
     elif requests:

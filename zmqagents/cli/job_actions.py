@@ -21,7 +21,7 @@ from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import JobError, JobNotFoundError
 from zmqagents.runtime.api.administration import MessageFilter, Operator, OperatorAction, Subject
-from zmqagents.runtime.api.inspection import details_of, readable, summary_of
+from zmqagents.runtime.api.inspection import details_of, summary_of
 from zmqagents.runtime.api.records import DurableMessage, Kind, Signal
 from zmqagents.runtime.api.reports import NOT_RETRIED, JobDetails, Repeats, TimelineEntry
 from zmqagents.state.group_commit import GroupCommit
@@ -117,7 +117,7 @@ class Actions:
     async def show(self, agent: str, message_id: str, *, verbose: bool) -> None:
         """Print one message: why it failed, its payloads, and a job's timeline. ``verbose`` adds the traceback."""
         async with self._found(agent, message_id) as (store, _, message):
-            details = await details_of(store, message, readable, brief=readable, max_entries=None)
+            details = await details_of(store, message)
         document = msgspec.to_builtins(details)
         if self._as_json:
             print_json(document)

@@ -36,11 +36,13 @@ from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings
 from zmqagents.runner.reloading import ReloadingSupervisor
-from zmqagents.runtime.api.approvals import OpenRequest, read_all
 from zmqagents.runtime.api.client import internals_of
-from zmqagents.runtime.api.inspection import details_of, expanded, readable, request_summary_of
+from zmqagents.runtime.api.inspection import (
+    expanded_job,
+    list_requests,
+)
 from zmqagents.runtime.api.jobs import Job
-from zmqagents.runtime.api.records import APPROVALS, Kind, key_of
+from zmqagents.runtime.api.reports import RequestSummary
 from zmqagents.runtime.api.users import User
 from zmqagents.state.group_commit import GroupCommit
 
@@ -74,12 +76,12 @@ class DevRuntime(InspectingRuntime):
 
     async def approver(self, _: Request) -> User:
         """Return the developer, as a member of every group that has an open request."""
-        return User(APPROVER, {request.approval.guard.group for request in await self.open_requests()})
+        return User(APPROVER, {request.approvers for request in await self.open_requests() if request.approvers})
 
-    async def open_requests(self) -> list[OpenRequest]:
+    async def open_requests(self) -> list[RequestSummary]:
         """Return the open requests that have approvers, of all agents."""
         records = internals_of(self).records()
-        return [] if records is None else await read_all(records, [kind.of_agents("") for kind in APPROVALS])
+        return [] if records is None else await list_requests(records.store)
 
 
 class DevApp:
@@ -192,7 +194,7 @@ class DevApp:
 
     async def _origins(self, _: Request) -> Response:
         """Return the agent and the job of each request by its id, which the inbox withholds from approvers."""
-        requests = map(request_summary_of, await self._runtime.open_requests())
+        requests = await self._runtime.open_requests()
         return json_response({request.id: {"agent": request.agent, "job": request.job} for request in requests})
 
     async def _agent(self, request: Request) -> Response:
@@ -220,16 +222,12 @@ class DevApp:
         if view.store_error is not None:
             raise ProblemError("unavailable", view.store_error)
         records = internals_of(self._runtime).records()
-        message = None if records is None else await records.get(key_of(agent, Kind.JOB, job_id))
-        if view.job is None or records is None or message is None:
+        job = None if records is None else await expanded_job(cast("GroupCommit", records.store), agent, job_id)
+        if view.job is None or job is None:
             return json_response({"job": None})
-        job = await details_of(cast("GroupCommit", records.store), message, readable, brief=expanded, max_entries=None)
         # Only a host knows the steps that are running, and the first report has them.
         payloads = {(entry.kind, entry.name, entry.started): entry.payload for entry in job.timeline}
         job.timeline, job.omitted = view.job.timeline, view.job.omitted
         for entry in job.timeline:
             entry.payload = payloads.get((entry.kind, entry.name, entry.started))
-        for approval in (open_request.approval for open_request in await self._runtime.open_requests()):
-            if approval.job is not None and approval.job.key == message.key:
-                job.awaited_signals = [name for name in job.awaited_signals if name != approval.name]
         return json_response({"job": job})

@@ -23,13 +23,8 @@ from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.api.approvals import (
-    DECIDE,
     ID_PATTERN,
-    LIST_APPROVALS,
-    Answer,
-    InboxRequest,
     OpenRequest,
-    opened_ms,
 )
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 from zmqagents.runtime.api.jobs import NEVER_MS, JobOptions, time_of
@@ -97,7 +92,7 @@ class ApprovalDocument(Struct):
             kind=approval.kind,
             editable=approval.is_editable,
             group=approval.guard.group,
-            created=time_of(opened_ms(approval.id)),
+            created=time_of(approval.created_ms),
             failed_decision=FailedDecision.of(request),
             expires=time_of(approval.deadline_ms) if approval.deadline_ms < NEVER_MS else None,
             message=content.message,
@@ -144,8 +139,7 @@ class ApprovalRoutes:
         user = current_user()
         if user is None or not user.groups:
             return ApprovalPage([], None)
-        client = await internals_of(self._runtime).jobs()
-        page = await client.ask_any_store(LIST_APPROVALS, InboxRequest(user, after, limit))
+        page = await internals_of(self._runtime).read_inbox(user, after, limit)
         return ApprovalPage(list(map(ApprovalDocument.of, page.requests)), page.next)
 
     async def _decide(self, request: Request) -> Response:
@@ -154,12 +148,8 @@ class ApprovalRoutes:
         user = current_user()
         if user is None or not user.groups:
             raise not_found
-        client = await internals_of(self._runtime).jobs()
-        options = self._options
-        identifier = request.path_params["approval"]
-        answer = Answer(identifier, user, value, client.codec.encode(value), options.retry, options.retention_ms)
         try:
-            await client.ask_any_store(DECIDE, answer)
+            await internals_of(self._runtime).decide(request.path_params["approval"], user, value, self._options)
         except JobNotFoundError:
             raise not_found from None
         except AlreadyDecidedError as error:  # only an approver gets this far, and may see who has decided

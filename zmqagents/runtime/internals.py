@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from autogen_core import (
     AgentId,
 )
+from msgspec import convert
+from msgspec.structs import replace
 
 from zmqagents._platform import environment
 from zmqagents.errors import StateError, StateStoreError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import User, add_user, user_in
-from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
-from zmqagents.runtime.durable.jobs.client import JobClient
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, Payload, RetryPolicy, decode_body
+from zmqagents.runtime.durable.jobs.client import JobClient, JobOptions
 from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxPage, InboxRequest
+from zmqagents.runtime.durable.reminders import new_reminder
 from zmqagents.runtime.durable.replay.outcomes import StoredJournal
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.service import DurableService
+from zmqagents.runtime.durable.store.approvals import Answer, answering_turn
 from zmqagents.runtime.durable.store.reports import OutcomeReport, reminder_of
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, record_of, versioned
 from zmqagents.runtime.identities import agent_key
@@ -79,6 +85,19 @@ class RuntimeInternals:
             raise StateStoreError(f"could not read {job!r}: {error}") from error
         return user_in(decode_body(stored.body).trace) if stored is not None and stored.body else None
 
+    async def read_inbox(self, user: User, after: str, limit: int) -> InboxPage:
+        """Return a page of the requests that the user may decide, from any process with the store."""
+        return await (await self.jobs()).ask_any_store(LIST_APPROVALS, InboxRequest(user, after, limit))
+
+    async def decide(self, identifier: str, user: User, value: Any, options: JobOptions) -> None:
+        """Store an approver's decision. ``options`` are for the turn that brings it to a conversation.
+
+        Raises what ``decide`` in ``durable/store/approvals.py`` does.
+        """
+        client = await self.jobs()
+        answer = Answer(identifier, user, value, client.codec.encode(value), options.retry, options.retention_ms)
+        await client.ask_any_store(DECIDE, answer)
+
     def records(self) -> MessageStore | None:
         """Return the durable messages in this process's store; None if it has none."""
         records = self._lifecycle.require_running().durable.records
@@ -91,9 +110,35 @@ class RuntimeInternals:
     def report_with_state(self, report: OutcomeReport, user: User | None) -> None:
         """Deliver a report to its agent's reporter, if and when that agent's next commit succeeds."""
         name = environment.current.token_hex(16)
-        self.schedule_with_state(report.agent, reminder_of(report, name, add_user(None, user), self.clock().now_us()))
+        self._schedule_with_state(report.agent, reminder_of(report, name, add_user(None, user), self.clock().now_us()))
 
-    def schedule_with_state(self, agent: AgentKey, message: DurableMessage) -> None:
+    def remind_with_state(self, agent: AgentKey, name: str, message: Payload, *, due_ms: int, every_ms: int) -> None:
+        """Set a reminder, if and when the agent's next commit succeeds."""
+        reminder = new_reminder(
+            agent, name, Body(message), created_us=self.clock().now_us(), due_ms=due_ms, every_ms=every_ms
+        )
+        self._schedule_with_state(agent, reminder)
+
+    def cancel_reminder_with_state(self, agent: AgentId, name: str) -> None:
+        """Delete a reminder, if and when the agent's next commit succeeds."""
+        self.write_with_state(agent, [Write(key_of(agent_key(agent), Kind.REMINDER, name), None, None)])
+
+    def answer_with_state(
+        self,
+        agent: AgentKey,
+        turn_id: str,
+        answers: Mapping[str, Any],
+        requester: User | None,
+        retry: Sequence[Any] | None,
+    ) -> None:
+        """Submit a turn that answers a conversation's requests, if and when its next commit succeeds.
+
+        ``retry`` is a result of ``current_retry``.
+        """
+        job = answering_turn(agent, turn_id, answers, requester, self.clock().now_us())
+        self._schedule_with_state(agent, replace(job, retry=convert(retry or [], RetryPolicy)))
+
+    def _schedule_with_state(self, agent: AgentKey, message: DurableMessage) -> None:
         """Store and schedule a new job or reminder, if and when this agent's next commit succeeds."""
         scheduler = self._scheduler()
         message = versioned(message)

@@ -30,9 +30,10 @@ from zmqagents.conversations import (
     host,
 )
 from zmqagents.http import create_app, user_key
-from zmqagents.runtime.api.approvals import read_all
-from zmqagents.runtime.api.records import APPROVALS, MessageStore
+from zmqagents.runtime.durable.store.approvals import read_all
+from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection import changes
+from zmqagents.runtime.schema import APPROVALS
 
 pytestmark = pytest.mark.integration
 

@@ -75,8 +75,8 @@ async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.a
         mark = await current_job.mark_call(name, _compared(function, args, kwargs), load_hooks)
         if not isinstance(mark, current_job.RecordedCall):
             return cast("T", mark)
-        agent_type, agent_key, job_id = current_job.parts_of(run)
-        turn = JobContext(Turn(agent_type, agent_key, f"{job_id} {current_step.get()} {mark.label}"), mark.label)
+        agent_type, _, agent_key = run.agent.partition("/")
+        turn = JobContext(Turn(agent_type, agent_key, f"{run.job_id} {current_step.get()} {mark.label}"), mark.label)
         result = await turn.call(body := JobBody(turn, mark.label), call)
     else:
         current_job.warn_if_unstored()

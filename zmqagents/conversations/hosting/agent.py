@@ -34,7 +34,6 @@ from zmqagents.conversations.context import PausedError, TurnContext
 from zmqagents.conversations.history.phases import Move
 from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.base import TurnOutcome, is_job
-from zmqagents.conversations.hosting.deadlines import stored_retry
 from zmqagents.conversations.hosting.ending import EarlyEndings
 from zmqagents.conversations.hosting.keeper import RunProgress
 from zmqagents.conversations.hosting.parts import send_text, send_turn_part
@@ -54,7 +53,7 @@ from zmqagents.errors import (
 )
 from zmqagents.runtime.api.agents import concurrency, persistent
 from zmqagents.runtime.api.client import internals_of
-from zmqagents.runtime.api.current_job import begin_turn, hide_message, is_recording
+from zmqagents.runtime.api.current_job import begin_turn, current_retry, hide_message, is_recording
 from zmqagents.runtime.api.records import OutcomeReport
 from zmqagents.runtime.api.users import User
 
@@ -215,7 +214,7 @@ class ConversationAgent(EarlyEndings, ConversationReader):
         if response.requests:
             move = Move.PAUSE if is_paused else Move.REQUEST
             members = admission.fields_after(start, turn, response, self._pack(start.state), is_paused=is_paused)
-            members["retry"] = None if self._options.answer_timeout_s is None else stored_retry()
+            members["retry"] = None if self._options.answer_timeout_s is None else current_retry()
             self._untried_ids = members["ids"]
         return self._finish(
             request,

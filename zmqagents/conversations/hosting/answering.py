@@ -32,7 +32,6 @@ from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, S
 from zmqagents.runtime.api import current_job
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 from zmqagents.runtime.api.jobs import JobState, time_of
-from zmqagents.runtime.api.records import split_key
 
 logger = logging.getLogger("zmqagents")
 
@@ -100,7 +99,7 @@ def answering_job(start: TurnStart) -> AnsweringJob | None:
     if run is None or answers is None:
         return None
     has_only_rejected = all(answer is False for answer in answers.values())
-    return {"id": split_key(run.key)[2], "created_us": run.created_us, "has_only_rejected": has_only_rejected}
+    return {"id": run.job_id, "created_us": run.created_us, "has_only_rejected": has_only_rejected}
 
 
 def has_finished_tools(turn: TurnContext) -> bool:

@@ -24,7 +24,6 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-import msgspec
 from autogen_core import AgentId, MessageContext
 
 from zmqagents._platform import environment
@@ -32,15 +31,12 @@ from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.admission import TurnRequest
 from zmqagents.conversations.history.phases import Idle
 from zmqagents.conversations.history.transcript import Transcript
-from zmqagents.conversations.messages import DECLINE, ConversationQuery, InputRequest, TurnInput, load, to_json
+from zmqagents.conversations.messages import DECLINE, ConversationQuery, InputRequest, TurnInput, load
 from zmqagents.errors import InvalidAnswerError
-from zmqagents.runtime.api.approvals import answering_turn
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
-from zmqagents.runtime.api.current_job import current_retry, current_run
+from zmqagents.runtime.api.current_job import current_run
 from zmqagents.runtime.api.jobs import time_of
-from zmqagents.runtime.api.records import Body, Clock, Kind, RetryPolicy, key_of, new_reminder
 from zmqagents.runtime.api.serialization import JSON, json_text
-from zmqagents.state.records import Write
 
 REPEAT_MS = 5_000  # for so long, a user can't write after the declining turn has failed
 
@@ -61,12 +57,6 @@ def deadline_of(transcript: Transcript) -> Deadline | None:
     """Return the deadline of the open requests, if they have one. A partial answer doesn't change it."""
     first = load(InputRequest, transcript.asked[0]) if transcript.asked else None
     return None if first is None or first.expires is None else Deadline(ms_of(first.expires), first.id)
-
-
-def stored_retry() -> list[Any] | None:
-    """Return the retry policy of the running job as JSON data; None in a call."""
-    policy = current_retry()
-    return None if policy is None else list(to_json(msgspec.to_builtins(policy)))
 
 
 def is_reminder(query: ConversationQuery, _: MessageContext) -> bool:
@@ -98,17 +88,12 @@ class Deadlines:
     runtime: ZmqAgentRuntime
     agent: AgentId
 
-    @property
-    def _key(self) -> str:
-        return str(self.agent)
-
-    @property
-    def _clock(self) -> Clock:
-        return internals_of(self.runtime).clock()
+    def _now_ms(self) -> int:
+        return internals_of(self.runtime).clock().now_ms()
 
     def after(self, timeout_s: float | None) -> datetime | None:
         """Return the deadline of requests that are made now."""
-        return None if timeout_s is None else time_of(self._clock.now_ms() + round(timeout_s * 1_000))
+        return None if timeout_s is None else time_of(self._now_ms() + round(timeout_s * 1_000))
 
     def follow(self, old: Transcript, new: Transcript) -> None:
         """Set and delete reminders as the transcript ``old`` is replaced with ``new``."""
@@ -116,23 +101,22 @@ class Deadlines:
         if closed is not None and closed != opened:
             self.delete(closed.request_id)
         if opened is not None and closed != opened:
-            body = Body((ConversationQuery.__name__, JSON, json_text.encode({"deadline_of": opened.request_id})))
-            name, now_us = _name_of(opened.request_id), self._clock.now_us()
-            reminder = new_reminder(self._key, name, body, created_us=now_us, due_ms=opened.due_ms, every_ms=REPEAT_MS)
-            internals_of(self.runtime).schedule_with_state(self._key, reminder)
+            query = ConversationQuery.__name__, JSON, json_text.encode({"deadline_of": opened.request_id})
+            internals_of(self.runtime).remind_with_state(
+                str(self.agent), _name_of(opened.request_id), query, due_ms=opened.due_ms, every_ms=REPEAT_MS
+            )
 
     def delete(self, request_id: str) -> None:
         """Delete the reminder of the deadline whose first request this is."""
-        key = key_of(self._key, Kind.REMINDER, _name_of(request_id))
-        internals_of(self.runtime).write_with_state(self.agent, [Write(key, None, None)])
+        internals_of(self.runtime).cancel_reminder_with_state(self.agent, _name_of(request_id))
 
     def decline(self, transcript: Transcript) -> Transcript:
         """Store the turn that declines the open requests, and return the transcript that authorizes it."""
         turn_id = f"expiry-{environment.current.token_hex(12)}"
         answers = {request["id"]: DECLINE for request in transcript.requests}
-        job = answering_turn(self._key, turn_id, answers, transcript.phase.requester, self._clock.now_us())
-        retry = msgspec.convert(transcript.phase.retry or [], RetryPolicy)
-        internals_of(self.runtime).schedule_with_state(self._key, msgspec.structs.replace(job, retry=retry))
+        internals_of(self.runtime).answer_with_state(
+            str(self.agent), turn_id, answers, transcript.phase.requester, transcript.phase.retry
+        )
         return transcript.with_expiry(turn_id)
 
     def check_in_time(self, given: TurnInput, transcript: Transcript) -> None:
@@ -141,7 +125,7 @@ class Deadlines:
         if deadline is None or given.answers is None:
             return
         run = current_run()
-        sent_ms = self._clock.now_ms() if run is None else run.created_us // 1_000
+        sent_ms = self._now_ms() if run is None else run.created_us // 1_000
         if sent_ms > deadline.due_ms:
             when = f"{time_of(deadline.due_ms):%Y-%m-%d %H:%M:%S} UTC"
             raise InvalidAnswerError(f"the requests have expired at {when}: wait until they close, or dismiss them")

@@ -385,7 +385,7 @@ class TurnKeeper(TurnTaker):
         transcript = self._transcript
         failed = await answering.failed_answers(self.runtime, self.id, transcript.phase, states)
         has_expired = bool(await answering.expired_job(self.runtime, self.id, transcript.phase))
-        return failed, has_expired or (not failed and bool(await self._approvers.used_decisions(transcript)))
+        return failed, has_expired or (not failed and await self._approvers.has_used_decisions(transcript))
 
     async def _keep_failed_answer(self, failed: Sequence[FailedAnswer], ctx: MessageContext) -> None:
         """Add a failed answer to the history as a kept turn, which shows who has decided."""

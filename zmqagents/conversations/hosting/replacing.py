@@ -105,7 +105,7 @@ class ReplaceCheck:
         return bool(turns) and bool(
             await answering.failed_job(runtime, agent, transcript.request_ids)
             or await answering.expired_job(runtime, agent, transcript.phase)
-            or await self.approvers.used_decisions(transcript)
+            or await self.approvers.has_used_decisions(transcript)
         )
 
     async def _job_has_finished_tools(self, turn_id: str) -> bool:

@@ -1,55 +1,23 @@
 """The stored requests that wait for a group of approvers, and their decisions."""
 
-from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
 from zmqagents.runtime.durable.store.approvals import (
     ID_PATTERN,
-    Answer,
     Approval,
     Content,
-    JobRun,
     OpenRequest,
-    UsedDecision,
-    already_decided,
-    answering_turn,
-    approval_id,
     check_approval,
     check_group,
-    decide,
-    decided,
-    is_undecided,
-    job_of,
-    opened_ms,
-    read_all,
-    read_requests,
-    steps_are_lost,
-    turn_approval_key,
 )
 from zmqagents.runtime.durable.store.journal_records import Guard
+from zmqagents.runtime.durable.store.turn_approvals import TurnApprovals
 
 __all__ = [
-    "DECIDE",
     "ID_PATTERN",
-    "LIST_APPROVALS",
-    "Answer",
     "Approval",
     "Content",
     "Guard",
-    "InboxRequest",
-    "JobRun",
     "OpenRequest",
-    "UsedDecision",
-    "already_decided",
-    "answering_turn",
-    "approval_id",
+    "TurnApprovals",
     "check_approval",
     "check_group",
-    "decide",
-    "decided",
-    "is_undecided",
-    "job_of",
-    "opened_ms",
-    "read_all",
-    "read_requests",
-    "steps_are_lost",
-    "turn_approval_key",
 ]

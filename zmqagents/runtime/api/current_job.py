@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from msgspec import to_builtins
+
 from zmqagents._tasks import setting
 from zmqagents.errors import MessageTooLargeError
 from zmqagents.protocol.wire.ids import agent_type_of
@@ -25,15 +27,13 @@ from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.handler_life import (
     CANCELLED,
 )
-from zmqagents.runtime.durable.core.message import RetryPolicy
 from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.jobs import effects
 from zmqagents.runtime.durable.jobs.steps import run_step, take_step
 from zmqagents.runtime.durable.replay.digests import Arguments
 from zmqagents.runtime.durable.replay.journal import journal_limits
 from zmqagents.runtime.durable.replay.outcomes import StepPolicy, StoredJournal
-from zmqagents.runtime.durable.store.approvals import JobRun
-from zmqagents.runtime.schema import split_key
+from zmqagents.runtime.durable.store.approvals import JobRun, to_json
 
 logger = logging.getLogger("zmqagents")
 
@@ -106,17 +106,10 @@ def current_run() -> JobRun | None:
     return JobRun.of(attempt.stored) if attempt is not None else None
 
 
-def parts_of(run: JobRun) -> tuple[str, str, str]:
-    """Return the type and the key of a job's agent, and the job's id."""
-    agent, _, job_id = split_key(run.key)
-    agent_type, _, agent_key = agent.partition("/")
-    return agent_type, agent_key, job_id
-
-
-def current_retry() -> RetryPolicy | None:
-    """Return the retry policy of the calling job, or None outside a job."""
+def current_retry() -> list[Any] | None:
+    """Return the retry policy of the calling job as JSON data, or None outside a job."""
     attempt = current_job_handler()
-    return attempt.stored.retry if attempt is not None else None
+    return list(to_json(to_builtins(attempt.stored.retry))) if attempt is not None else None
 
 
 async def postpone(delay_s: float) -> None:

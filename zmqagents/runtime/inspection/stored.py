@@ -27,7 +27,7 @@ from zmqagents.runtime.durable.core.message import (
     Payload,
     decode_body,
 )
-from zmqagents.runtime.durable.store.approvals import OpenRequest, described, opened_ms, read_all
+from zmqagents.runtime.durable.store.approvals import OpenRequest, described, read_all
 from zmqagents.runtime.durable.store.journal_records import JobHistory, read_history, read_journal
 from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time
 from zmqagents.runtime.inspection.cause import cause_of
@@ -149,6 +149,12 @@ def _abridged_request(request: RequestSummary) -> RequestSummary:
     return replace(request, text=abridged(request.text, MAX_REQUEST_CHARS), arguments=shown)
 
 
+async def list_requests(store: RecordStore, prefix: str = "") -> list[RequestSummary]:
+    """Return the open requests that have approvers, of the agents whose ids have this prefix, oldest first."""
+    found = await read_all(MessageStore(store), [kind.of_agents(prefix) for kind in APPROVALS])
+    return list(map(request_summary_of, found))
+
+
 def request_summary_of(request: OpenRequest) -> RequestSummary:
     """Convert an item of the inbox to its report."""
     approval = request.approval
@@ -161,9 +167,9 @@ def request_summary_of(request: OpenRequest) -> RequestSummary:
         arguments=request.content.arguments,
         approvers=guard.group,
         agent=guard.agent,
-        job=split_key(approval.job.key)[2] if approval.job is not None and approval.kind == "signal" else None,
+        job=approval.job.job_id if approval.job is not None and approval.kind == "signal" else None,
         user=None if guard.requester is None else guard.requester.id,
-        created=iso_time(opened_ms(approval.id)),
+        created=iso_time(approval.created_ms),
         note=None if request.content.used_decision is None else described(request.content.used_decision),
     )
 
@@ -224,13 +230,51 @@ def summary_of(message: DurableMessage) -> MessageSummary:
     )
 
 
+def readable(payload: Payload) -> Any:
+    """Return a payload's JSON value, or else its content type and its bytes in base64."""
+    content_type, data = simplified(*payload[1:])
+    if content_type.endswith("json"):
+        with suppress(ValueError, RecursionError):
+            return json.loads(data)
+    return {"content_type": content_type, "base64": base64.b64encode(data).decode()}
+
+
+def expanded(payload: Payload) -> Any:
+    """Return a payload as ``readable`` does, with strings of JSON parsed too.
+
+    Adapters store responses as such strings, and models send arguments in them.
+    """
+
+    def expand(value: Any) -> Any:
+        if isinstance(value, str) and value.startswith(("{", "[")):
+            with suppress(msgspec.DecodeError, ValueError, RecursionError):
+                return expand(msgspec.json.decode(value))
+        if isinstance(value, dict):
+            return {name: expand(member) for name, member in value.items()}
+        return [*map(expand, value)] if isinstance(value, list) else value
+
+    return expand(readable(payload))
+
+
+async def expanded_job(store: GroupCommit, agent: str, job_id: str) -> JobDetails | None:
+    """Return a job with its steps' payloads ``expanded``, and without the awaited signals that approvers send."""
+    records = MessageStore(store)
+    if (message := await records.get(key_of(agent, Kind.JOB, job_id))) is None:
+        return None
+    job = await details_of(store, message, brief=expanded)
+    approvals = [request.approval for request in await read_all(records, [kind.of_agents("") for kind in APPROVALS])]
+    guarded = {approval.name for approval in approvals if approval.job is not None and approval.job.key == message.key}
+    job.awaited_signals = [name for name in job.awaited_signals if name not in guarded]
+    return job
+
+
 async def details_of(
     store: GroupCommit,
     message: DurableMessage,
-    formatted: PayloadFormat,
+    formatted: PayloadFormat = readable,
     *,
-    brief: PayloadFormat,
-    max_entries: int | None,
+    brief: PayloadFormat = readable,
+    max_entries: int | None = None,
 ) -> JobDetails:
     """Return the history and payloads of a message that has its body. ``brief`` formats those in the history."""
     details = JobDetails(**asdict(summary_of(message)))
@@ -296,32 +340,6 @@ def repeats_in(discarded: list[Entry]) -> Repeats | None:
         if max(entry.seen[:1], default=-1) < cancelled_at  # only another cancellation repeats the clean-up
     ]
     return Repeats(len(repeated), [label_of(entry) for entry in repeated[:MAX_NAMED_STEPS]]) if repeated else None
-
-
-def readable(payload: Payload) -> Any:
-    """Return a payload's JSON value, or else its content type and its bytes in base64."""
-    content_type, data = simplified(*payload[1:])
-    if content_type.endswith("json"):
-        with suppress(ValueError, RecursionError):
-            return json.loads(data)
-    return {"content_type": content_type, "base64": base64.b64encode(data).decode()}
-
-
-def expanded(payload: Payload) -> Any:
-    """Return a payload as ``readable`` does, with strings of JSON parsed too.
-
-    Adapters store responses as such strings, and models send arguments in them.
-    """
-
-    def expand(value: Any) -> Any:
-        if isinstance(value, str) and value.startswith(("{", "[")):
-            with suppress(msgspec.DecodeError, ValueError, RecursionError):
-                return expand(msgspec.json.decode(value))
-        if isinstance(value, dict):
-            return {name: expand(member) for name, member in value.items()}
-        return [*map(expand, value)] if isinstance(value, list) else value
-
-    return expand(readable(payload))
 
 
 def _preview(decode: PayloadFormat, max_chars: int, payload: Payload) -> str | None:

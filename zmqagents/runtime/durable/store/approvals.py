@@ -64,9 +64,9 @@ from zmqagents.runtime.durable.store.storage import (
 from zmqagents.runtime.schema import (
     COLLECTED,
     DECIDED,
-    TURN_APPROVAL,
     approvals_of,
     inbox_of,
+    split_key,
 )
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
@@ -88,6 +88,16 @@ class JobRun(Struct, frozen=True, array_like=True, gc=False):
     def of(cls, job: DurableMessage) -> JobRun:
         """Return the identity of the job's current run."""
         return cls(job.key, job.created_us, job.planned_ms)
+
+    @property
+    def agent(self) -> AgentKey:
+        """The job's agent."""
+        return split_key(self.key)[0]
+
+    @property
+    def job_id(self) -> str:
+        """The job's id."""
+        return split_key(self.key)[2]
 
 
 class Verdict(Struct, frozen=True, array_like=True, gc=False):
@@ -124,6 +134,11 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
         return self.guard.id
 
     @property
+    def created_ms(self) -> int:
+        """The time at which the request was made."""
+        return opened_ms(self.id)
+
+    @property
     def queue(self) -> str:
         """The name of the store queue that holds the request at its current stage."""
         if self.stage == "inbox":
@@ -133,7 +148,7 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
     def write(self, content: Content | None = None, *, is_conditional: bool = True) -> Write:
         """Build a write that stores this request, keeping its stored content if ``content`` is None."""
         body = None if content is None else msgspec.json.encode(content)
-        record = StoredRecord(self.key, new_version(), self.queue, opened_ms(self.id), encode(self), body)
+        record = StoredRecord(self.key, new_version(), self.queue, self.created_ms, encode(self), body)
         return Write(self.key, self.version if is_conditional else None, record)
 
     def deletion(self) -> Write:
@@ -243,11 +258,6 @@ def check_group(group: object) -> str:
     if not group or not group.isprintable():
         raise ValueError(f"approvers={group!r:.80}: write the name of a group, such as 'managers'")
     return group
-
-
-def turn_approval_key(agent: AgentKey, request_id: str) -> str:
-    """Return the key under which a conversation's approval request is stored."""
-    return TURN_APPROVAL.of(agent) + digest_of(request_id)
 
 
 def check_approval(answer: Any, request_id: str, *, is_editable: bool) -> None:
