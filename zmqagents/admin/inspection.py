@@ -13,8 +13,8 @@ from msgspec import Struct
 from zmqagents._text import closest_first
 from zmqagents.admin.monitor import POLL_ERRORS
 from zmqagents.errors import ConfigError, StoreError
-from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.inspection import INSPECT, listing, nest_in_recorded
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.inspection import listing, nest_in_recorded
 from zmqagents.runtime.api.monitoring import PeerInfo
 from zmqagents.runtime.api.reports import (
     HandlerReport,
@@ -67,8 +67,7 @@ class InspectingRuntime(ZmqAgentRuntime):
 
     async def inspect(self, peer: PeerInfo, request: InspectRequest, timeout_s: float) -> Inspection:
         """Send INSPECT to a peer and return its response. Raises one of ``POLL_ERRORS``, or StoreError."""
-        operations = self._lifecycle.require_running().operations
-        return await operations.ask(bytes.fromhex(peer.node_id), INSPECT, request, timeout_s=timeout_s)
+        return await internals_of(self).inspect(peer.node_id, request, timeout_s)
 
 
 class ClusterInspector:

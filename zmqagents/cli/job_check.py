@@ -25,7 +25,12 @@ from zmqagents.config import VARIABLES
 from zmqagents.conversations.hosting.agent import ConversationAgent
 from zmqagents.errors import ConfigError
 from zmqagents.runner.loading import describe_error, enter_setup, load
-from zmqagents.runtime.api.job_check import DryRun, Group, IsolatedRuntime, JobChecker, current_job_handler
+from zmqagents.runtime.api.job_check import (
+    Group,
+    IsolatedRuntime,
+    JobChecker,
+    charge_running_replay,
+)
 from zmqagents.state import open_store
 from zmqagents.state.urls import url_of
 
@@ -100,13 +105,8 @@ def _hide_cluster() -> None:
 @contextmanager
 def _interrupting_blockers() -> Iterator[None]:
     """Apply the time limit to handlers that block the event loop. Windows has no signal for that."""
-
-    def sample(*_signal: object) -> None:
-        if isinstance(run := current_job_handler(), DryRun):
-            run.charge_blocking(SAMPLE_S)
-
     if sys.platform != "win32":
-        signal.signal(signal.SIGALRM, sample)
+        signal.signal(signal.SIGALRM, lambda *_: charge_running_replay(SAMPLE_S))
         signal.setitimer(signal.ITIMER_REAL, SAMPLE_S, SAMPLE_S)
     try:
         yield

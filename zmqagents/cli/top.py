@@ -29,7 +29,7 @@ from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.peers import settled_peers
 from zmqagents.cli.target import Target
 from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.monitoring import BOUNDS_S, CANCELLED
+from zmqagents.runtime.api.monitoring import CANCELLED
 
 PERIOD_S = 1.0
 OTHER_COLUMNS_CHARS = 56  # what the columns beside a process name need
@@ -248,7 +248,7 @@ def _call(call: HandlerSummary, label: str) -> tuple[str, ...]:
 def _time(seconds: float) -> str:
     if not seconds:
         return "-"
-    if seconds < BOUNDS_S[0]:
+    if seconds < 0.0001:
         return "<0.1 ms"
     if seconds < 0.0995:
         return f"{seconds * 1_000:.2g} ms"

@@ -29,7 +29,7 @@ from zmqagents.http.access import user_key
 from zmqagents.http.jobs import UNFINISHED, state_of
 from zmqagents.http.problems import ProblemError, lacks_jobs
 from zmqagents.http.settings import AppSettings
-from zmqagents.runtime.api.client import UNREACHABLE, BytesRequest, ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of
 from zmqagents.runtime.api.jobs import Job
 from zmqagents.runtime.api.users import current_user
 
@@ -153,7 +153,7 @@ class UserQuotas:
             counted = None
             if await is_hosted(self._runtime, prefix.type):
                 with suppress(*UNREACHABLE):  # a listing of jobs finds another home
-                    counted = await summaries.stored_bytes(BytesRequest(str(prefix), "jobs", is_exact))
+                    counted = await summaries.stored_bytes(str(prefix), "jobs", is_exact=is_exact)
             if counted is None:
                 counted = sum([job._listed_bytes async for job in self._jobs([prefix], None)])  # noqa: SLF001
             size_bytes += counted
@@ -165,7 +165,7 @@ class UserQuotas:
         for prefix in prefixes:
             if await is_hosted(self._runtime, prefix.type):
                 with suppress(UnsupportedError):  # its hosts have no store, or are of release 0.3.0
-                    counted = await summaries.stored_bytes(BytesRequest(str(prefix), "states", is_exact))
+                    counted = await summaries.stored_bytes(str(prefix), "states", is_exact=is_exact)
                     if counted is None:
                         counted = sum(summary.size_bytes for summary in await summaries.of(str(prefix)))
                     size_bytes += counted

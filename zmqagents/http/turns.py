@@ -51,7 +51,7 @@ from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.settings import AppSettings
 from zmqagents.http.shares import UserShares
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
-from zmqagents.runtime.api.jobs import Job, list_jobs
+from zmqagents.runtime.api.jobs import Job
 from zmqagents.runtime.api.users import current_user
 
 T = TypeVar("T")
@@ -144,10 +144,7 @@ class MaskedConversation(Conversation):
 
     async def last_job(self) -> Job | None:
         """Return the job of the turn that was submitted last, if it is retained."""
-        jobs = list_jobs(
-            internals_of(self._runtime).jobs, await self.agent_id(), None, None, prefix=False, first_page=1
-        )
-        return await anext((job async for job in jobs if is_turn(job)), None)
+        return await internals_of(self._runtime).last_job(await self.agent_id(), is_turn)
 
 
 def _masked_turn(turn: dict[str, Any]) -> dict[str, Any]:

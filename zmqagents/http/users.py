@@ -19,7 +19,7 @@ from zmqagents.http.bodies import json_response, read_paging
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.turns import ConversationService
-from zmqagents.runtime.api.client import LatestRequest, internals_of, place_of
+from zmqagents.runtime.api.client import internals_of
 
 LIST_CURSOR_PATTERN = "^([0-9A-F]{2})+$"
 _TIME = re.compile(rb"[0-9-]{10}T[0-9:.]{12}\+00:00")  # as a turn stores it
@@ -79,7 +79,7 @@ class UserRoutes:
         until = _time_in(end or b"")
         found: dict[str, ListedConversation] = {}
         while True:  # more than once only if some are skipped
-            page = await summaries.latest(LatestRequest(prefix, until, count))
+            page = await summaries.latest(prefix, until, count)
             for summary in page.items:
                 with suppress(ProblemError):  # a Python caller's conversation, whose id no request can have
                     conversation_id = check_id("id", summary.agent.removeprefix(prefix))
@@ -88,7 +88,7 @@ class UserRoutes:
                         found[listed.id] = listed
             if len(found) >= count or not page.has_more:
                 return sorted(found.values(), key=lambda conversation: conversation.position, reverse=True)
-            until = max((summary.updated for summary in page.items), key=place_of)
+            until = page.oldest_update()
 
     async def _delete(self, request: Request) -> Response:
         if not self._service.settings.allow_delete_me:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from autogen_core import (
@@ -17,7 +17,7 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import User, add_user, user_in
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, Payload, RetryPolicy, decode_body
 from zmqagents.runtime.durable.jobs.client import JobClient, JobOptions
-from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
 from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxPage, InboxRequest
 from zmqagents.runtime.durable.reminders import new_reminder
 from zmqagents.runtime.durable.replay.outcomes import StoredJournal
@@ -27,6 +27,8 @@ from zmqagents.runtime.durable.store.approvals import Answer, answering_turn
 from zmqagents.runtime.durable.store.reports import OutcomeReport, reminder_of
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, record_of, versioned
 from zmqagents.runtime.identities import agent_key
+from zmqagents.runtime.inspection.inspector import INSPECT
+from zmqagents.runtime.inspection.reports import Inspection, InspectRequest
 from zmqagents.runtime.inspection.summaries import StateSummaries
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.schema import key_of
@@ -65,6 +67,11 @@ class RuntimeInternals:
     async def forget_user(self, user_id: str) -> None:
         """Delete all that the user owns."""
         await (await self.durable()).forget_user(user_id)
+
+    async def last_job(self, agent: AgentId, is_wanted: Callable[[Job], bool]) -> Job | None:
+        """Return the newest of the agent's jobs that is wanted. The first request reads only one job."""
+        jobs = list_jobs(self.jobs, agent, None, None, prefix=False, first_page=1)
+        return await anext((job async for job in jobs if is_wanted(job)), None)
 
     async def journal_of(self, job: Job) -> StoredJournal:
         """Return what a job has stored. Raises JobNotFoundError or StateError."""
@@ -159,6 +166,11 @@ class RuntimeInternals:
             text = "publish_to=, on_turn_ended= and answer_timeout_s= need a store with the methods of RecordStore"
             raise StateError(text, lacks_jobs=True)
         return records.scheduler
+
+    async def inspect(self, node_id: str, request: InspectRequest, timeout_s: float) -> Inspection:
+        """Ask a peer what it or its store has of an agent."""
+        operations = self._lifecycle.require_running().operations
+        return await operations.ask(bytes.fromhex(node_id), INSPECT, request, timeout_s=timeout_s)
 
     def count_tokens(self, agent_type: str, input_tokens: int, output_tokens: int) -> None:
         """Add a model's usage to the statistics."""

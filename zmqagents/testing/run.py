@@ -21,7 +21,7 @@ from zmqagents._logging import get_logger
 from zmqagents._tasks import cancel_and_wait, create_task, setting
 from zmqagents.errors import PeerLost
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
-from zmqagents.runtime.api.testing import POLL_S, DurableService, suspended_frames
+from zmqagents.runtime.api.testing import POLL_S, DurableService, read_contents, suspended_frames
 from zmqagents.state import file_of
 from zmqagents.state.sqlite import SqliteStore
 from zmqagents.testing import effects
@@ -29,7 +29,7 @@ from zmqagents.testing.cluster import AgentCluster
 from zmqagents.testing.effects import ReportedEffect
 from zmqagents.testing.ledger import EffectLedger
 from zmqagents.testing.outcomes import CrashOutcome, snapshot
-from zmqagents.testing.store import ObservedStore, read_messages, read_states
+from zmqagents.testing.store import ObservedStore, histories_in
 from zmqagents.testing.timeline import KEPT_LOCKS, Timeline, report, source_lines
 from zmqagents.testing.worker import Worker, current_worker, effect_caller, freezable_loop, is_cut_off
 
@@ -173,9 +173,8 @@ class CrashRun(AgentCluster):
         result = await self._subject.scenario(client, self)
         await self._settle(client)
         self._is_over = True
-        states, histories = await read_states(self._client_store)
-        failed = [message for message in await read_messages(self._client_store) if message.status == "failed"]
-        failures = sorted(f"{message.kind.value} of {message.agent}: {message.error}" for message in failed)
+        states, failures = await read_contents(self._client_store)
+        histories = histories_in(states)
         self.outcome = CrashOutcome(result, self._ledger.effects.copy(), states | histories, failures)
         self.snapshot = snapshot(self.outcome)
         self.has_conversations = bool(histories)

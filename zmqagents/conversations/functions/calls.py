@@ -17,7 +17,8 @@ from zmqagents.conversations.functions.job_context import JobBody, JobContext
 from zmqagents.conversations.replay.values import fields_of, is_record
 from zmqagents.conversations.turn import Turn
 from zmqagents.runtime.api import current_job
-from zmqagents.runtime.api.replay import check_name, current_step
+from zmqagents.runtime.api.jobs import check_name
+from zmqagents.runtime.api.replay import current_step
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -53,7 +53,7 @@ from zmqagents.errors import (
 )
 from zmqagents.runtime.api.agents import concurrency, persistent
 from zmqagents.runtime.api.client import internals_of
-from zmqagents.runtime.api.current_job import begin_turn, current_retry, hide_message, is_recording
+from zmqagents.runtime.api.current_job import begin_turn, current_retry, is_recording
 from zmqagents.runtime.api.records import OutcomeReport
 from zmqagents.runtime.api.users import User
 
@@ -86,7 +86,6 @@ class ConversationAgent(EarlyEndings, ConversationReader):
     async def _converse(self, request: TurnRequest, ctx: MessageContext) -> TurnOutcome:
         """Wait for earlier turns, gather what they have left, and do what ``admit`` decides."""
         begin_turn()  # Stop must not wait for a replay, nor cause one
-        hide_message()
         earlier = self._earlier_by_id(request)
         if earlier is None:  # a repeat waits for nothing
             if ahead := await self._wait_in_line(request, ctx):

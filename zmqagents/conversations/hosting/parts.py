@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any, TypeGuard
+from collections.abc import Awaitable
+from typing import TypeGuard
 
 from msgspec import Struct, json
 from typing_extensions import assert_never
@@ -18,9 +18,9 @@ from zmqagents.conversations.messages import (
     TurnPart,
 )
 from zmqagents.conversations.tool_errors import ToolErrors
-from zmqagents.runtime.api.agents import running_handler, send_part
-from zmqagents.runtime.api.records import Codec, Payload
-from zmqagents.runtime.api.replay import StepRunner, TextPiece
+from zmqagents.runtime.api.agents import send_part
+from zmqagents.runtime.api.current_job import send_piece
+from zmqagents.runtime.api.records import Payload
 from zmqagents.runtime.api.serialization import JSON
 
 
@@ -39,7 +39,7 @@ class _TextFrom(Struct, frozen=True, gc=False):
 def send_turn_part(tool_errors: ToolErrors, part: TurnPart) -> Awaitable[None]:
     """Stream a part to a ``Conversation``."""
     if _is_plain_text(part) and not tool_errors.within(part.text):  # a note is for one part, so that isn't joined
-        return _send_piece(part.text, _TextFrom(part.source, type(part)))
+        return send_piece(part.text, _TextFrom(part.source, type(part)), _encode)
     message = ConversationPart.of(part)
     message.tool_errors = tool_errors.within([message.part, message.custom, message.reasoning]) or None
     return send_part(message)
@@ -58,26 +58,14 @@ def _is_plain_text(part: TurnPart) -> TypeGuard[TextDelta | ReasoningDelta]:
 async def send_text(_: ToolErrors, part: TurnPart) -> None:
     """Stream a part to a caller that has sent a plain string, and takes only text."""
     if isinstance(part, TextDelta) and part.text != "":
-        await (_send_piece(part.text, str) if _is_plain_text(part) else send_part(part.text))
+        await (send_piece(part.text, str) if _is_plain_text(part) else send_part(part.text))
     elif not isinstance(part, (TextDelta, ReasoningDelta, ToolCall, ToolResult, CustomEvent)):
         assert_never(part)
 
 
-def _send_piece(text: str, wrap: Callable[[str], Any]) -> Awaitable[None]:
-    """Send ``wrap(text)`` as a part, which a step stores joined with its neighbors."""
-    handler = running_handler()
-    if handler is None or handler.has_ended or not isinstance(steps := handler.parts, StepRunner):
-        return send_part(wrap(text))
-    return steps.send_encoded(_encode(wrap(text), steps.codec), TextPiece(text, wrap))
-
-
-def _encode(message: ConversationPart | str, codec: Codec) -> Payload:
-    """Encode a part faster than ``codec.encode``, which spends most of its time on proving that JSON loses nothing."""
-    if isinstance(message, ConversationPart):
-        try:
-            data = json.encode(message)
-        except (UnicodeEncodeError, TypeError):  # a lone surrogate, or a subclass of str
-            return codec.encode(message)
-        if len(data) <= codec.max_bytes:
-            return ConversationPart.__name__, JSON, data
-    return codec.encode(message)
+def _encode(message: ConversationPart) -> Payload | None:
+    """Encode a part faster than the runtime, which spends most of its time on proving that JSON loses nothing."""
+    try:
+        return ConversationPart.__name__, JSON, json.encode(message)
+    except (UnicodeEncodeError, TypeError):  # a lone surrogate, or a subclass of str
+        return None

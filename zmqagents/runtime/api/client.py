@@ -1,7 +1,6 @@
 """The runtime as a caller sees it, with ``internals_of`` for what its public methods lack."""
 
 from zmqagents.runtime import validation
-from zmqagents.runtime.activations.summaries import place_of
 from zmqagents.runtime.calls.agent_operations import MessageSchemas, Schema, TypeSchemas
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.cluster.process import require_native_threads, this_process
@@ -9,15 +8,12 @@ from zmqagents.runtime.context import call_timeout
 from zmqagents.runtime.durable.reminders import Reminder
 from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.identities import agent_id, agent_key
-from zmqagents.runtime.inspection.summaries import BytesRequest, LatestRequest
 from zmqagents.runtime.operations.requests import UNREACHABLE
 from zmqagents.runtime.runtime import ZmqAgentRuntime, create_distributed_runtime, internals_of
 
 __all__ = [
     "UNREACHABLE",
-    "BytesRequest",
     "DeadLetter",
-    "LatestRequest",
     "MessageSchemas",
     "Reminder",
     "Schema",
@@ -29,7 +25,6 @@ __all__ = [
     "call_timeout",
     "create_distributed_runtime",
     "internals_of",
-    "place_of",
     "require_native_threads",
     "this_process",
     "validation",

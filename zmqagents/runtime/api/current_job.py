@@ -16,6 +16,8 @@ from zmqagents._tasks import setting
 from zmqagents.errors import MessageTooLargeError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime import validation
+from zmqagents.runtime.calls.streaming import send_part
+from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.durable.attempt.handler import (
     current_attempt,
     current_job_handler,
@@ -27,12 +29,15 @@ from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.handler_life import (
     CANCELLED,
 )
+from zmqagents.runtime.durable.core.message import Payload
 from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.jobs import effects
 from zmqagents.runtime.durable.jobs.steps import run_step, take_step
 from zmqagents.runtime.durable.replay.digests import Arguments
 from zmqagents.runtime.durable.replay.journal import journal_limits
 from zmqagents.runtime.durable.replay.outcomes import StepPolicy, StoredJournal
+from zmqagents.runtime.durable.replay.step_parts import TextPiece
+from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.store.approvals import JobRun, to_json
 
 logger = logging.getLogger("zmqagents")
@@ -62,12 +67,14 @@ def all_read_differences() -> bool:
 def begin_turn() -> None:
     """Mark the calling job as a conversation turn. Unlike other jobs, a cancelled turn can't run clean-up steps.
 
-    Raises CancelledError if the job is already cancelled.
+    Its approval requests don't show its message, since a conversation's messages are private. Raises CancelledError if
+    the job is already cancelled.
     """
     if (attempt := current_job_handler()) is not None:
         attempt.is_turn = True
         if attempt.phase in CANCELLED:
             raise asyncio.CancelledError
+        attempt.shows_message = False
 
 
 async def commit_change(function: Callable[[], None]) -> None:
@@ -92,12 +99,6 @@ def warn_of_tool_change(text: str) -> None:
         attempt.warn(WarningKind.LOST_TOOL_CHANGE, text)
     else:
         logger.warning("%s", text)
-
-
-def hide_message() -> None:
-    """Hide the calling job's message from its approval requests, since a conversation's messages are private."""
-    if (attempt := current_job_handler()) is not None:
-        attempt.shows_message = False
 
 
 def current_run() -> JobRun | None:
@@ -182,6 +183,22 @@ def warn_if_unstored() -> None:
 def only_reading() -> AbstractContextManager[None]:
     """Exempt the block's calls from the calling job's warnings of repeated effects."""
     return setting(current_attempt, None)
+
+
+def send_piece(
+    text: str, wrap: Callable[[str], Any], encode: Callable[[Any], Payload | None] = lambda _: None
+) -> Awaitable[None]:
+    """Stream ``wrap(text)`` as a part, which a step stores joined with its neighbors.
+
+    In a job, ``encode`` is tried before the general encoder. It returns None for a part that it can't encode.
+    """
+    part = wrap(text)
+    handler = running_handler()
+    if handler is None or handler.has_ended or not isinstance(steps := handler.parts, StepRunner):
+        return send_part(part)
+    if (payload := encode(part)) is None or len(payload[2]) > steps.codec.max_bytes:
+        payload = steps.codec.encode(part)
+    return steps.send_encoded(payload, TextPiece(text, wrap))
 
 
 async def wait_for_replay() -> None:

@@ -8,7 +8,6 @@ from zmqagents.runtime.durable.jobs.handle import (
     JobStatus,
     JobStep,
     JobWait,
-    list_jobs,
     time_of,
     wait_for_job,
 )
@@ -38,7 +37,6 @@ __all__ = [
     "check_name",
     "durable_sleep",
     "is_replaying",
-    "list_jobs",
     "patched",
     "sleep_until",
     "step",

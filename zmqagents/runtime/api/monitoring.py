@@ -2,11 +2,10 @@
 
 from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
 from zmqagents.runtime.identities import without_uuids
-from zmqagents.runtime.telemetry.stats import BOUNDS_S, CANCELLED, Figures, Run, Stats, StatsRow, merged, percentile_s
+from zmqagents.runtime.telemetry.stats import CANCELLED, Figures, Run, Stats, StatsRow, merged, percentile_s
 from zmqagents.runtime.telemetry.watchdog import is_library_file
 
 __all__ = [
-    "BOUNDS_S",
     "CANCELLED",
     "Figures",
     "HostedAgents",

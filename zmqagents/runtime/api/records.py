@@ -1,33 +1,7 @@
-"""The stored form of jobs and reminders, for the layers that read a store or commit records with a state."""
+"""The values that describe stored jobs, reminders and signals. Their keys and their store stay in the runtime."""
 
-from zmqagents.runtime.durable.core.entries import label_of
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind, Payload
-from zmqagents.runtime.durable.store.journal_records import Signal, entry_in
+from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.reports import OutcomeReport, reporter_type
-from zmqagents.runtime.durable.store.storage import Codec, message_of, messages_in
-from zmqagents.runtime.schema import (
-    ENTRIES,
-    MAILBOX,
-    MESSAGE,
-    REMINDER_ROWS,
-    split_key,
-)
 
-__all__ = [
-    "ENTRIES",
-    "MAILBOX",
-    "MESSAGE",
-    "REMINDER_ROWS",
-    "Codec",
-    "DurableMessage",
-    "Kind",
-    "OutcomeReport",
-    "Payload",
-    "Signal",
-    "entry_in",
-    "label_of",
-    "message_of",
-    "messages_in",
-    "reporter_type",
-    "split_key",
-]
+__all__ = ["DurableMessage", "Kind", "OutcomeReport", "Payload", "Signal", "reporter_type"]

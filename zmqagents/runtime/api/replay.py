@@ -2,14 +2,12 @@
 
 from zmqagents.runtime.durable.core.matching import MatchKind, NameUse, match_arguments
 from zmqagents.runtime.durable.core.message import MAX_ERROR_CHARS
-from zmqagents.runtime.durable.jobs.steps import check_name, take_step
+from zmqagents.runtime.durable.jobs.steps import take_step
 from zmqagents.runtime.durable.replay.catch_up import CatchUp, ReplayMark, note_new_work, note_replayed, replay_mark
 from zmqagents.runtime.durable.replay.digests import add_run_contexts
 from zmqagents.runtime.durable.replay.operations import new_id
 from zmqagents.runtime.durable.replay.outcomes import StepPolicy, StoredJournal
 from zmqagents.runtime.durable.replay.scopes import enclosure
-from zmqagents.runtime.durable.replay.step_parts import TextPiece
-from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.store.journal_records import GO_AHEAD
 from zmqagents.runtime.events.storage import current_step, step_prefix
 
@@ -21,11 +19,8 @@ __all__ = [
     "NameUse",
     "ReplayMark",
     "StepPolicy",
-    "StepRunner",
     "StoredJournal",
-    "TextPiece",
     "add_run_contexts",
-    "check_name",
     "current_step",
     "enclosure",
     "match_arguments",

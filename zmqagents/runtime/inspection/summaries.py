@@ -24,7 +24,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import LABELS, USER_INDEXES
 from zmqagents.runtime.activations.catalog import Catalog
-from zmqagents.runtime.activations.summaries import StateSummary, summarizer_of
+from zmqagents.runtime.activations.summaries import StateSummary, place_of, summarizer_of
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.housekeeping import Chore, Housekeeper
 from zmqagents.runtime.durable.jobs.tally import JobTally
@@ -74,6 +74,10 @@ class SummaryPage(Struct):
 
     items: list[StateSummary]
     has_more: bool
+
+    def oldest_update(self) -> str:
+        """Return the update time that comes last in the index, from which the next page continues."""
+        return max((summary.updated for summary in self.items), key=place_of)
 
 
 class BytesRequest(Struct):
@@ -152,14 +156,14 @@ class StateSummaries:
         find_host = partial(self._view.current_host, feature="listing conversations")  # always the same, for its cache
         return await self._read_at(find_host, prefix, scan)
 
-    async def latest(self, request: LatestRequest) -> SummaryPage:
-        """Return at least the requested summaries, in any order. Without an index, this returns all summaries."""
-        page = await self._ask_index(request.prefix, LATEST_STATES, request)
-        return SummaryPage(await self.of(request.prefix), has_more=False) if page is None else page
+    async def latest(self, prefix: str, until: str, count: int) -> SummaryPage:
+        """Return at least what ``SummaryIndex.latest`` does, in any order. Without an index, that is every summary."""
+        page = await self._ask_index(prefix, LATEST_STATES, LatestRequest(prefix, until, count))
+        return SummaryPage(await self.of(prefix), has_more=False) if page is None else page
 
-    async def stored_bytes(self, request: BytesRequest) -> int | None:
+    async def stored_bytes(self, prefix: str, of: Literal["states", "jobs"], *, is_exact: bool) -> int | None:
         """Return the size of the requested states or jobs, or None without a complete index."""
-        return await self._ask_index(request.prefix, STORED_BYTES, request)
+        return await self._ask_index(prefix, STORED_BYTES, BytesRequest(prefix, of, is_exact))
 
     async def labels(self, agents: list[AgentKey]) -> list[StoredLabels]:
         """Return the labels of conversations of one type. They are empty if all hosts run 0.7.0 or earlier."""

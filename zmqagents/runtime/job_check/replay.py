@@ -24,7 +24,7 @@ from zmqagents.errors import JobError, SerializationError
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.delivery import Delivery, Status
 from zmqagents.runtime.durable.attempt.attempt import Attempt
-from zmqagents.runtime.durable.attempt.handler import AttemptHandler
+from zmqagents.runtime.durable.attempt.handler import AttemptHandler, current_job_handler
 from zmqagents.runtime.durable.attempt.record import AttemptServices
 from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.entries import Entry, EntryKind, label_of, seen_by
@@ -462,3 +462,9 @@ def _site_of(error: BaseException) -> Site | None:
         Site(frame.f_code.co_filename, line) for frame, line in walk_tb(error.__traceback__) if is_application(frame)
     ]
     return lines[-1] if lines else None
+
+
+def charge_running_replay(duration_s: float) -> None:
+    """Count this time against the replay that holds the event loop, if any. Raises CancelledError beyond its limit."""
+    if isinstance(run := current_job_handler(), DryRun):
+        run.charge_blocking(duration_s)
