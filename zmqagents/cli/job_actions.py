@@ -52,7 +52,6 @@ class Actions:
     def __init__(self, target: StoreTarget, subject: Subject, *, as_json: bool) -> None:
         self._target = target
         self._subject = subject
-        self._noun = subject.value
         self._as_json = as_json
 
     async def list(self, selection: MessageFilter, limit: int) -> None:
@@ -74,7 +73,9 @@ class Actions:
                 headings.append("USER")
                 rows = [(*row, user or "-") for row, user in zip(rows, users, strict=True)]
             print_table(headings, rows)
-        print_note(f"{counted(total, self._noun)} in {name}" + ("; --limit 0 shows all" if total > len(found) else ""))
+        print_note(
+            f"{counted(total, self._subject.value)} in {name}" + ("; --limit 0 shows all" if total > len(found) else "")
+        )
 
     def _row(self, message: DurableMessage) -> tuple[str, ...]:
         submitted = format_time(summary_of(message).submitted)
@@ -105,7 +106,7 @@ class Actions:
             print_json(document | {"descendants": result.descendants} if children else document)
         else:
             also = f" and {counted(result.descendants, 'descendant')}" if children else ""
-            typer.echo(f"{change.done} {counted(len(result.changed), self._noun)}{also}")
+            typer.echo(f"{change.done} {counted(len(result.changed), self._subject.value)}{also}")
             _print_repeats(result.repeats, change)
             if result.skipped:
                 print_note(f"skipped {result.skipped:,} that had changed meanwhile")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from datetime import datetime, timezone
 
 import typer
 
@@ -27,12 +26,9 @@ from zmqagents.runtime.api.administration import (
     pending_reminders,
 )
 from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.jobs import time_of
 from zmqagents.runtime.api.records import DurableMessage
 from zmqagents.state.store import read_value
-
-
-def _note_damage(key: str) -> None:
-    print_note(f"skipped the damaged row {key!r}")
 
 
 async def list_agents(target: StoreTarget, prefix: str, *, as_json: bool) -> None:
@@ -50,7 +46,7 @@ async def list_agents(target: StoreTarget, prefix: str, *, as_json: bool) -> Non
 async def list_reminders(target: StoreTarget, prefix: str, *, as_json: bool) -> None:
     """Print the pending reminders. Raises typer.Exit if that fails."""
     async with target.opened() as (store, name):
-        found = await pending_reminders(store, prefix, _note_damage)
+        found = await pending_reminders(store, prefix, lambda key: print_note(f"skipped the damaged row {key!r}"))
     if as_json:
         print_json({"store": name, "reminders": [_as_document(row) for row in found]})
         return
@@ -59,16 +55,12 @@ async def list_reminders(target: StoreTarget, prefix: str, *, as_json: bool) -> 
     print_note(f"{len(found):,} reminders in {name}")
 
 
-def _due(row: DurableMessage) -> datetime:
-    return datetime.fromtimestamp(row.due_ms / 1_000, timezone.utc)
-
-
 def _as_document(row: DurableMessage) -> dict[str, object]:
     schedule = {} if row.cron is None else {"cron": row.cron.expression, "timezone": row.cron.timezone}
     return {
         "agent": row.agent,
         "name": row.id,
-        "due": _due(row).isoformat(timespec="milliseconds"),
+        "due": time_of(row.due_ms).isoformat(timespec="milliseconds"),
         "every_s": row.every_ms / 1_000 or None,
         "message_type": row.type_name,
         "failed": row.failures,
@@ -77,7 +69,7 @@ def _as_document(row: DurableMessage) -> dict[str, object]:
 
 
 def _shown(row: DurableMessage) -> tuple[str, ...]:
-    due = _due(row).astimezone().isoformat(" ", timespec="seconds")
+    due = time_of(row.due_ms).astimezone().isoformat(" ", timespec="seconds")
     every = f"{row.every_ms / 1_000:g} s" if row.every_ms else "-"
     if row.cron is not None:
         every = f"{row.cron.expression} {row.cron.timezone}"

@@ -17,11 +17,12 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from zmqagents._text import closest_first
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.errors import CallTimeoutError, JobError, SerializationError
 from zmqagents.http.access import USER, check_id, user_key
 from zmqagents.http.bodies import invalid_field, json_response, parse_json, plain_payload, read_json, read_paging
 from zmqagents.http.catalog import MessageCatalog
-from zmqagents.http.jobs import UNFINISHED, JobDocument, document_of, job_events, summary_of
+from zmqagents.http.jobs import JobDocument, document_of, job_events, summary_of
 from zmqagents.http.problems import ProblemError, call_problem, job_problem
 from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.routing import app_path, route

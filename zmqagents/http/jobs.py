@@ -13,6 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from zmqagents.conversations.client.conversation import SubmittedTurn
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.errors import JobNotFoundError
 from zmqagents.http.bodies import encode_json, invalid_field
 from zmqagents.http.event_stream import EventStream
@@ -21,7 +22,6 @@ from zmqagents.runtime.api.jobs import Job, JobPart, JobState, JobStatus
 
 LAST_EVENT_ID = "done"
 EVENT_ID_PATTERN = f"^([0-9]{{1,18}}|{LAST_EVENT_ID})?$"
-UNFINISHED = ("queued", "running", "waiting")
 
 
 class WaitDocument(Struct):

@@ -15,8 +15,9 @@ from typing import Any, TypeAlias
 
 from zmqagents.conversations import HistoryEntry, TurnInput, TurnResponse
 from zmqagents.conversations.messages import ExtendedConversationTurn
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.errors import JobNotFoundError, ReplaceRefusedError
-from zmqagents.http.jobs import UNFINISHED, document_of
+from zmqagents.http.jobs import document_of
 from zmqagents.http.turns import MaskedConversation, input_in, open_requests, response_of
 from zmqagents.runtime.api.jobs import Job
 

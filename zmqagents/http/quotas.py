@@ -24,9 +24,10 @@ from autogen_core import AgentId
 
 from zmqagents.conversations import Conversation
 from zmqagents.conversations.client.handles import is_hosted
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.errors import StateError, UnsupportedError
 from zmqagents.http.access import user_key
-from zmqagents.http.jobs import UNFINISHED, state_of
+from zmqagents.http.jobs import state_of
 from zmqagents.http.problems import ProblemError, lacks_jobs
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of

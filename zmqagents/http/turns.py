@@ -40,12 +40,11 @@ from zmqagents.conversations.messages import (
     TurnPart,
     load,
 )
-from zmqagents.conversations.order import is_turn
+from zmqagents.conversations.order import UNFINISHED, is_turn
 from zmqagents.conversations.tool_errors import MASK, NOTE, masked
 from zmqagents.errors import SerializationError, UnsupportedError
 from zmqagents.http.access import USER, check_id, user_key
 from zmqagents.http.bodies import encode_json, invalid_field, plain_payload
-from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.settings import AppSettings

@@ -12,7 +12,7 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from zmqagents._platform import environment
-from zmqagents.errors import StateError, StateStoreError, StoreError
+from zmqagents.errors import StateError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import User, add_user, user_in
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, Payload, RetryPolicy, decode_body
@@ -25,7 +25,7 @@ from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.store.approvals import Answer, answering_turn
 from zmqagents.runtime.durable.store.reports import OutcomeReport, reminder_of
-from zmqagents.runtime.durable.store.storage import Clock, MessageStore, record_of, versioned
+from zmqagents.runtime.durable.store.storage import MessageStore, record_of, trying_to, versioned
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.inspection.inspector import INSPECT
 from zmqagents.runtime.inspection.reports import Inspection, InspectRequest
@@ -78,18 +78,14 @@ class RuntimeInternals:
         records = (await self.durable()).records
         if records is None:
             raise StateError("this process has no store for jobs: set `state` (ZMQAGENTS_STATE)", lacks_jobs=True)
-        try:
+        with trying_to(f"read the steps of {job!r}"):
             return await records.job_server.journal_of(agent_key(job.agent), job.id)
-        except StoreError as error:
-            raise StateStoreError(f"could not read the steps of {job!r}: {error}") from error
 
     async def user_of(self, job: Job) -> User | None:
         """Return the user for whom a job was submitted, or None. Raises StateStoreError."""
         records = self.records()
-        try:
+        with trying_to(f"read {job!r}"):
             stored = None if records is None else await records.get(key_of(agent_key(job.agent), Kind.JOB, job.id))
-        except StoreError as error:
-            raise StateStoreError(f"could not read {job!r}: {error}") from error
         return user_in(decode_body(stored.body).trace) if stored is not None and stored.body else None
 
     async def read_inbox(self, user: User, after: str, limit: int) -> InboxPage:
@@ -117,12 +113,19 @@ class RuntimeInternals:
     def report_with_state(self, report: OutcomeReport, user: User | None) -> None:
         """Deliver a report to its agent's reporter, if and when that agent's next commit succeeds."""
         name = environment.current.token_hex(16)
-        self._schedule_with_state(report.agent, reminder_of(report, name, add_user(None, user), self.clock().now_us()))
+        self._schedule_with_state(
+            report.agent, reminder_of(report, name, add_user(None, user), self._scheduler().storage.clock.now_us())
+        )
 
     def remind_with_state(self, agent: AgentKey, name: str, message: Payload, *, due_ms: int, every_ms: int) -> None:
         """Set a reminder, if and when the agent's next commit succeeds."""
         reminder = new_reminder(
-            agent, name, Body(message), created_us=self.clock().now_us(), due_ms=due_ms, every_ms=every_ms
+            agent,
+            name,
+            Body(message),
+            created_us=self._scheduler().storage.clock.now_us(),
+            due_ms=due_ms,
+            every_ms=every_ms,
         )
         self._schedule_with_state(agent, reminder)
 
@@ -142,7 +145,7 @@ class RuntimeInternals:
 
         ``retry`` is a result of ``current_retry``.
         """
-        job = answering_turn(agent, turn_id, answers, requester, self.clock().now_us())
+        job = answering_turn(agent, turn_id, answers, requester, self._scheduler().storage.clock.now_us())
         self._schedule_with_state(agent, replace(job, retry=convert(retry or [], RetryPolicy)))
 
     def _schedule_with_state(self, agent: AgentKey, message: DurableMessage) -> None:
@@ -156,9 +159,9 @@ class RuntimeInternals:
         if (request := self._registry.catalog.states.include(agent, writes)) is not None:
             scheduler.announce_soon(message.key, request.committed())
 
-    def clock(self) -> Clock:
-        """Return the clock of the store, by which durable work is scheduled. Raises StateError."""
-        return self._scheduler().storage.clock
+    def now_ms(self) -> int:
+        """Return the time of the store, by which durable work is scheduled. Raises StateError."""
+        return self._scheduler().storage.clock.now_ms()
 
     def _scheduler(self) -> Scheduler:
         records = self._lifecycle.require_running().durable.records

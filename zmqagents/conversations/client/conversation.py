@@ -50,8 +50,9 @@ from zmqagents.errors import (
 )
 from zmqagents.runtime.api.approvals import Guard
 from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of, validation
-from zmqagents.runtime.api.current_job import only_reading, warn_if_repeated
+from zmqagents.runtime.api.current_job import only_reading
 from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus, SubmitOptions, takes_submit_options
+from zmqagents.runtime.api.replay import warn_if_repeated
 from zmqagents.runtime.api.users import User, as_user
 
 Message: TypeAlias = ConversationTurn | ExtendedConversationTurn

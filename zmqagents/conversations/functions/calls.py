@@ -18,7 +18,7 @@ from zmqagents.conversations.replay.values import fields_of, is_record
 from zmqagents.conversations.turn import Turn
 from zmqagents.runtime.api import current_job
 from zmqagents.runtime.api.jobs import check_name
-from zmqagents.runtime.api.replay import current_step
+from zmqagents.runtime.api.replay import current_step, warn_if_step_is_repeated
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -80,7 +80,7 @@ async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.a
         turn = JobContext(Turn(agent_type, agent_key, f"{run.job_id} {current_step.get()} {mark.label}"), mark.label)
         result = await turn.call(body := JobBody(turn, mark.label), call)
     else:
-        current_job.warn_if_unstored()
+        warn_if_step_is_repeated()
         return cast("T", await call())
     if not body.function.has_steps:
         current_job.warn_of_tool_change(

@@ -88,12 +88,9 @@ class Deadlines:
     runtime: ZmqAgentRuntime
     agent: AgentId
 
-    def _now_ms(self) -> int:
-        return internals_of(self.runtime).clock().now_ms()
-
     def after(self, timeout_s: float | None) -> datetime | None:
         """Return the deadline of requests that are made now."""
-        return None if timeout_s is None else time_of(self._now_ms() + round(timeout_s * 1_000))
+        return None if timeout_s is None else time_of(internals_of(self.runtime).now_ms() + round(timeout_s * 1_000))
 
     def follow(self, old: Transcript, new: Transcript) -> None:
         """Set and delete reminders as the transcript ``old`` is replaced with ``new``."""
@@ -125,7 +122,7 @@ class Deadlines:
         if deadline is None or given.answers is None:
             return
         run = current_run()
-        sent_ms = self._now_ms() if run is None else run.created_us // 1_000
+        sent_ms = internals_of(self.runtime).now_ms() if run is None else run.created_us // 1_000
         if sent_ms > deadline.due_ms:
             when = f"{time_of(deadline.due_ms):%Y-%m-%d %H:%M:%S} UTC"
             raise InvalidAnswerError(f"the requests have expired at {when}: wait until they close, or dismiss them")

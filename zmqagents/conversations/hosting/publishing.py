@@ -89,6 +89,6 @@ async def _left_open_by(job: Job, runtime: ZmqAgentRuntime) -> tuple[InputReques
         if answers := getattr(await job.message(), "input", {}).get("answers"):
             view = await runtime.send_message(ConversationQuery(), job.agent)
             left = (load(InputRequest, request) for request in view.requests if request["id"] in answers)
-            now = time_of(internals_of(runtime).clock().now_ms())
+            now = time_of(internals_of(runtime).now_ms())
             return tuple(request for request in left if request.expires is None or request.expires > now)
     return ()

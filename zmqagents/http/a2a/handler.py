@@ -36,6 +36,7 @@ from zmqagents.conversations import (
     TurnResponse,
 )
 from zmqagents.conversations.messages import dump
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import JobConflictError, JobNotFoundError, UnsupportedError
 from zmqagents.http.a2a.content import CONTENT
@@ -44,7 +45,7 @@ from zmqagents.http.a2a.profiles import Profiles
 from zmqagents.http.a2a.resends import context_for
 from zmqagents.http.a2a.tasks import TaskId, TaskView, read_task, read_tasks, with_failure
 from zmqagents.http.access import MAX_ID_CHARS, USER, check_id, user_key
-from zmqagents.http.jobs import UNFINISHED, follow, state_of
+from zmqagents.http.jobs import follow, state_of
 from zmqagents.http.pending import PendingTurn, make_way_if_failed
 from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.turns import (

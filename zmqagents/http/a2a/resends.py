@@ -22,10 +22,11 @@ from autogen_core import AgentId
 from starlette.requests import Request
 
 from zmqagents.conversations.client.handles import is_hosted
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.errors import UnsupportedError
 from zmqagents.http.a2a.tasks import finished_tasks
 from zmqagents.http.access import USER, user_key
-from zmqagents.http.jobs import UNFINISHED, state_of
+from zmqagents.http.jobs import state_of
 from zmqagents.http.pending import RETRIABLE, read_pending
 from zmqagents.http.turns import ConversationService, MaskedConversation, history_since
 from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of

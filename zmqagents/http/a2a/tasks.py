@@ -21,10 +21,10 @@ from a2a.utils.errors import TaskNotFoundError
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from zmqagents.conversations import HistoryEntry, InputRequest, TurnMessage, TurnResponse
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.errors import JobNotFoundError
 from zmqagents.http.a2a.parts import input_parts, message_parts, request_parts, response_parts
 from zmqagents.http.access import check_id
-from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.pending import KEPT_FAILURE, RETRIABLE, PendingTurn, read_pending
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.turns import (

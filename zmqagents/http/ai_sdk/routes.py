@@ -12,6 +12,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from zmqagents.conversations import File
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.errors import UnsupportedError
 from zmqagents.http.access import REVOKED_EVENT
 from zmqagents.http.ai_sdk.answer import Part, file_part
@@ -22,7 +23,6 @@ from zmqagents.http.ai_sdk.stream import AnswerStream
 from zmqagents.http.bodies import invalid_field, json_response, read_struct
 from zmqagents.http.conversations import last_of
 from zmqagents.http.event_stream import EventStream
-from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.routing import route
 from zmqagents.http.threads.files import FileLinks, file_response
 from zmqagents.http.turns import ConversationService, MaskedConversation

@@ -14,10 +14,11 @@ from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
 from zmqagents.conversations import HistoryEntry, TurnInput
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import InputRequiredError, JobConflictError, ReplaceRefusedError, UnsupportedError
 from zmqagents.http.access import check_id
-from zmqagents.http.jobs import UNFINISHED, state_of
+from zmqagents.http.jobs import state_of
 from zmqagents.http.pending import RETRIABLE, PendingTurn
 from zmqagents.http.threads.thread import is_frontend_call
 from zmqagents.http.turns import ConversationService, MaskedConversation, open_requests

@@ -1,4 +1,4 @@
-"""What an operator can do to jobs, reminders, dead letters, requests and agents, from the command line or the dashboard.
+"""What an operator can do to durable messages, requests and agents, from the command line or the dashboard.
 
 Both act on the store itself, so that they need no host, and INSPECT stays read-only. The dashboard names a job's time
 of submission too, and so can't hit a namesake in another store.
@@ -195,16 +195,15 @@ class Operator:
 
         Raises JobError if it is refused. With ``children``, a job that has finished is no error.
         """
-        records = self._records
         is_eligible = partial(change.applies, subject)
-        made = await messages.change(records, message, is_eligible, change.rewrite, records.clock.now_ms())
+        made = await messages.change(self._records, message, is_eligible, change.rewrite, self._records.clock.now_ms())
         if made is None:
             message = await self.find(subject, message.agent, message.id, message.kind)
             if not children:
                 raise JobError(f"{message.label} can't be {change.done}: its state is {message.status}")
-        descendants = await messages.cancel_descendants(records, [message] if children else [])
+        descendants = await messages.cancel_descendants(self._records, [message] if children else [])
         if change is CANCEL and made is not None:
-            await messages.wake_parents(records, [message])
+            await messages.wake_parents(self._records, [message])
         repeats = [(message, made.repeats)] if made is not None and made.repeats else []
         return Changed(message, made is not None, len(descendants), repeats)
 

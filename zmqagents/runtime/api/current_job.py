@@ -22,7 +22,6 @@ from zmqagents.runtime.durable.attempt.handler import (
     current_attempt,
     current_job_handler,
     current_steps,
-    warn_if_step_is_repeated,
 )
 from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.entries import Entry
@@ -31,7 +30,6 @@ from zmqagents.runtime.durable.core.handler_life import (
 )
 from zmqagents.runtime.durable.core.message import Payload
 from zmqagents.runtime.durable.core.warnings import WarningKind
-from zmqagents.runtime.durable.jobs import effects
 from zmqagents.runtime.durable.jobs.steps import run_step, take_step
 from zmqagents.runtime.durable.replay.digests import Arguments
 from zmqagents.runtime.durable.replay.journal import journal_limits
@@ -168,16 +166,6 @@ def arguments_digest(call: Callable[[], Any]) -> str:
     entry = Entry("step", (), 0)
     Arguments(call, None).describe(entry, is_concurrent=True)
     return entry.fingerprint.hex()
-
-
-def warn_if_repeated(what: str) -> None:
-    """Warn if the calling job's replay repeats this effect outside a step."""
-    effects.warn_if_repeated(what)
-
-
-def warn_if_unstored() -> None:
-    """Warn once if the caller handles a reminder or a durable event, whose retries repeat its steps."""
-    warn_if_step_is_repeated()
 
 
 def only_reading() -> AbstractContextManager[None]:

@@ -1,7 +1,9 @@
 """How steps are named, matched and streamed, for the layers that record a turn in a journal."""
 
+from zmqagents.runtime.durable.attempt.handler import warn_if_step_is_repeated
 from zmqagents.runtime.durable.core.matching import MatchKind, NameUse, match_arguments
 from zmqagents.runtime.durable.core.message import MAX_ERROR_CHARS
+from zmqagents.runtime.durable.jobs.effects import warn_if_repeated
 from zmqagents.runtime.durable.jobs.steps import take_step
 from zmqagents.runtime.durable.replay.catch_up import CatchUp, ReplayMark, note_new_work, note_replayed, replay_mark
 from zmqagents.runtime.durable.replay.digests import add_run_contexts
@@ -30,4 +32,6 @@ __all__ = [
     "replay_mark",
     "step_prefix",
     "take_step",
+    "warn_if_repeated",
+    "warn_if_step_is_repeated",
 ]

@@ -21,6 +21,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.durable.replay.steps import StepRunner
+from zmqagents.runtime.inspection.cause import MAX_CODE_CHARS
 from zmqagents.runtime.inspection.reports import (
     HandlerReport,
     Inspection,
@@ -43,7 +44,7 @@ from zmqagents.state.group_commit import GroupCommit
 # awaited directly or through ``wait_for``, ``wait``, ``gather`` or ``shield``. Of several such tasks it follows one.
 
 MAX_FRAMES = 30
-MAX_CODE_CHARS = 200
+
 
 _AWAITS = {"cr_frame": "cr_await", "ag_frame": "ag_await", "gi_frame": "gi_yieldfrom"}
 

@@ -23,8 +23,6 @@ from zmqagents.errors import (
     JobCancelledError,
     JobFailedError,
     JobNotFoundError,
-    StateStoreError,
-    StoreError,
 )
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import User, as_user, current_deadline_s, running_handler
@@ -69,6 +67,7 @@ from zmqagents.runtime.durable.replay.operations import JobOperations, new_id
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store.journal_records import Signal
+from zmqagents.runtime.durable.store.storage import trying_to
 from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.limits.limiter import job_marker
 from zmqagents.runtime.operations.requests import UNREACHABLE, OperationSpec
@@ -742,10 +741,8 @@ async def list_jobs(
     request = JobsRequest(key, first_page, _states_of(state), None if after is None else _rank_of(after), prefix)
     client = await connect()
     while True:
-        try:
+        with trying_to(f"list the jobs of {key!r}"):
             listing = await client.at_home(key, LIST_JOBS, request)
-        except StoreError as error:
-            raise StateStoreError(f"could not list the jobs of {key!r}: {error}") from error
         for job in listing.items:
             yield Job(connect, agent_id(job.agent), job.id, job)
         if not listing.has_more:

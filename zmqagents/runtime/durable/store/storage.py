@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from zmqagents._platform import environment
 from zmqagents._tasks import create_task
-from zmqagents.errors import MessageTooLargeError, SerializationError, StoreError
+from zmqagents.errors import MessageTooLargeError, SerializationError, StateStoreError, StoreError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Record
@@ -191,6 +191,15 @@ class Swap(NamedTuple):
     applied: bool
     latest: DurableMessage | None
     """The message that the store holds after the compare-and-set; None if it is missing or unreadable."""
+
+
+@contextmanager
+def trying_to(action: str) -> Iterator[None]:
+    """Turn the block's StoreError into a StateStoreError that says what could not be done."""
+    try:
+        yield
+    except StoreError as error:
+        raise StateStoreError(f"could not {action}: {error}") from error
 
 
 class MessageStore:

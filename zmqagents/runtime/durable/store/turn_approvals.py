@@ -5,14 +5,13 @@ Approvers change the same records without the conversation's lock, so a turn wri
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from msgspec.structs import replace
 
-from zmqagents.errors import InvalidAnswerError, StateError, StateStoreError, StoreError
+from zmqagents.errors import InvalidAnswerError, StateError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import current_user
 from zmqagents.runtime.durable.core.message import Kind
@@ -31,7 +30,7 @@ from zmqagents.runtime.durable.store.approvals import (
     read_requests,
     steps_are_lost,
 )
-from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.durable.store.storage import MessageStore, trying_to
 from zmqagents.runtime.schema import TURN_APPROVAL, key_of
 from zmqagents.state.records import Transaction, Write
 
@@ -50,13 +49,6 @@ class TurnApprovals:
             raise StateError("approvers= needs a state store: set `state` (ZMQAGENTS_STATE) in the agent's hosts")
         return records
 
-    @contextmanager
-    def _trying_to(self, verb: str) -> Iterator[None]:
-        try:
-            yield
-        except StoreError as error:
-            raise StateStoreError(f"could not {verb} the approvals of {self.agent}: {error}") from error
-
     def key(self, name: str) -> str:
         """Return the key of a request's record."""
         return TURN_APPROVAL.of(self.agent) + digest_of(name)
@@ -68,12 +60,12 @@ class TurnApprovals:
     async def read(self, names: Iterable[str]) -> list[OpenRequest | None]:
         """Read these requests, whether open or decided. One without a record gives None."""
         keys = [self.key(name) for name in names]
-        with self._trying_to("read"):
+        with trying_to(f"read the approvals of {self.agent}"):
             return await read_requests(self._records.store, keys) if keys else []
 
     async def write(self, writes: Sequence[Write]) -> bool:
         """Apply the writes together. Returns False if a record has changed since it was read."""
-        with self._trying_to("write"):
+        with trying_to(f"write the approvals of {self.agent}"):
             return not writes or all(await self._records.store.transact([Transaction(writes)]))
 
     def changes(self, gone: Iterable[str], closed: Iterable[Approval], filings: Iterable[Write]) -> list[Write]:
@@ -119,7 +111,7 @@ class TurnApprovals:
             # If any record names this job, the inbox or an earlier attempt has stored the answers in its message.
             if approval.name in answers and not own:
                 approval.guard.check(current_user())
-                with self._trying_to("read"):
+                with trying_to(f"read the approvals of {self.agent}"):
                     if not await is_undecided(self._records, approval):
                         raise already_decided(approval)
                 now_ms = self._records.clock.now_ms()
@@ -159,7 +151,7 @@ class TurnApprovals:
                     continue
                 earlier = request.content.used_decision
                 if earlier is not None and not has_earlier_steps:
-                    with self._trying_to("read"):
+                    with trying_to(f"read the approvals of {self.agent}"):
                         if await job_of(self._records.store, earlier.job) is None:
                             raise steps_are_lost(earlier)
                 used = earlier or UsedDecision(request.approval.verdict, request.content.answer, run)
