@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import configparser
 import os
 import re
@@ -16,6 +17,7 @@ import pytest
 from tests.support.timeouts import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[2]
+API_NAMES = 220  # lower it when a name goes, and never raise it
 
 DOWN = "Imports point down only"
 RUNTIME = "Within the runtime, too, imports point down only"
@@ -160,3 +162,21 @@ def test_relay_contract_lists_all_of_the_protocol_but_wire_and_relay() -> None:
 
 def test_import_cycle_is_found_even_under_type_checking_only(offended: Verdict) -> None:
     assert "No cycles are allowed in zmqagents.discovery." in offended.broken[CIRCLES]
+
+
+def exported_by(module: Path) -> set[str]:
+    """The names in a module's ``__all__``, and the public functions and classes that it defines."""
+    names = set()
+    for node in ast.parse(module.read_text(encoding="utf-8")).body:
+        match node:
+            case ast.Assign(targets=[ast.Name(id="__all__")]):
+                names.update(ast.literal_eval(node.value))
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef() if not node.name.startswith("_"):
+                names.add(node.name)
+    return names
+
+
+def test_runtime_api_only_shrinks() -> None:
+    count = sum(len(exported_by(module)) for module in (ROOT / "zmqagents/runtime/api").rglob("*.py"))
+    assert count <= API_NAMES, "give the caller one function that answers its question, or move it into the runtime"
+    assert count == API_NAMES, f"lower API_NAMES to {count}, so that the API can't grow back"

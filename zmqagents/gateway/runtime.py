@@ -14,7 +14,7 @@ from zmqagents.errors import ConfigError
 from zmqagents.gateway.opaque import OpaquePayload, OpaquePayloads
 from zmqagents.gateway.tracing import tracer_provider
 from zmqagents.protocol.members.placement import Policy
-from zmqagents.runtime.api.client import ZmqAgentRuntime, agent_key
+from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.serialization import JSON, PROTOBUF, PayloadRegistry
 
 __all__ = ["JSON", "PROTOBUF", "OpaquePayload", "OpaqueRuntime"]
@@ -69,13 +69,13 @@ class OpaqueRuntime(ZmqAgentRuntime):
     def enter(self, agent: AgentId) -> bool:
         """Admit a direct call if the agent is active here, and return whether it is. If so, ``left`` must follow."""
         joined = self._lifecycle.joined
-        return joined is not None and joined.node.agents.enter_active(agent_key(agent))
+        return joined is not None and joined.node.agents.enter_active(str(agent))
 
     def left(self, agent: AgentId) -> None:
         """End a call that ``enter`` has admitted."""
         running = self._lifecycle.running
         if running is not None:
-            running.client.left(agent_key(agent))
+            running.client.left(str(agent))
 
     async def leave(self, drain_s: float, delivery_s: float = 0.0) -> None:
         """Stop the runtime, with time limits for handlers and for delivery. Does nothing if it is stopped."""
