@@ -83,7 +83,7 @@ class AgentRoutes:
         messages[name].validate(parse_json(body))
         message = UnknownPayload(name, content_types.JSON, body)
         is_async = any(map(_RESPOND_ASYNC.search, request.headers.getlist("prefer")))
-        if key is None and not is_async:
+        if key is None and not is_async:  # nobody can ask for the outcome again, so it needs no job
             try:
                 with _validated_by_host(name):
                     response = await self._runtime.send_message(message, agent, timeout_s=self._settings.timeout_s)

@@ -79,12 +79,13 @@ class MessageCatalog:
         Raises what ``message_schemas`` does, unless the type was described before.
         """
         hosts = self._hosts_of(agent_type)
-        if hosts and hosts == self._described_by.get(agent_type):
+        if hosts and hosts == self._described_by.get(agent_type):  # no host has come or gone since
             return self._known[agent_type][1]
         now_s = asyncio.get_running_loop().time()
         if agent_type not in self._refreshing:
             self._refreshing[agent_type] = create_task(self._refresh(agent_type)), now_s + STALE_AFTER_S
         task, stale_at_s = self._refreshing[agent_type]
+        # If the hosts are slow or down, the old schemas serve. Only a type without any waits to the end.
         await asyncio.wait([task], timeout=max(stale_at_s - now_s, 0) if agent_type in self._known else None)
         if agent_type not in self._known:
             raise task.result() or ProblemError("unavailable", "the agent is unavailable")

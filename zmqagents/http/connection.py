@@ -68,12 +68,12 @@ class HttpConnection(HttpToolsProtocol):
             self._head_bytes += len(data)
             try:
                 self.parser.feed_data(data)
-            except httptools.HttpParserUpgrade as upgrade:
+            except httptools.HttpParserUpgrade as upgrade:  # parse the request again as an ordinary one
                 data = self._without_upgrade() + data[upgrade.args[0] :]
                 self._restart_parser()
                 continue
             except httptools.HttpParserError:
-                if not self._is_full:
+                if not self._is_full:  # else `on_headers_complete` has raised, and the queued requests are valid
                     self._reject()
                 return
             if self._head_bytes > MAX_HEAD_BYTES:
@@ -113,7 +113,7 @@ class HttpConnection(HttpToolsProtocol):
         hosts = [name for name, _ in self.headers].count(b"host")
         if hosts > 1 or (hosts == 0 and self.parser.get_http_version() == "1.1"):
             raise ValueError("a request needs one Host header")
-        if len(self.pipeline) >= MAX_PIPELINED:
+        if len(self.pipeline) >= MAX_PIPELINED:  # answer the queued requests, and then close the connection
             self._is_full = True
             self.cycle.keep_alive = False
             raise ValueError("too many pipelined requests")

@@ -212,6 +212,7 @@ class ConversationRoutes:
         chat = self._open(request)
         last, before = last_of(request), request.query_params.get("before")
         count = None if last is None else last + 1  # one more, to learn `earlier`
+        # A page of earlier turns still needs the latest one, for the open requests and the pending turn.
         pending, latest = await read_pending(chat, lambda _: chat.history(count if before is None else 1), or_last=True)
         entries = latest if before is None else await _history_before(chat, count, before)
         turn = pending[0] if pending else None

@@ -187,6 +187,7 @@ class RequestGuard:
                 result = await run_in_threadpool(authenticate, headers_only)
             user: object = await result if inspect.isawaitable(result) else result
         except HTTPException as error:
+            # `authenticate` may refuse a user as a Starlette or FastAPI route would.
             if error.status_code not in (401, 403):
                 raise
             raise ProblemError("unauthenticated" if error.status_code == 401 else "forbidden", error.detail) from None
@@ -218,6 +219,7 @@ class RequestGuard:
             plain = decoded(body, encoding, limit)
             return plain, measure(plain)
 
+        # A large or compressed body could block the event loop, so only others are prepared on it.
         if len(body) <= INLINE_BYTES and not encoding:
             return prepare()
         async with shares.preparing(request.scope[USER]):

@@ -147,7 +147,7 @@ async def make_way(chat: MaskedConversation, turn: PendingTurn, replaces: str = 
     if replaces:
         if has_tools and not force:  # a host before release 0.8.0 would miss the tools of a failed regeneration
             raise ReplaceRefusedError(replaces)
-    elif turn.given.answers is not None:
+    elif turn.given.answers is not None:  # its requests are still open, and would refuse the message
         await chat.dismiss(keep=bool(view.can_keep))
     elif view.can_keep and view.keeps_failed is not False:
         # The host knows nothing of a failure if a worker of release 0.7.0 has run the turn, or if its workers crashed.

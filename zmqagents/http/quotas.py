@@ -109,6 +109,7 @@ class UserQuotas:
     async def _update(self, usage: _Usage, target: AgentId, size_bytes: int) -> None:
         """Count again what is too old, or would cause a refusal. ``target`` has the user's prefix as its key."""
         now_s = asyncio.get_running_loop().time
+        # Turns may have ended since the last count, so an old one must not refuse anything.
         if usage.valid_until_s <= now_s() or self._refusal(usage, size_bytes):
             prefixes = await self._prefixes(target)
             if self._settings.max_turns_per_user is not None:
@@ -120,10 +121,12 @@ class UserQuotas:
             return
         free_bytes = self._settings.max_bytes_per_user - usage.state_bytes - usage.job_bytes
         is_near_limit = (usage.added_bytes + size_bytes) * UNCOUNTED_SHARE > free_bytes
+        # Near the limit, the jobs that other servers have accepted may make the difference.
         if is_near_limit or usage.job_bytes_valid_until_s <= now_s():
             usage.job_bytes = await self._job_bytes(await self._prefixes(target), is_exact=False)
             usage.added_bytes = 0
             usage.job_bytes_valid_until_s = now_s() + JOB_BYTES_VALID_S
+        # The counts so far are upper bounds, which may include deleted data.
         if usage.stored_bytes + size_bytes > self._settings.max_bytes_per_user:
             prefixes = await self._prefixes(target)
             usage.state_bytes = await self._state_bytes(prefixes, is_exact=True)

@@ -107,6 +107,7 @@ async def _close_stalled(server: uvicorn.Server) -> None:
             cycle = connection.cycle
             unsent_bytes = connection.transport.get_write_buffer_size()
             is_serving = cycle is not None and not cycle.response_complete
+            # Another cycle means that a whole request was served between two sweeps.
             if is_serving or unsent_bytes or cycle is not progress.cycle:
                 progress.served_s = now_s
             if not unsent_bytes or unsent_bytes < progress.unsent_bytes:

@@ -156,19 +156,19 @@ class ConversationAgent(EarlyEndings, ConversationReader):
         journal = await answering.journal_for(start, revision)
         adapter = await self._ready_adapter(start.state)
         turn = self._context(request, request.id or ctx.message_id, start, journal)
-        if self._has_begun_turn:
+        if self._has_begun_turn:  # this agent has run an attempt that this one may replay
             self._source.watch_for_repeats(adapter, turn)
             self._has_begun_turn = False
         self.hosting.stopped.take(turn.identity, revision)  # that of an earlier attempt is outdated now
         job = answering.answering_job(start) if is_job(ctx) else None
-        if job is not None:
+        if job is not None:  # before any tool runs, since the job may end where no host sees it
             await self._note_answering_job(job)
         revocations = await self._approvers.mark_decisions_used(start)
         is_paused = False
         self._is_in_turn = True
         try:
             result, native = await turn.run(lambda: self._work(adapter, turn, request, start), ctx.cancellation_token)
-        except PausedError:
+        except PausedError:  # a tool has called `ask`; the answer replays the turn from the same state
             is_paused = True
             await self._after_abort(adapter, turn.token)
             result = TurnResult(start.state, TurnResponse(requests=tuple(turn.requests.values())))
@@ -194,6 +194,7 @@ class ConversationAgent(EarlyEndings, ConversationReader):
             self._is_in_turn = False
         written = self._finish_run(request, start, turn, result, is_paused=is_paused)
         self._publish(turn.identity.id, start.user, result.response.refusal)
+        # A RemoteAgent that repeats this id needs the native response, which the history lacks.
         if request.id and request.native is not None and request.native.is_cached and native is not None:
             self._recent.add(request.id, request.native.digest, native)
         return TurnOutcome(written, native)
@@ -206,6 +207,7 @@ class ConversationAgent(EarlyEndings, ConversationReader):
         output_type = result.response.output_type or ("" if output is None else type(output).__name__)
         requests = tuple(map(self._approvers.assigned, result.response.requests))
         response = replace(result.response, requests=requests, usage=turn.usage, output_type=output_type)
+        # A host of release 0.3.0 knows no approvers, and would let anyone answer.
         if any(pending.approvers is not None for pending in requests) and not self._all_hosts_are_current():
             raise admission.needs_upgrade("approvers=", self._name)
         move = Move.RESPOND

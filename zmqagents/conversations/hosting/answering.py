@@ -88,6 +88,7 @@ async def expired_job(runtime: AgentRuntime, agent: AgentId, phase: Conversation
         status = await runtime.job(agent, job["id"]).status()
     except JobNotFoundError:
         return job
+    # The id may have been used again after the job expired.
     is_same_job = status.submitted == time_of(0) + timedelta(microseconds=job["created_us"])
     return None if is_same_job else job
 
@@ -137,7 +138,7 @@ def after_failure(transcript: Transcript, start: TurnStart, turn: TurnContext, *
             turn.identity.id,
             turn.identity.agent,
         )
-    if is_job or start.given.answers is None:
+    if is_job or start.given.answers is None:  # a job's journal has its steps already
         return transcript
     return transcript.after_failed_answer({"id": turn.identity.id, "given": dump(start.given), "notes": notes})
 

@@ -131,7 +131,7 @@ class Approvers:
         """Return the answers bound to a cancelled turn, for a replay that starts no tool. No record changes."""
         self._answers_in(given, transcript)
         tally = self._tally(given, transcript, self._inbox.bound_to(turn_id, await self._stored(transcript)))
-        if tally.missing:
+        if tally.missing:  # it was cancelled before it had bound every decision, so no tool has run
             raise InvalidAnswerError(f"turn {turn_id!r} has not had all answers")
         return tally
 
@@ -160,6 +160,7 @@ class Approvers:
             unfiled = [request for request, record in zip(guarded, found, strict=True) if record is None]
             if not unfiled:
                 return [record for record in found if record is not None]
+            # If another writer has filed one meanwhile, this fails, and the next read finds that record.
             await self._inbox.write([self._filing(request, transcript) for request in unfiled])
 
     def _tally(

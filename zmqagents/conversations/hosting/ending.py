@@ -54,10 +54,12 @@ class EarlyEndings(TurnKeeper):
             with suppress(JobNotFoundError):  # the caller cancels it too, unless it has died meanwhile
                 await self._cluster.job(self.id, message.turn_id).cancel()
             await self._order.wait_as_job(self._cluster, self.id, ctx.message_id)
+        # The turn has ended with requests, perhaps just before the stop arrived.
         if self._waits_after(message.turn_id):
             await (self._give_up_requests(ctx) if message.needs_tools else self._keep_waiting_turn(ctx))
             return True
         known = self._transcript.find(message.turn_id, self._pack(self._state))
+        # The turn has finished first, an earlier stop has kept it, or none was named.
         if known is not None or not message.turn_id:
             return known is not None and known.get("stopped", False)
         return await self._keep_ended_turn(message.turn_id, ctx, needs_tools=message.needs_tools)
@@ -88,6 +90,7 @@ class EarlyEndings(TurnKeeper):
             self._deadlines.delete(message.deadline_of)  # an earlier release has closed them, or a state was loaded
             return
         await self._approvers.close_expired(self._transcript)
+        # An unfinished turn may bring an answer that was given in time. The reminder repeats.
         if [job async for job in self._cluster.jobs(self.id, state=UNFINISHED)]:
             return
         # Declining would contradict the tools that an answer has finished before its turn failed.

@@ -165,7 +165,7 @@ class TurnKeeper(TurnTaker):
         if job is not None and not answering.has_finished_tools(turn):
             with suppress(StateError):  # it must not replace the turn's error; a late answer is then refused
                 await self._note_answering_job(None)
-        if turn.state_after_failure is not start.state:  # as when a graph has counted a missed answer
+        if turn.state_after_failure is not start.state:  # a graph has reset its count of missed answers
             with suppress(StateError):  # likewise; the next turn then starts where this one did
                 await self._commit_snapshot(turn.state_after_failure, self._transcript)
         cause = turn.token.cause_of(error) if isinstance(error, Exception) else error
@@ -194,7 +194,7 @@ class TurnKeeper(TurnTaker):
         """Commit what the next message must know of a turn that has just failed. Raises StateError."""
         transcript, turn_id = self._transcript, turn.identity.id
         noted, outages = transcript.failure or {}, 0
-        if _may_be_refused(start) and is_outage(error):
+        if _may_be_refused(start) and is_outage(error):  # count messages, not the attempts of one
             outages = max(noted.get("outages", 0) + (noted.get("id") != turn_id), 1)
         progress.note_failure(turn, is_excused=outages == 1)
         has_tools = answering.has_finished_tools(turn)
@@ -203,6 +203,7 @@ class TurnKeeper(TurnTaker):
         was_accepted = has_tools and turn.has_model_answer
         is_explained = progress.has_failed_at_once or was_accepted or 0 < outages < MAX_OUTAGES
         adds_suspicion = _may_be_refused(start) and is_wanted and not is_explained
+        # A RemoteAgent's failure is never noted, nor one that the next message has no reason to know of.
         if request.native is not None or not (has_tools or adds_suspicion or outages):
             return
         response = turn.messages.added_to({})
@@ -224,14 +225,15 @@ class TurnKeeper(TurnTaker):
         """Act on the noted failure before a new message is admitted. Raises StateError, and ReplaceRefusedError."""
         own_id = request.id or ctx.message_id
         failure = await self._standing_failure() or self._own_lost_failure(own_id, ctx)
+        # While requests are open, only an answer or a dismissal settles what has failed.
         if failure is None or request.given.answers is not None or not isinstance(self._transcript.phase, Idle):
             return
-        if request.replaces:
+        if request.replaces:  # `_check_replaceable` decides whether an edit may drop the failure
             if request.force and request.replaces == failure["id"]:  # it stays discarded even if this turn fails
                 await self._commit_snapshot(self._state, replace(self._transcript, failure=None))
             return
         is_a_choice = self._options.keep_failed is False or failure["id"] == own_id
-        if failure.get("adds_suspicion") and self._transcript.is_suspect:
+        if failure.get("adds_suspicion") and self._transcript.is_suspect:  # step 4 in the module's docstring
             await self._shorten_suspect(request, failure if is_to_be_kept(failure) else None)
         if is_to_be_kept(failure):
             await self._keep_failed_message(failure, request, ctx)
@@ -276,6 +278,7 @@ class TurnKeeper(TurnTaker):
         try:
             return await run(first.watching(request), start, first)
         except Exception:
+            # An outage may explain the error, or a second run would repeat what the first has done.
             if first.is_excused or not first.has_failed_at_once:
                 raise
         state, whole = self._state, self._transcript
@@ -284,7 +287,7 @@ class TurnKeeper(TurnTaker):
         try:
             return await run(second.watching(request), start, second)
         except Exception:
-            if second.has_failed_at_once:
+            if second.has_failed_at_once:  # the kept turn was not the cause, so restore its whole form
                 self._was_aborted = True
                 # With its old revision, a retry would replay the first run's failure, which has not ended the attempt.
                 with suppress(StateError):  # it must not replace the turn's error
@@ -438,14 +441,14 @@ class TurnKeeper(TurnTaker):
             verdict = await self._admit(request, turn_id, is_stopped=True)
         except (JobNotFoundError, InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
             return False  # that turn could not have run
-        if not isinstance(verdict, RunTurn):
+        if not isinstance(verdict, RunTurn):  # it was refused or only collected answers, so no agent has run
             return False
         has_failed, failure = status.state == "failed", self._transcript.failure
         closing = FAILED_CLOSING if has_failed else None
         start, stopped = await self._progress_of(job, request, verdict.start, ctx, closing)
-        if needs_all_steps and stopped.is_partial:
+        if needs_all_steps and stopped.is_partial:  # the caller falls back on the short form
             return False
-        if needs_tools:
+        if needs_tools:  # the client can't choose, so keep the turn only for its finished tools
             earlier = [] if isinstance(start.phase, Idle) else start.transcript.exchange
             if not self._has_tools_to_keep(earlier, has_more=stopped.has_finished_tools):
                 return False
@@ -480,6 +483,7 @@ class TurnKeeper(TurnTaker):
         if await answering.expired_job(self.runtime, self.id, start.phase):
             logger.warning(_FORGETS_TOOLS, self.id, self._transcript.turns[-1]["id"], _LOST_STEPS)
         stopped = self.hosting.stopped.take(Turn(self._name, self.id.key, job.id), self._transcript.revision)
+        # The turn was not stopped while it ran in this process, or its attempt had not got beyond a replay.
         if stopped is None or stopped.may_lag:
             # This turn may have been refused, or not have got as far as an earlier answer.
             is_answer = start.given.answers is not None
@@ -489,6 +493,7 @@ class TurnKeeper(TurnTaker):
                 steps = StoppedReplay(start.failed_journal)
             else:
                 steps = StoppedReplay(await internals_of(self._cluster).journal_of(job))
+            # With nothing to replay, the state from memory is better: it includes unrecorded calls.
             if stopped is None or failed or not steps.is_empty or isinstance(start.phase, Paused):
                 stopped = await self._replay(request, job.id, start, steps, ctx, closing)
         return start, stopped

@@ -45,7 +45,7 @@ class ConversationReader(TurnTaker):
             view.shared_state = {**shared.values(), **shared.changes(message.client_state)}
         requester = transcript.phase.requester
         view.requester = None if requester is None else requester.id
-        if message.replaces:
+        if message.replaces:  # the caller checks an edit before it submits the turn
             try:
                 await self._check_replaceable(message, message.turn_id)
             except ReplaceRefusedError as error:

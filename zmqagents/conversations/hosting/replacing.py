@@ -42,6 +42,7 @@ class ReplaceCheck:
         if not force:
             if await self._have_finished_tools(dropped):
                 raise needs_force(turn_id)
+            # A failed or cancelled turn is not in the history, so only its journal shows its tools.
             for named in dict.fromkeys(filter(None, (turn_id, through))):
                 if self.transcript.index_of(named) is None and await self._job_has_finished_tools(named):
                     raise needs_force(named)

@@ -143,7 +143,7 @@ class TurnTaker(LoadedConversation):
         approvers = self._approvers
         await approvers.withdraw_stale(given.answers or (), transcript)
         is_guarded = bool(approvers.guarded_in(transcript))
-        if is_expiry(request, transcript):
+        if is_expiry(request, transcript):  # the declining turn is late by design, so it skips the deadline's check
             tally = await approvers.declined(transcript) if is_guarded else None
         elif is_stopped:
             tally = await approvers.bound_to(job_id, given, transcript) if is_guarded else None
@@ -152,7 +152,7 @@ class TurnTaker(LoadedConversation):
             tally = await approvers.bind(given, transcript) if is_guarded else None
         if is_stopped:
             return EarlierWork(tally=tally)
-        if is_overtaken(self._transcript.revision):
+        if is_overtaken(self._transcript.revision):  # a retry whose tools have finished on an earlier state
             return EarlierWork(tally=tally, overtaken_id=job_id)
         # The search for a failed job reads the headers of all retained jobs. Only complete answers need it.
         if tally is None:
@@ -160,7 +160,7 @@ class TurnTaker(LoadedConversation):
         else:
             is_complete = not tally.missing
         phase = transcript.phase
-        if isinstance(phase, Idle) or phase.ids is self._untried_ids:
+        if isinstance(phase, Idle) or phase.ids is self._untried_ids:  # no answer can have failed yet
             return EarlierWork(tally=tally)
         failed = await answering.failed_answers(self.runtime, self.id, phase) if is_complete else []
         # After that search, since the job may expire during it.

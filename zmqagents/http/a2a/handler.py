@@ -425,6 +425,7 @@ class ArtifactStream:
 
     def finish(self, parts: list[pb.Part]) -> Iterator[Event]:
         """Give the artifact these parts. Without any, it retracts the text, as of a turn that was rolled back."""
+        # If the streamed text is not the final one, the update replaces the artifact instead of appending.
         is_continued = bool(parts and parts[0].text) and self._text.matches(parts[0].text)
         if parts or self._exists:
             remaining = parts[1:] if is_continued else parts

@@ -141,6 +141,7 @@ class TaskView:
             failure = [Part(text=_FAILED_ANSWER.format(f": {error}" if error else ""))] if error or self.failure else []
             message = self.message(f"{last.turn_id}:requests", Role.ROLE_AGENT, failure + request_parts(last.requests))
         elif current is not None:
+            # A queued answer must not take its task back to SUBMITTED.
             is_resuming = current.state == "queued" and bool(self.entries)
             state = TaskState.TASK_STATE_WORKING if is_resuming else _STATES[current.state]
             if current.state == "failed":
@@ -192,16 +193,17 @@ def _answer_in(entry: HistoryEntry) -> TurnMessage | None:
 async def read_task(chat: MaskedConversation, task_id: TaskId) -> TaskView:
     """Read a task from the history and the jobs. Raises TaskNotFoundError."""
     unfinished, entries = await read_pending(chat, lambda _: history_since(chat, task_id.turn))
-    if not entries:
+    if not entries:  # the task's first turn is at most a job
         try:
             current = next((turn for turn in unfinished if turn.job.id == task_id.turn), None)
             current = await (current or await PendingTurn.of(await chat.turn(task_id.turn).job())).refreshed()
         except JobNotFoundError:
             raise TaskNotFoundError from None
+        # The turn may have succeeded since the history was read.
         entries = await history_since(chat, task_id.turn) if current.state == "succeeded" else []
         if not entries and current.given.answers is None:
             return await with_failure(chat, TaskView(task_id, current=current))
-    if not entries or entries[0].answers is not None:
+    if not entries or entries[0].answers is not None:  # an answer continues a task, so its id names none
         raise TaskNotFoundError
     view = finished_tasks(task_id.context, entries)[0]
     _add_answer(view, unfinished)

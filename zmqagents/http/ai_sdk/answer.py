@@ -50,7 +50,7 @@ class _Request:
 
     def settle(self, answer: Any, decision: Decision) -> None:
         """Note the answer, in the form that either the history or a turn's input has."""
-        if self.is_approval and isinstance(answer, dict):
+        if self.is_approval and isinstance(answer, dict):  # a turn's input has the decision within the answer
             answer, decision = answer.get("approved"), Decision(answer.get("reason") or "", answer.get("arguments"))
         self.answer, self.reason = answer, decision.reason
         if self.card is not None and decision.arguments is not None:
@@ -133,6 +133,7 @@ class AssistantMessage(Thread):
         added = [_Request(asked, card) for asked, card in self.requests if asked.id not in self._by_id]
         awaiting_approval = [request.card for request in added if request.is_own and request.is_approval]
         would_stall = any(card in self._steps[-1] and card not in awaiting_approval for card in self._waiting)
+        # Beside another unfinished call, the SDK would never send the decisions by itself.
         if awaiting_approval and would_stall:
             self._steps.append([])
         for request in added:

@@ -75,12 +75,13 @@ class PageMessage:
         has_right_texts = len(shown) <= len(wanted) and all(map(_is_same, shown, wanted))
         types = {_id_of(part): part["type"] for part in parts}
         has_right_calls = all(types.get(key) == self._by_id[key]["type"] for key in self._step_ids)
+        # The page shows something that the turn lacks, such as the text of a failed attempt.
         if not (has_right_texts and has_right_calls):
             self._by_id = {key: part for key, part in self._by_id.items() if key not in self._step_ids}
             self._step_ids, self._unkeyed, shown = set(), [], []
             yield RESET
         for part in parts:
-            if shown and not _id_of(part):
+            if shown and not _id_of(part):  # the page has this part already
                 del shown[0]
             else:
                 yield self.put(part)

@@ -105,7 +105,7 @@ def _messages_of(
         return file_part(file)
 
     for exchange in newest_first:
-        if exchange.entries:
+        if exchange.entries:  # else no turn of the exchange is in the history yet
             answer = exchange.answer(show_file)
             parts = [part for step in answer.steps() for part in [{"type": "step-start"}, *step]]
             yield {"id": exchange.answer_id, "role": "assistant", "parts": parts, "metadata": answer.metadata()}

@@ -44,7 +44,7 @@ class AnswerStream(ThreadStream[AssistantMessage]):
                 async with aclosing(self._turn_events(job)) as events:
                     async for event in events:
                         yield event
-                if (problem := await self._record(job)) is not None:
+                if (problem := await self._record(job)) is not None:  # the history lacks the turn, as after a failure
                     self._thread.abort_turn()
                     stopped = chunk("finish", messageMetadata={**self._thread.metadata(), "stopped": True})
                     yield self._update() + (stopped if problem["code"] == "cancelled" else _error_chunk(problem)) + DONE

@@ -50,6 +50,7 @@ class FileLinks:
         result = []
         for file in files:
             match = _FILE_URL.fullmatch(file.url or "")
+            # Contents, and links that don't lead to this conversation, pass unchanged.
             if match is None or not unquote(match[1]).endswith("/".join(["", *self._segments])):
                 result.append(file)
                 continue

@@ -92,6 +92,7 @@ class TurnStarter(ABC):
             turn_id = digest_of(turn_id)
         if turn_id in self._finished:
             return None
+        # The same answers were sent before: join their turn, or retry it.
         if (job := next((job for job in self._jobs if job.id == turn_id), None)) is not None:
             return await self._continue(job)
         shared = await self._chat.shared_state_with(state) if state else {}
@@ -129,27 +130,33 @@ class TurnStarter(ABC):
             intent: What it does to the earlier messages.
             version: Tells a second click on Regenerate from a request that was sent twice.
         """
-        is_new_version = intent.replaces == message_id
+        is_new_version = intent.replaces == message_id  # Regenerate, or an edit that retains the message's id
         attempt = await self._attempt_at(message_id)
         through = await self._last_known_turn(intent.through) if intent.replaces and intent.through else ""
         if attempt is not None and attempt.given == given:  # a retry, or a request that was sent twice
+            # The user has confirmed since that tools may be forgotten.
             lacked_force = intent.force and not attempt.force
+            # The page now ends with another turn than when it first sent this edit, as after a reload.
             knew_less = bool(attempt.replaces) and through not in ("", attempt.through)
+            # Join an unfinished turn, and retry one that is over, unless that needs the new `force` or `through`.
             if not (attempt.is_over and (lacked_force or (knew_less and await attempt.was_refused()))):
                 return await self._continue(attempt.job)
             is_new_version = True  # its job was refused, and can't be given other options afterwards
         recorded = self._recorded(message_id)
+        # The id is taken, and the page has not asked for another version.
         if not is_new_version and (attempt is not None or recorded is not None):
+            # The message was sent again after its turn had ended. A truncated entry can't be compared.
             if attempt is None and recorded is not None and (recorded.truncated or recorded.text == given.text):
                 return None  # it has succeeded, or was kept
             raise JobConflictError(message_id)  # the id belongs to another message
         turn_id = message_id
-        if is_new_version:
+        if is_new_version:  # its turn needs an id of its own, which a repeat of the request must get too
             turn_id = check_id("messages[-1].id", f"{message_id}~v{digest_of(version)[:12]}")
             if turn_id in self._finished:  # the same click was sent twice
                 return None
-        if not intent.replaces:
+        if not intent.replaces:  # an ordinary new message
             return await self._append(turn_id, given, context, dismiss=intent.dismiss)
+        # Regenerating the answer to a notice must not turn that notice into the user's own message.
         if (old := self._recorded(intent.replaces)) is not None and (old.text, old.files) == (given.text, given.files):
             given = replace(given, notice=old.notice)
         return await self._replace(turn_id, given, context, intent, through)
@@ -157,15 +164,18 @@ class TurnStarter(ABC):
     async def _replace(
         self, turn_id: str, given: TurnInput, context: dict[str, Any], intent: Intent, through: str
     ) -> Job:
+        # The page doesn't end with the last unfinished message, as when another tab has sent that.
         if through and self._queued_ids and message_id_of(self._queued_ids[-1]) != intent.through:
             raise ReplaceRefusedError(intent.replaces)  # the host would say so only once that message has run
         running = await self._attempt_at(intent.replaces)
+        # The message is itself an unfinished edit that is to drop later turns.
         if running is not None and not running.is_over and running.through not in ("", running.replaces):
             raise ReplaceRefusedError(intent.replaces)  # if that edit failed, this one would drop none of the turns
         replaces = await self._turn_to_replace(intent.replaces)
         try:
             await self._make_way(intent.replaces, force=intent.force)
         except ReplaceRefusedError as error:
+            # Offer `force` only if the host would then accept the edit.
             error.needs_force = await self._chat.can_force(replaces, through)
             raise
         options = {"replaces": replaces, "through": through or None, "force": intent.force}
@@ -221,6 +231,7 @@ class TurnStarter(ABC):
         recorded = self._recorded(message_id)
         if recorded is None or not attempt.is_over:
             return attempt
+        # A version that is over counts only if it was to replace the recorded one, and nothing has followed it.
         return None if attempt.replaces != recorded.turn_id or attempt.is_superseded(self._history) else attempt
 
     async def _last_known_turn(self, message_id: str) -> str:

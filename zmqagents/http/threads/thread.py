@@ -145,7 +145,7 @@ class Thread:
                 continue
             answer = given.answers[request.id]
             card.is_edited |= request.id in given.decisions and given.decisions[request.id].arguments is not None
-            if is_frontend_call(request):
+            if is_frontend_call(request):  # the page has run the tool, so its answer is the call's result
                 self._close(card, answer)
             elif request.kind == "question":
                 self._answered[card] = answer
@@ -195,6 +195,7 @@ class Thread:
         """Remove a request's call from ``free``, or add it if the agent has not announced it."""
         call_id = request.tool_call_id
         card = next((card for card in free if call_id and card.own_id == call_id), None)
+        # A request with both a call id and a tool names its call exactly. Any other may need a guess.
         if card is None and not (call_id and request.tool):
             card = _best_match(free, request.id, request.tool, request.arguments)
         is_new = card is None

@@ -104,7 +104,7 @@ class TurnApprovals:
             record for record in stored if run is not None and _is_bound_to(record.approval, run.key, run.created_us)
         ]
         standing = [record for record in own if record.approval.job == run or record.approval.stage == "collected"]
-        if own and not standing:
+        if own and not standing:  # `retry()` has begun another run of the job
             raise InvalidAnswerError("retrying a turn voids its decisions: its requests are back with their approvers")
         for request in stored:
             approval = request.approval
@@ -116,7 +116,7 @@ class TurnApprovals:
                         raise already_decided(approval)
                 now_ms = self._records.clock.now_ms()
                 standing.append(decided(request, current_user(), answers[approval.name], now_ms))
-            elif approval.stage == "collected" and request not in own:
+            elif approval.stage == "collected" and request not in own:  # an earlier turn has brought it
                 standing.append(request)
         return standing
 
