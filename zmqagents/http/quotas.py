@@ -24,12 +24,13 @@ from autogen_core import AgentId
 
 from zmqagents.conversations import Conversation
 from zmqagents.conversations.client.handles import is_hosted
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.errors import StateError, UnsupportedError
 from zmqagents.http.access import user_key
-from zmqagents.http.jobs import UNFINISHED, state_of
+from zmqagents.http.jobs import state_of
 from zmqagents.http.problems import ProblemError, lacks_jobs
 from zmqagents.http.settings import AppSettings
-from zmqagents.runtime.api.client import UNREACHABLE, BytesRequest, ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of
 from zmqagents.runtime.api.jobs import Job
 from zmqagents.runtime.api.users import current_user
 
@@ -108,6 +109,7 @@ class UserQuotas:
     async def _update(self, usage: _Usage, target: AgentId, size_bytes: int) -> None:
         """Count again what is too old, or would cause a refusal. ``target`` has the user's prefix as its key."""
         now_s = asyncio.get_running_loop().time
+        # Turns may have ended since the last count, so an old one must not refuse anything.
         if usage.valid_until_s <= now_s() or self._refusal(usage, size_bytes):
             prefixes = await self._prefixes(target)
             if self._settings.max_turns_per_user is not None:
@@ -119,10 +121,12 @@ class UserQuotas:
             return
         free_bytes = self._settings.max_bytes_per_user - usage.state_bytes - usage.job_bytes
         is_near_limit = (usage.added_bytes + size_bytes) * UNCOUNTED_SHARE > free_bytes
+        # Near the limit, the jobs that other servers have accepted may make the difference.
         if is_near_limit or usage.job_bytes_valid_until_s <= now_s():
             usage.job_bytes = await self._job_bytes(await self._prefixes(target), is_exact=False)
             usage.added_bytes = 0
             usage.job_bytes_valid_until_s = now_s() + JOB_BYTES_VALID_S
+        # The counts so far are upper bounds, which may include deleted data.
         if usage.stored_bytes + size_bytes > self._settings.max_bytes_per_user:
             prefixes = await self._prefixes(target)
             usage.state_bytes = await self._state_bytes(prefixes, is_exact=True)
@@ -153,7 +157,7 @@ class UserQuotas:
             counted = None
             if await is_hosted(self._runtime, prefix.type):
                 with suppress(*UNREACHABLE):  # a listing of jobs finds another home
-                    counted = await summaries.stored_bytes(BytesRequest(str(prefix), "jobs", is_exact))
+                    counted = await summaries.stored_bytes(str(prefix), "jobs", is_exact=is_exact)
             if counted is None:
                 counted = sum([job._listed_bytes async for job in self._jobs([prefix], None)])  # noqa: SLF001
             size_bytes += counted
@@ -165,7 +169,7 @@ class UserQuotas:
         for prefix in prefixes:
             if await is_hosted(self._runtime, prefix.type):
                 with suppress(UnsupportedError):  # its hosts have no store, or are of release 0.3.0
-                    counted = await summaries.stored_bytes(BytesRequest(str(prefix), "states", is_exact))
+                    counted = await summaries.stored_bytes(str(prefix), "states", is_exact=is_exact)
                     if counted is None:
                         counted = sum(summary.size_bytes for summary in await summaries.of(str(prefix)))
                     size_bytes += counted

@@ -40,18 +40,17 @@ from zmqagents.conversations.messages import (
     TurnPart,
     load,
 )
-from zmqagents.conversations.order import is_turn
+from zmqagents.conversations.order import UNFINISHED, is_turn
 from zmqagents.conversations.tool_errors import MASK, NOTE, masked
 from zmqagents.errors import SerializationError, UnsupportedError
 from zmqagents.http.access import USER, check_id, user_key
 from zmqagents.http.bodies import encode_json, invalid_field, plain_payload
-from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.settings import AppSettings
 from zmqagents.http.shares import UserShares
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
-from zmqagents.runtime.api.jobs import Job, list_jobs
+from zmqagents.runtime.api.jobs import Job
 from zmqagents.runtime.api.users import current_user
 
 T = TypeVar("T")
@@ -144,10 +143,7 @@ class MaskedConversation(Conversation):
 
     async def last_job(self) -> Job | None:
         """Return the job of the turn that was submitted last, if it is retained."""
-        jobs = list_jobs(
-            internals_of(self._runtime).jobs, await self.agent_id(), None, None, prefix=False, first_page=1
-        )
-        return await anext((job async for job in jobs if is_turn(job)), None)
+        return await internals_of(self._runtime).last_job(await self.agent_id(), is_turn)
 
 
 def _masked_turn(turn: dict[str, Any]) -> dict[str, Any]:

@@ -32,7 +32,6 @@ from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, S
 from zmqagents.runtime.api import current_job
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 from zmqagents.runtime.api.jobs import JobState, time_of
-from zmqagents.runtime.api.records import split_key
 
 logger = logging.getLogger("zmqagents")
 
@@ -89,6 +88,7 @@ async def expired_job(runtime: AgentRuntime, agent: AgentId, phase: Conversation
         status = await runtime.job(agent, job["id"]).status()
     except JobNotFoundError:
         return job
+    # The id may have been used again after the job expired.
     is_same_job = status.submitted == time_of(0) + timedelta(microseconds=job["created_us"])
     return None if is_same_job else job
 
@@ -100,7 +100,7 @@ def answering_job(start: TurnStart) -> AnsweringJob | None:
     if run is None or answers is None:
         return None
     has_only_rejected = all(answer is False for answer in answers.values())
-    return {"id": split_key(run.key)[2], "created_us": run.created_us, "has_only_rejected": has_only_rejected}
+    return {"id": run.job_id, "created_us": run.created_us, "has_only_rejected": has_only_rejected}
 
 
 def has_finished_tools(turn: TurnContext) -> bool:
@@ -138,7 +138,7 @@ def after_failure(transcript: Transcript, start: TurnStart, turn: TurnContext, *
             turn.identity.id,
             turn.identity.agent,
         )
-    if is_job or start.given.answers is None:
+    if is_job or start.given.answers is None:  # a job's journal has its steps already
         return transcript
     return transcript.after_failed_answer({"id": turn.identity.id, "given": dump(start.given), "notes": notes})
 

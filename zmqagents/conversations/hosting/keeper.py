@@ -1,5 +1,8 @@
 """Decides what the model remembers of a turn that has not succeeded, whichever protocol or framework it has.
 
+A run that raises or is cancelled adds no turn to the history. ``_end_failed_run`` has all that it leaves behind, and
+``_settle_failure`` what the next message does about it. A failed answer leaves its requests open; see ``answering.py``.
+
 To *keep* a turn is to commit its message and its finished calls, as ``stopping.py`` recovers them, and a closing
 message. A caller asks for that with ``keep=True``. The host also keeps a failed message that has finished a tool:
 
@@ -23,6 +26,7 @@ such an error only defers these two steps: the first by one message, and the sec
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -33,11 +37,11 @@ from typing import Any, TypeAlias
 from autogen_core import MessageContext
 
 from zmqagents._text import abridged, counted
-from zmqagents.conversations.adapter import TurnResult
+from zmqagents.conversations.adapter import Adapter, TurnResult
 from zmqagents.conversations.admission import FailedAnswer, RunTurn, TurnRequest, TurnStart
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.history.message_log import messages_of
-from zmqagents.conversations.history.phases import Idle, Move, Paused
+from zmqagents.conversations.history.phases import AnsweringJob, Idle, Move, Paused
 from zmqagents.conversations.history.stored_turns import StoredTurn
 from zmqagents.conversations.history.transcript import Transcript, is_to_be_kept
 from zmqagents.conversations.hosting import answering
@@ -46,6 +50,7 @@ from zmqagents.conversations.hosting.stopping import StoppedReplay, StoppedTurn
 from zmqagents.conversations.hosting.taker import TurnTaker, stored_turn
 from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, TurnInput, TurnPart, TurnResponse, dump
 from zmqagents.conversations.order import UNFINISHED
+from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.ledger import is_outage
 from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.conversations.tool_errors import ToolErrors
@@ -61,8 +66,9 @@ from zmqagents.errors import (
     UnsupportedError,
 )
 from zmqagents.runtime.api.client import internals_of
-from zmqagents.runtime.api.current_job import has_finished_steps, has_stored_steps, notes
+from zmqagents.runtime.api.current_job import has_finished_steps, has_stored_steps, has_timed_out, notes
 from zmqagents.runtime.api.jobs import Job, JobState
+from zmqagents.state.records import Write
 
 logger = logging.getLogger("zmqagents")
 
@@ -125,6 +131,55 @@ Run: TypeAlias = Callable[[TurnRequest, TurnStart, RunProgress], Awaitable[TurnO
 class TurnKeeper(TurnTaker):
     """The base of ``ConversationAgent`` that keeps or rolls back failed, stopped and dismissed turns."""
 
+    # -- a failed run --------------------------------------------------------------------------------------------------
+
+    async def _end_failed_run(
+        self,
+        error: BaseException,
+        request: TurnRequest,
+        start: TurnStart,
+        progress: RunProgress,
+        ctx: MessageContext,
+        *,
+        adapter: Adapter[Any],
+        turn: TurnContext,
+        journal: TurnJournal | None,
+        revision: int,
+        job: AnsweringJob | None,
+        revocations: Sequence[Write],
+    ) -> BaseException:
+        """Record what later messages need of a run that has raised or was cancelled, and return the error's cause.
+
+        ``revision`` is the transcript's when the run began. ``job`` is what an answer has noted before it acted, and
+        ``revocations`` are the writes that mark its approvers' decisions as unused again.
+        """
+        self._was_aborted = True
+        # A stop with keep=True. Only the adapter knows the unrecorded calls, so ask it before it recovers.
+        if isinstance(error, asyncio.CancelledError) and turn.identity.id == self._stopping_id:
+            await self.hosting.stopped.add(adapter, turn, revision, journal)
+        self._transcript = answering.after_failure(self._transcript, start, turn, is_job=is_job(ctx))
+        # No tool has finished under the approvers' decisions, so they may still decide otherwise.
+        if revocations and not start.has_earlier_steps and turn.notes_after_failure() is None:
+            await self._approvers.unmark_decisions(revocations)
+        # The next answer can't repeat a tool, so it must not be refused once this job has expired.
+        if job is not None and not answering.has_finished_tools(turn):
+            with suppress(StateError):  # it must not replace the turn's error; a late answer is then refused
+                await self._note_answering_job(None)
+        if turn.state_after_failure is not start.state:  # a graph has reset its count of missed answers
+            with suppress(StateError):  # likewise; the next turn then starts where this one did
+                await self._commit_snapshot(turn.state_after_failure, self._transcript)
+        cause = turn.token.cause_of(error) if isinstance(error, Exception) else error
+        # An attempt's timeout arrives as a cancellation. Any other, such as a stop or a suspension, is no failure.
+        if isinstance(error, Exception) or has_timed_out():
+            with suppress(StateError):  # it must not replace the error; the next message then drops this turn
+                await self._note_failure(request, start, turn, progress, cause, ctx)
+        await self._after_abort(adapter, turn.token)
+        return cause
+
+    async def _note_answering_job(self, job: AnsweringJob | None) -> None:
+        if self._transcript.phase.job != job:
+            await self._commit_snapshot(self._state, self._transcript.with_answering_job(job))
+
     # -- failed messages -----------------------------------------------------------------------------------------------
 
     async def _note_failure(
@@ -139,7 +194,7 @@ class TurnKeeper(TurnTaker):
         """Commit what the next message must know of a turn that has just failed. Raises StateError."""
         transcript, turn_id = self._transcript, turn.identity.id
         noted, outages = transcript.failure or {}, 0
-        if _may_be_refused(start) and is_outage(error):
+        if _may_be_refused(start) and is_outage(error):  # count messages, not the attempts of one
             outages = max(noted.get("outages", 0) + (noted.get("id") != turn_id), 1)
         progress.note_failure(turn, is_excused=outages == 1)
         has_tools = answering.has_finished_tools(turn)
@@ -148,6 +203,7 @@ class TurnKeeper(TurnTaker):
         was_accepted = has_tools and turn.has_model_answer
         is_explained = progress.has_failed_at_once or was_accepted or 0 < outages < MAX_OUTAGES
         adds_suspicion = _may_be_refused(start) and is_wanted and not is_explained
+        # A RemoteAgent's failure is never noted, nor one that the next message has no reason to know of.
         if request.native is not None or not (has_tools or adds_suspicion or outages):
             return
         response = turn.messages.added_to({})
@@ -169,14 +225,15 @@ class TurnKeeper(TurnTaker):
         """Act on the noted failure before a new message is admitted. Raises StateError, and ReplaceRefusedError."""
         own_id = request.id or ctx.message_id
         failure = await self._standing_failure() or self._own_lost_failure(own_id, ctx)
+        # While requests are open, only an answer or a dismissal settles what has failed.
         if failure is None or request.given.answers is not None or not isinstance(self._transcript.phase, Idle):
             return
-        if request.replaces:
+        if request.replaces:  # `_check_replaceable` decides whether an edit may drop the failure
             if request.force and request.replaces == failure["id"]:  # it stays discarded even if this turn fails
                 await self._commit_snapshot(self._state, replace(self._transcript, failure=None))
             return
         is_a_choice = self._options.keep_failed is False or failure["id"] == own_id
-        if failure.get("adds_suspicion") and self._transcript.is_suspect:
+        if failure.get("adds_suspicion") and self._transcript.is_suspect:  # step 4 in the module's docstring
             await self._shorten_suspect(request, failure if is_to_be_kept(failure) else None)
         if is_to_be_kept(failure):
             await self._keep_failed_message(failure, request, ctx)
@@ -221,6 +278,7 @@ class TurnKeeper(TurnTaker):
         try:
             return await run(first.watching(request), start, first)
         except Exception:
+            # An outage may explain the error, or a second run would repeat what the first has done.
             if first.is_excused or not first.has_failed_at_once:
                 raise
         state, whole = self._state, self._transcript
@@ -229,7 +287,7 @@ class TurnKeeper(TurnTaker):
         try:
             return await run(second.watching(request), start, second)
         except Exception:
-            if second.has_failed_at_once:
+            if second.has_failed_at_once:  # the kept turn was not the cause, so restore its whole form
                 self._was_aborted = True
                 # With its old revision, a retry would replay the first run's failure, which has not ended the attempt.
                 with suppress(StateError):  # it must not replace the turn's error
@@ -330,7 +388,7 @@ class TurnKeeper(TurnTaker):
         transcript = self._transcript
         failed = await answering.failed_answers(self.runtime, self.id, transcript.phase, states)
         has_expired = bool(await answering.expired_job(self.runtime, self.id, transcript.phase))
-        return failed, has_expired or (not failed and bool(await self._approvers.used_decisions(transcript)))
+        return failed, has_expired or (not failed and await self._approvers.has_used_decisions(transcript))
 
     async def _keep_failed_answer(self, failed: Sequence[FailedAnswer], ctx: MessageContext) -> None:
         """Add a failed answer to the history as a kept turn, which shows who has decided."""
@@ -383,14 +441,14 @@ class TurnKeeper(TurnTaker):
             verdict = await self._admit(request, turn_id, is_stopped=True)
         except (JobNotFoundError, InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
             return False  # that turn could not have run
-        if not isinstance(verdict, RunTurn):
+        if not isinstance(verdict, RunTurn):  # it was refused or only collected answers, so no agent has run
             return False
         has_failed, failure = status.state == "failed", self._transcript.failure
         closing = FAILED_CLOSING if has_failed else None
         start, stopped = await self._progress_of(job, request, verdict.start, ctx, closing)
-        if needs_all_steps and stopped.is_partial:
+        if needs_all_steps and stopped.is_partial:  # the caller falls back on the short form
             return False
-        if needs_tools:
+        if needs_tools:  # the client can't choose, so keep the turn only for its finished tools
             earlier = [] if isinstance(start.phase, Idle) else start.transcript.exchange
             if not self._has_tools_to_keep(earlier, has_more=stopped.has_finished_tools):
                 return False
@@ -425,6 +483,7 @@ class TurnKeeper(TurnTaker):
         if await answering.expired_job(self.runtime, self.id, start.phase):
             logger.warning(_FORGETS_TOOLS, self.id, self._transcript.turns[-1]["id"], _LOST_STEPS)
         stopped = self.hosting.stopped.take(Turn(self._name, self.id.key, job.id), self._transcript.revision)
+        # The turn was not stopped while it ran in this process, or its attempt had not got beyond a replay.
         if stopped is None or stopped.may_lag:
             # This turn may have been refused, or not have got as far as an earlier answer.
             is_answer = start.given.answers is not None
@@ -434,6 +493,7 @@ class TurnKeeper(TurnTaker):
                 steps = StoppedReplay(start.failed_journal)
             else:
                 steps = StoppedReplay(await internals_of(self._cluster).journal_of(job))
+            # With nothing to replay, the state from memory is better: it includes unrecorded calls.
             if stopped is None or failed or not steps.is_empty or isinstance(start.phase, Paused):
                 stopped = await self._replay(request, job.id, start, steps, ctx, closing)
         return start, stopped

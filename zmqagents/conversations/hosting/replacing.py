@@ -42,6 +42,7 @@ class ReplaceCheck:
         if not force:
             if await self._have_finished_tools(dropped):
                 raise needs_force(turn_id)
+            # A failed or cancelled turn is not in the history, so only its journal shows its tools.
             for named in dict.fromkeys(filter(None, (turn_id, through))):
                 if self.transcript.index_of(named) is None and await self._job_has_finished_tools(named):
                     raise needs_force(named)
@@ -105,7 +106,7 @@ class ReplaceCheck:
         return bool(turns) and bool(
             await answering.failed_job(runtime, agent, transcript.request_ids)
             or await answering.expired_job(runtime, agent, transcript.phase)
-            or await self.approvers.used_decisions(transcript)
+            or await self.approvers.has_used_decisions(transcript)
         )
 
     async def _job_has_finished_tools(self, turn_id: str) -> bool:

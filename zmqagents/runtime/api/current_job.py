@@ -10,30 +10,33 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from msgspec import to_builtins
+
 from zmqagents._tasks import setting
 from zmqagents.errors import MessageTooLargeError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime import validation
+from zmqagents.runtime.calls.streaming import send_part
+from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.durable.attempt.handler import (
     current_attempt,
     current_job_handler,
     current_steps,
-    warn_if_step_is_repeated,
 )
 from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.handler_life import (
     CANCELLED,
 )
-from zmqagents.runtime.durable.core.message import RetryPolicy
+from zmqagents.runtime.durable.core.message import Payload
 from zmqagents.runtime.durable.core.warnings import WarningKind
-from zmqagents.runtime.durable.jobs import effects
 from zmqagents.runtime.durable.jobs.steps import run_step, take_step
 from zmqagents.runtime.durable.replay.digests import Arguments
 from zmqagents.runtime.durable.replay.journal import journal_limits
 from zmqagents.runtime.durable.replay.outcomes import StepPolicy, StoredJournal
-from zmqagents.runtime.durable.store.approvals import JobRun
-from zmqagents.runtime.schema import split_key
+from zmqagents.runtime.durable.replay.step_parts import TextPiece
+from zmqagents.runtime.durable.replay.steps import StepRunner
+from zmqagents.runtime.durable.store.approvals import JobRun, to_json
 
 logger = logging.getLogger("zmqagents")
 
@@ -62,12 +65,14 @@ def all_read_differences() -> bool:
 def begin_turn() -> None:
     """Mark the calling job as a conversation turn. Unlike other jobs, a cancelled turn can't run clean-up steps.
 
-    Raises CancelledError if the job is already cancelled.
+    Its approval requests don't show its message, since a conversation's messages are private. Raises CancelledError if
+    the job is already cancelled.
     """
     if (attempt := current_job_handler()) is not None:
         attempt.is_turn = True
         if attempt.phase in CANCELLED:
             raise asyncio.CancelledError
+        attempt.shows_message = False
 
 
 async def commit_change(function: Callable[[], None]) -> None:
@@ -94,29 +99,16 @@ def warn_of_tool_change(text: str) -> None:
         logger.warning("%s", text)
 
 
-def hide_message() -> None:
-    """Hide the calling job's message from its approval requests, since a conversation's messages are private."""
-    if (attempt := current_job_handler()) is not None:
-        attempt.shows_message = False
-
-
 def current_run() -> JobRun | None:
     """Return the calling job's run, which spans its attempts until ``retry()``, or None outside a job."""
     attempt = current_job_handler()
     return JobRun.of(attempt.stored) if attempt is not None else None
 
 
-def parts_of(run: JobRun) -> tuple[str, str, str]:
-    """Return the type and the key of a job's agent, and the job's id."""
-    agent, _, job_id = split_key(run.key)
-    agent_type, _, agent_key = agent.partition("/")
-    return agent_type, agent_key, job_id
-
-
-def current_retry() -> RetryPolicy | None:
-    """Return the retry policy of the calling job, or None outside a job."""
+def current_retry() -> list[Any] | None:
+    """Return the retry policy of the calling job as JSON data, or None outside a job."""
     attempt = current_job_handler()
-    return attempt.stored.retry if attempt is not None else None
+    return list(to_json(to_builtins(attempt.stored.retry))) if attempt is not None else None
 
 
 async def postpone(delay_s: float) -> None:
@@ -176,19 +168,25 @@ def arguments_digest(call: Callable[[], Any]) -> str:
     return entry.fingerprint.hex()
 
 
-def warn_if_repeated(what: str) -> None:
-    """Warn if the calling job's replay repeats this effect outside a step."""
-    effects.warn_if_repeated(what)
-
-
-def warn_if_unstored() -> None:
-    """Warn once if the caller handles a reminder or a durable event, whose retries repeat its steps."""
-    warn_if_step_is_repeated()
-
-
 def only_reading() -> AbstractContextManager[None]:
     """Exempt the block's calls from the calling job's warnings of repeated effects."""
     return setting(current_attempt, None)
+
+
+def send_piece(
+    text: str, wrap: Callable[[str], Any], encode: Callable[[Any], Payload | None] = lambda _: None
+) -> Awaitable[None]:
+    """Stream ``wrap(text)`` as a part, which a step stores joined with its neighbors.
+
+    In a job, ``encode`` is tried before the general encoder. It returns None for a part that it can't encode.
+    """
+    part = wrap(text)
+    handler = running_handler()
+    if handler is None or handler.has_ended or not isinstance(steps := handler.parts, StepRunner):
+        return send_part(part)
+    if (payload := encode(part)) is None or len(payload[2]) > steps.codec.max_bytes:
+        payload = steps.codec.encode(part)
+    return steps.send_encoded(payload, TextPiece(text, wrap))
 
 
 async def wait_for_replay() -> None:
