@@ -123,9 +123,8 @@ async def _check(file: BinaryIO, checked: io.BufferedIOBase, *, partial: bool, m
         async for number, line in read_lines(file, max_line_chars):
             try:
                 if (document := marks.read(line)) is not None:
-                    administration.parse_document(document, parse_agent)[
-                        0
-                    ].encode()  # fails for a lone surrogate, as the store would
+                    key, _ = administration.parse_document(document, parse_agent)
+                    key.encode()  # fails for a lone surrogate, as the store would
                     checked.write(f"{line}\n".encode())
             except (ValueError, TypeError, KeyError, RecursionError) as error:
                 raise CommandError(f"line {number} is not a line of an export: {abridged(repr(error), 200)}") from None

@@ -25,12 +25,7 @@ from zmqagents.config import VARIABLES
 from zmqagents.conversations.hosting.agent import ConversationAgent
 from zmqagents.errors import ConfigError
 from zmqagents.runner.loading import describe_error, enter_setup, load
-from zmqagents.runtime.api.job_check import (
-    Group,
-    IsolatedRuntime,
-    JobChecker,
-    charge_running_replay,
-)
+from zmqagents.runtime.api.job_check import Group, IsolatedRuntime, JobChecker, charge_running_replay
 from zmqagents.state import open_store
 from zmqagents.state.urls import url_of
 

@@ -20,11 +20,7 @@ from zmqagents.cli.target import Target
 from zmqagents.config import make_config
 from zmqagents.conversations import Conversation
 from zmqagents.runtime.api import administration
-from zmqagents.runtime.api.administration import (
-    Operator,
-    agents_of,
-    pending_reminders,
-)
+from zmqagents.runtime.api.administration import Operator, agents_of, pending_reminders
 from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.jobs import time_of
 from zmqagents.runtime.api.records import DurableMessage

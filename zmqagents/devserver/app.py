@@ -37,10 +37,7 @@ from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings
 from zmqagents.runner.reloading import ReloadingSupervisor
 from zmqagents.runtime.api.client import internals_of
-from zmqagents.runtime.api.inspection import (
-    expanded_job,
-    list_requests,
-)
+from zmqagents.runtime.api.inspection import expanded_job, list_requests
 from zmqagents.runtime.api.jobs import Job
 from zmqagents.runtime.api.reports import RequestSummary
 from zmqagents.runtime.api.users import User

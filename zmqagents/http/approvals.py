@@ -22,10 +22,7 @@ from zmqagents.http.bodies import json_response, read_paging, read_struct
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings
-from zmqagents.runtime.api.approvals import (
-    ID_PATTERN,
-    OpenRequest,
-)
+from zmqagents.runtime.api.approvals import ID_PATTERN, OpenRequest
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 from zmqagents.runtime.api.jobs import NEVER_MS, JobOptions, time_of
 from zmqagents.runtime.api.users import current_user

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from autogen_core import (
-    AgentId,
-)
+from autogen_core import AgentId
 from msgspec import convert
 from msgspec.structs import replace
 

@@ -204,7 +204,7 @@ JOURNAL = RecordKind("journal/", (ENTRIES, OWNED), Owner.AGENT, AgentInKey.ESCAP
 TURN_APPROVAL = RecordKind("approval/turn/", (TURN_INBOXES, COLLECTED, DECIDED), Owner.AGENT, AgentInKey.ESCAPED)
 """Records that hold a conversation's approval request and its decision; see ``approvals.py``."""
 WAIT_APPROVAL = RecordKind("approval/wait/", (WAIT_INBOXES, DECIDED), Owner.AGENT, AgentInKey.ESCAPED)
-"""Records that hold the approval request of a job's ``wait_for_signal``; see ``approvals_of``."""
+"""Records that hold the approval request of a job's ``wait_for_signal``; see ``approval_prefix_of``."""
 APPROVALS = (TURN_APPROVAL, WAIT_APPROVAL)
 RECEIPT = RecordKind("receipt/", (RECEIPTS, LABELLED), Owner.AGENT, AgentInKey.COUNTED)
 """Records that deduplicate an agent's events and requests to set a reminder. A key ends with their token.
@@ -387,7 +387,7 @@ def journal_of(key: str) -> str:
     return f"{JOURNAL.of(agent)}{hashlib.blake2b(job_id.encode(), digest_size=16).hexdigest()}/"
 
 
-def approvals_of(key: str) -> str:
+def approval_prefix_of(key: str) -> str:
     """Return the key prefix of a job's approval requests, given the job's key."""
     return WAIT_APPROVAL.prefix + journal_of(key).removeprefix(JOURNAL.prefix)
 

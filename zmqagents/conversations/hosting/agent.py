@@ -47,10 +47,7 @@ from zmqagents.conversations.messages import (
     dump,
     to_json,
 )
-from zmqagents.errors import (
-    JobError,
-    StateError,
-)
+from zmqagents.errors import JobError, StateError
 from zmqagents.runtime.api.agents import concurrency, persistent
 from zmqagents.runtime.api.client import internals_of
 from zmqagents.runtime.api.current_job import begin_turn, current_retry, is_recording

@@ -27,13 +27,7 @@ from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.hosting import deadlines
 from zmqagents.conversations.messages import DECLINE, Decision, InputRequest, TurnInput, load
 from zmqagents.errors import InvalidAnswerError, StateError
-from zmqagents.runtime.api.approvals import (
-    Approval,
-    Content,
-    Guard,
-    OpenRequest,
-    TurnApprovals,
-)
+from zmqagents.runtime.api.approvals import Approval, Content, Guard, OpenRequest, TurnApprovals
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 from zmqagents.runtime.api.current_job import current_run
 from zmqagents.runtime.api.jobs import NEVER_MS, time_of
@@ -99,9 +93,8 @@ class Approvers:
 
     async def withdraw_stale(self, answered: Collection[str], transcript: Transcript) -> None:
         """Delete the records of requests that the conversation has lost, as when its state was replaced."""
-        stale = [name for name in answered if all(name != asked["id"] for asked in transcript.asked)]
         if (run := current_run()) is not None:
-            await self._inbox.withdraw(stale, run)
+            await self._inbox.withdraw(sorted(set(answered) - {asked["id"] for asked in transcript.asked}), run)
 
     async def close_expired(self, transcript: Transcript) -> None:
         """Make the records of the open requests refuse decisions, also from a process whose clock is behind."""

@@ -12,9 +12,7 @@ from autogen_core import MessageContext, rpc
 
 from zmqagents.conversations import admission
 from zmqagents.conversations.adapter import Adapter
-from zmqagents.conversations.admission import (
-    TurnRequest,
-)
+from zmqagents.conversations.admission import TurnRequest
 from zmqagents.conversations.history.phases import Idle
 from zmqagents.conversations.history.transcript import is_to_be_kept
 from zmqagents.conversations.hosting import answering
@@ -28,10 +26,7 @@ from zmqagents.conversations.messages import (
     ConversationStop,
 )
 from zmqagents.conversations.order import UNFINISHED
-from zmqagents.errors import (
-    JobNotFoundError,
-    UnsupportedError,
-)
+from zmqagents.errors import JobNotFoundError, UnsupportedError
 
 
 class EarlyEndings(TurnKeeper):

@@ -6,14 +6,9 @@ from autogen_core import MessageContext, rpc
 
 from zmqagents.conversations import admission
 from zmqagents.conversations.hosting.taker import TurnTaker
-from zmqagents.conversations.messages import (
-    ConversationQuery,
-    ConversationView,
-)
+from zmqagents.conversations.messages import ConversationQuery, ConversationView
 from zmqagents.conversations.order import TurnOrder
-from zmqagents.errors import (
-    ReplaceRefusedError,
-)
+from zmqagents.errors import ReplaceRefusedError
 from zmqagents.runtime.api.agents import interleave
 
 

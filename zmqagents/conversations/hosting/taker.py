@@ -11,12 +11,7 @@ from typing import Any, ClassVar, cast
 from zmqagents._platform import environment
 from zmqagents.conversations import admission
 from zmqagents.conversations.adapter import TurnResult
-from zmqagents.conversations.admission import (
-    EarlierWork,
-    TurnAdmission,
-    TurnRequest,
-    TurnStart,
-)
+from zmqagents.conversations.admission import EarlierWork, TurnAdmission, TurnRequest, TurnStart
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.history import stored_turns
 from zmqagents.conversations.history.differences import difference
@@ -48,10 +43,7 @@ from zmqagents.conversations.replay.notes import TurnNotes
 from zmqagents.conversations.shared_state import SharedKeys
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken
-from zmqagents.errors import (
-    JobNotFoundError,
-    RuntimeNotStartedError,
-)
+from zmqagents.errors import JobNotFoundError, RuntimeNotStartedError
 from zmqagents.runtime.api.approvals import Approval
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 from zmqagents.runtime.api.jobs import time_of

@@ -27,12 +27,7 @@ from zmqagents.http.a2a.parts import input_parts, message_parts, request_parts, 
 from zmqagents.http.access import check_id
 from zmqagents.http.pending import KEPT_FAILURE, RETRIABLE, PendingTurn, read_pending
 from zmqagents.http.problems import ProblemError
-from zmqagents.http.turns import (
-    MaskedConversation,
-    history_since,
-    open_requests,
-    with_refusal_as_text,
-)
+from zmqagents.http.turns import MaskedConversation, history_since, open_requests, with_refusal_as_text
 from zmqagents.runtime.api.jobs import Job
 
 _STATES = {

@@ -14,25 +14,17 @@ from zmqagents.errors import JobError
 from zmqagents.runtime.durable.core.entries import FromStep
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
-from zmqagents.runtime.durable.core.transitions import (
-    CancelRequested,
-    Retried,
-)
+from zmqagents.runtime.durable.core.transitions import CancelRequested, Retried
 from zmqagents.runtime.durable.retention import BODIES_PAGE, delete_agent
 from zmqagents.runtime.durable.store.journal_records import read_children, read_jobs, resumption_of, wake_parent
 from zmqagents.runtime.durable.store.redo import prepare_redo
-from zmqagents.runtime.durable.store.storage import (
-    MessageStore,
-)
+from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.durable.user_data import UserDeletion, keys_of_user
 from zmqagents.runtime.inspection.readers import turns
 from zmqagents.runtime.inspection.reports import Repeats
 from zmqagents.runtime.inspection.runs import is_owner, read_user
 from zmqagents.runtime.inspection.stored import agent_types, repeated_by_retry, repeats_in, unfinished
-from zmqagents.runtime.schema import (
-    DEAD,
-    MESSAGE,
-)
+from zmqagents.runtime.schema import DEAD, MESSAGE
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore, Write
 from zmqagents.state.store import Store, read_value

@@ -17,11 +17,7 @@ from zmqagents.runtime.administration.backup import (
     parse_document,
     pending_reminders,
 )
-from zmqagents.runtime.administration.messages import (
-    MessageFilter,
-    Moment,
-    forget_user,
-)
+from zmqagents.runtime.administration.messages import MessageFilter, Moment, forget_user
 from zmqagents.runtime.durable.hosts.heartbeats import announce_stop_of
 
 __all__ = [

@@ -18,16 +18,10 @@ from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime import validation
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.context import running_handler
-from zmqagents.runtime.durable.attempt.handler import (
-    current_attempt,
-    current_job_handler,
-    current_steps,
-)
+from zmqagents.runtime.durable.attempt.handler import current_attempt, current_job_handler, current_steps
 from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.entries import Entry
-from zmqagents.runtime.durable.core.handler_life import (
-    CANCELLED,
-)
+from zmqagents.runtime.durable.core.handler_life import CANCELLED
 from zmqagents.runtime.durable.core.message import Payload
 from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.jobs.steps import run_step, take_step

@@ -2,15 +2,7 @@
 
 from zmqagents.runtime.durable.core.message import NEVER_MS, JobState
 from zmqagents.runtime.durable.jobs.client import JobOptions, Retry, SubmitOptions, takes_submit_options, until
-from zmqagents.runtime.durable.jobs.handle import (
-    Job,
-    JobPart,
-    JobStatus,
-    JobStep,
-    JobWait,
-    time_of,
-    wait_for_job,
-)
+from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, JobStep, JobWait, time_of, wait_for_job
 from zmqagents.runtime.durable.jobs.steps import (
     MAX_NAME_CHARS,
     check_name,

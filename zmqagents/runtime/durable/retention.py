@@ -62,7 +62,7 @@ from zmqagents.runtime.schema import (
     Expiry,
     RecordKind,
     RecordQueue,
-    approvals_of,
+    approval_prefix_of,
     backlog_of,
     labels_of,
     owned_by_agents,
@@ -422,7 +422,7 @@ def _next_check_ms(job: DurableMessage, now_ms: int) -> int:
 async def _delete_journals(store: RecordStore, mailboxes: dict[str, StoredRecord]) -> None:
     """Delete the journals, mailboxes and approval requests of expired jobs, given their mailboxes by job key."""
     if await store.list_records(WAIT_APPROVAL.prefix, "", 1):  # most applications have none
-        await _delete_by_prefix(store, {job: approvals_of(job) for job in mailboxes})
+        await _delete_by_prefix(store, {job: approval_prefix_of(job) for job in mailboxes})
     # A purge finds a journal through its mailbox. The mailbox sorts after the entries and so is deleted last, which
     # lets the next purge finish an interrupted deletion.
     await _delete_by_prefix(store, {job: mailbox.key.removesuffix(MAILBOX) for job, mailbox in mailboxes.items()})

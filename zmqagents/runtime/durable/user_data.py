@@ -46,7 +46,7 @@ from zmqagents.runtime.schema import (
     REMINDER_ROWS,
     TALLY,
     AgentInKey,
-    approvals_of,
+    approval_prefix_of,
     journal_of,
     owned_by_agents,
     pin_links_of,
@@ -199,10 +199,10 @@ class UserDeletion:
                 deleted += await self._delete_among(records, children)
                 # The journal goes first, so that a repeat finds its job, and again for what an attempt has added.
                 await delete_prefix(records, journal_of(message.key))
-                await delete_prefix(records, approvals_of(message.key))
+                await delete_prefix(records, approval_prefix_of(message.key))
                 await records.delete([message.key, position_of(message.agent, message.created_us, message.id), *links])
                 await delete_prefix(records, journal_of(message.key))
-                await delete_prefix(records, approvals_of(message.key))
+                await delete_prefix(records, approval_prefix_of(message.key))
                 deleted.append(message.header())
         return deleted
 

@@ -45,7 +45,6 @@ from zmqagents.state.group_commit import GroupCommit
 
 MAX_FRAMES = 30
 
-
 _AWAITS = {"cr_frame": "cr_await", "ag_frame": "ag_await", "gi_frame": "gi_yieldfrom"}
 
 

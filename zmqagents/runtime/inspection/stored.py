@@ -20,13 +20,7 @@ from msgspec.structs import asdict, replace
 
 from zmqagents._text import abridged, printable
 from zmqagents.runtime.durable.core.entries import Entry, label_of, rerun_name_of
-from zmqagents.runtime.durable.core.message import (
-    NEVER_MS,
-    DurableMessage,
-    Kind,
-    Payload,
-    decode_body,
-)
+from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind, Payload, decode_body
 from zmqagents.runtime.durable.store.approvals import OpenRequest, described, read_all
 from zmqagents.runtime.durable.store.journal_records import JobHistory, read_history, read_journal
 from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time

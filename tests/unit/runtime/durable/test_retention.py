@@ -7,7 +7,7 @@ from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.journal_records import entry_write, owned_write
 from zmqagents.runtime.durable.store.storage import record_of, versioned
-from zmqagents.runtime.schema import FINISHED, MAILBOX, OWNED, approvals_of, journal_of
+from zmqagents.runtime.schema import FINISHED, MAILBOX, OWNED, approval_prefix_of, journal_of
 from zmqagents.state import open_store
 from zmqagents.state.records import StoredRecord, Transaction, Write
 
@@ -28,7 +28,7 @@ def finished_job(number, steps, *, due_ms=1, has_request=False):
     writes = [Write(job.key, None, record_of(job)._replace(due_ms=due_ms)), owned_write(prefix + MAILBOX, job, 0, None)]
     writes += [entry_write(prefix, Entry("step", (("s", index),), 0, index=index), b"") for index in range(steps)]
     if has_request:
-        key = approvals_of(job.key) + "1"
+        key = approval_prefix_of(job.key) + "1"
         writes.append(Write(key, None, StoredRecord(key, 1, "approvals/x", 0, b"")))
     return Transaction(writes)
 

@@ -18,12 +18,7 @@ from msgspec.structs import replace
 
 from zmqagents._awaiting import must_be_awaited
 from zmqagents._text import check_text
-from zmqagents.errors import (
-    CallTimeoutError,
-    JobCancelledError,
-    JobFailedError,
-    JobNotFoundError,
-)
+from zmqagents.errors import CallTimeoutError, JobCancelledError, JobFailedError, JobNotFoundError
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import User, as_user, current_deadline_s, running_handler
 from zmqagents.runtime.durable.attempt.handler import current_attempt, current_steps

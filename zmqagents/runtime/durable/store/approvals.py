@@ -30,12 +30,7 @@ from msgspec.structs import replace
 from pydantic_core import to_jsonable_python
 
 from zmqagents._platform import environment
-from zmqagents.errors import (
-    AlreadyDecidedError,
-    InvalidAnswerError,
-    JobFinishedError,
-    JobNotFoundError,
-)
+from zmqagents.errors import AlreadyDecidedError, InvalidAnswerError, JobFinishedError, JobNotFoundError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import User, add_user
 from zmqagents.runtime.durable.core.entries import Entry
@@ -61,13 +56,7 @@ from zmqagents.runtime.durable.store.storage import (
     take_fitting,
     versioned,
 )
-from zmqagents.runtime.schema import (
-    COLLECTED,
-    DECIDED,
-    approvals_of,
-    inbox_of,
-    split_key,
-)
+from zmqagents.runtime.schema import COLLECTED, DECIDED, approval_prefix_of, inbox_of, split_key
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
 MAX_REQUEST_BYTES = 256 << 10  # of a text with its arguments, so that one request can't make a page too large to send
@@ -210,7 +199,7 @@ class ApprovalAsked(Struct):
         run = JobRun.of(job)
         identifier = approval_id(entry.started_ms, msgspec.to_builtins(run), entry.path, self.group, self.identity)
         guard = Guard(identifier, self.group, self.requester, job.agent)
-        key = approvals_of(job.key) + digest_of(entry.path)
+        key = approval_prefix_of(job.key) + digest_of(entry.path)
         return Approval(key, guard, "signal", entry.path[-1][0], deadline_ms=entry.deadline_ms, job=run)
 
 
@@ -580,7 +569,7 @@ async def send_signal(records: MessageStore, key: str, signal: Signal) -> Durabl
     if job is not None and job.has_approvals:
         approvals = [
             approval
-            async for page in by_prefix(records.store.list_records, approvals_of(key), ends_at_short_page=True)
+            async for page in by_prefix(records.store.list_records, approval_prefix_of(key), ends_at_short_page=True)
             for approval in map(_approval_in, page)
             if approval.name == signal.name
         ]
