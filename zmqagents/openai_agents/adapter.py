@@ -62,7 +62,7 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
     - With a warning: the class of a result that can't be rebuilt. The model gets the same text, and a guardrail's
       ``output_info`` becomes None.
     - Changes to the context's private attributes, and those of a ``step`` inside a tool that was cut off.
-    - The changes of a tool or callback that has timed out, or whose exception has left it.
+    - With a warning: the changes of a tool or callback that has timed out, or whose exception has left it.
     - The share of a finished agent tool in the SDK's ``context.usage``. The turn's ``usage`` has it.
 
     **A replay runs the following again:**

@@ -200,10 +200,12 @@ class SdkRun:
                 with setting(current_run, SdkRun(self.attempt, self.context, self.root_call_id)):
                     returned = function()
                     result: T = await returned if inspect.isawaitable(returned) else returned
-            except TRIPWIRES as tripwire:  # from a nested run; a replayed exception has only its plain attributes
-                tripwire.refusal = guardrail_name(tripwire)
-                if not (self.attempt.is_hosted or options.get("is_tool", True)):  # the caller may read all of them
-                    self.turn.decline(is_repeatable=True)
+            except BaseException as error:  # also the cancellation by a tool's timeout
+                self.watcher.note_failure()
+                if isinstance(error, TRIPWIRES):  # from a nested run; a replayed exception has only plain attributes
+                    error.refusal = guardrail_name(error)
+                    if not (self.attempt.is_hosted or options.get("is_tool", True)):  # the caller may read all of them
+                        self.turn.decline(is_repeatable=True)
                 raise
             else:
                 changes.extend(self.watcher.take_changes())

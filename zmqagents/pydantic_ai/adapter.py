@@ -87,7 +87,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
     **A replay loses the following,** and gives a warning:
 
     - A skipped call's changes to a ``CapabilityState``.
-    - Changes in ``deps`` that aren't data, that precede an exception, or whose field has a cycle or over 100,000 items.
+    - Changes in ``deps`` that aren't data, or whose field has a cycle or over 100,000 items.
+    - The changes of a tool whose exception ``wrap_tool_execute`` or a replayed hook has handled.
     - A result that is too large or isn't JSON, together with its tool's changes.
 
     **A replay runs the following again:**

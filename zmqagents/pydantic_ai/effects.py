@@ -68,6 +68,9 @@ def observing(ctx: RunContext[Any], watcher: DepsWatcher) -> Iterator[RunEffects
         with setting(_running, effects), _observing_usage(ctx.usage):
             yield effects
         effects.changes = watcher.take_changes()
+    except BaseException:
+        watcher.note_failure()
+        raise
     finally:
         watcher.end()
     if list(map(id, messages)) != list(map(id, ctx.messages[:])):

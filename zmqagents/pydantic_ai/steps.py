@@ -58,10 +58,6 @@ T = TypeVar("T")
 
 MAX_REPLAY_S = 2.0  # a call that was cancelled in an earlier attempt never ends in a replay
 
-_LOST_WITH_FAILURE = (
-    "a replay has lost what {} changed in deps before it raised: raise ToolFailed or ModelRetry instead"
-)
-
 _HAS_WRAPPER_HOOK = hasattr(AbstractCapability, "get_wrapper_model")
 
 add_services(AbstractAgent, AbstractCapability, AbstractToolset, Model)
@@ -355,8 +351,6 @@ class StepRecorder(AbstractCapability[Any]):
                 outcome = await _outcome_of(function)
             except Exception as error:
                 if not (observed.calls or observed.obstacle or _has_used_up_retries(ctx, error)):
-                    if self._watcher_for(ctx).has_own_changes():
-                        note_loss(ctx, _LOST_WITH_FAILURE.format(ctx.tool_name))
                     raise
                 # A stored failure would lose these effects if a hook recovers from it.
                 outcome = ToolOutcome(raised=error)

@@ -1,19 +1,23 @@
 """A turn whose tools keep growing notes stores each note once, and no retry goes on without some of them."""
 
+import asyncio
 import sqlite3
 from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 
-from tests.integration.conversations import shops
+from tests.integration.conversations import carts, shops
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.notebooks import (
     COUNT,
     FILE,
     FRAMEWORKS,
     NOTE_CHARS,
+    Notebook,
+    count,
     effects,
+    file,
     host_notebook,
     note,
     notes_then,
@@ -110,3 +114,43 @@ async def test_retry_fails_if_a_result_that_is_too_large_has_taken_changes_with_
     with pytest.raises(Exception, match=r"can't be restored: .* raise max_message_bytes"):
         await retried(turn, log)
     assert effects(Log.folder) == ["note 0"]
+
+
+def with_timeout(framework, agent):
+    """The run options under which the framework, not the tool, ends the agent's first tool."""
+    if framework == "openai_agents":
+        agent.tools[0].timeout_seconds = 0.5
+        return lambda _: {"context": Notebook()}
+
+    class Timeout(pytest.importorskip("pydantic_ai.capabilities").AbstractCapability):
+        async def wrap_tool_execute(self, ctx, *, call, tool_def, args, handler):
+            try:
+                return await asyncio.wait_for(handler(args), 0.5 if call.tool_name == "crawl" else None)
+            except asyncio.TimeoutError:
+                return "timed out"
+
+    return lambda _: {"deps": Notebook(), "capabilities": [Timeout()]}
+
+
+@pytest.mark.parametrize("has_changes", [True, False])
+@pytest.mark.parametrize("replay", ["answer", "retry"])
+@pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])
+async def test_replay_warns_if_it_loses_the_notes_of_a_timed_out_tool(there, log, framework, replay, has_changes):
+    async def crawl(notebook):
+        if has_changes:
+            await note(notebook)
+        await asyncio.Event().wait()
+
+    shops.scripted(framework)
+    agent = carts.agent_of(framework, [crawl, count, file])
+    await host(there, agent, name="notebook", options=with_timeout(framework, agent))
+    chat = Conversation(there, "notebook", "ann")
+    if replay == "answer":
+        asked = await chat.submit(plan("hi", [call("crawl")], [FILE]))
+        [request] = (await asked.result()).requests
+        assert not (await asked.status()).warnings
+        await (turn := await chat.answer({request.id: True})).result()
+    else:
+        await retried(turn := await chat.submit(plan("hi", [call("crawl")], [COUNT], fail=True)), log)
+    warnings = (await turn.status()).warnings
+    assert ["crawl" in text and "before it raised or timed out" in text for text in warnings] == [True] * has_changes

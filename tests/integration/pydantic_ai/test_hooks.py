@@ -1,6 +1,7 @@
 """What a replay does about the tool hooks and the state of Pydantic AI's capabilities."""
 
 import dataclasses
+import re
 from collections import Counter
 
 import pytest
@@ -174,7 +175,7 @@ async def test_change_of_deps_before_a_replayed_failure_gives_a_warning(retried)
 
     agent = Shop("pay").agent(Hooks(tool_execute_error=lambda ctx, **_: "failed"), tools=[pay])
     _, warnings = await retried(agent, replay_tool_hooks=True, options=lambda turn: {"deps": {}})
-    assert "lost what pay changed in deps" in warnings
+    assert re.search(r"lost what tool pay \S+ changed in deps", warnings)
 
 
 async def test_tool_of_an_outermost_wrapper_is_recorded_below_the_hooks(retried):

@@ -211,9 +211,11 @@ class DepsWatcher:
         self._untaken = self._take_changes()
         return self._skip_changes
 
-    def has_own_changes(self) -> bool:
-        """Return whether there are changes that no tool but the calling one could take."""
-        return self._running == 1 and any(_differences(self._last, _Snapshot.of(self._roots, earlier=self._last), []))
+    def note_failure(self) -> None:
+        """Note that the calling tool has raised or timed out, so that a replay warns if it loses changes."""
+        if self._recording is not None and self._running == 1:  # else a tool beside it takes the changes
+            now = _Snapshot.of(self._roots, earlier=self._last)
+            self._recording.scope().has_changes = any(_differences(self._last, now, []))
 
     def take_changes(self) -> list[dict[str, Any]]:
         """Return the changes since the last call, as JSON data, for a tool that has finished."""

@@ -43,6 +43,7 @@ T = TypeVar("T")
 NO_RESULT = "The user stopped the turn before this call returned a result."
 LOST_RESULT = "The tool has finished, but its result is no longer available."
 _FULL_JOURNAL = "full journal"  # among the paths of unrecorded tools
+_FAILED = "failed "  # likewise, before the path of a call that has changed the run's data, and then raised or timed out
 MIN_SAVED_BYTES = 16 << 10  # by one difference; a turn that would save less stays readable to release 0.7.0
 
 
@@ -64,7 +65,7 @@ class StepScope:
     has_placeholder: bool = False
     """Whether it is declined, but a replay gets a placeholder instead of running it."""
     has_changes: bool = False
-    """Whether its record has changes to ``deps``, a context or a session."""
+    """Whether it has changed ``deps``, a context or a session. Only the record of a result restores that."""
     may_lack_record: bool = False
     """Whether it has ended in such a way that a replay may not get its record."""
     sources: dict[str, str] = field(default_factory=dict)
@@ -398,11 +399,14 @@ class Recording:
             record = await (self._notes.replay(scope.names) if is_noted else self._store(scope, call))
         except Exception as error:
             self._ledger.add_failure(scope.names, scope.kind, error)
+            self._warn_of_lost_changes(scope)
             if not is_noted and not scope.is_declined and call.is_ordered:
                 self._notes.add_failure(scope.names, error)
             raise
         except asyncio.CancelledError:
             is_by_agent = not self._token.is_cancelled()  # as by a timeout
+            if is_by_agent:
+                self._warn_of_lost_changes(scope)
             if is_by_agent and not is_noted and not scope.is_declined and call.is_ordered:
                 self._notes.add_failure(scope.names, loop.time() - started_s)
             raise
@@ -416,6 +420,14 @@ class Recording:
         if not is_noted and not scope.is_declined:
             self._notes.add_result(scope.names, record, is_ordered=call.is_ordered)
         return record
+
+    def _warn_of_lost_changes(self, scope: StepScope) -> None:
+        """Warn if this failure is replayed, and its call had changed the run's data."""
+        if not scope.has_run and _FAILED + scope.path in self._notes.unrecorded:
+            warn_of_tool_change(
+                f"a replay has lost what {scope.names[-1]} changed in deps or the context before it raised or timed"
+                " out: handle that in the tool, and return a text (in Pydantic AI, raise ToolFailed or ModelRetry)"
+            )
 
     def _replay_messages(self, scope: StepScope) -> None:
         self._messages.restore(self._ledger.messages.get(scope.names, []), scope.names)
@@ -482,6 +494,8 @@ class Recording:
                 self._journal.discard()
             if not (call.results or is_cut_off):  # a fallback or a retry starts that text anew
                 self._messages.withdraw_texts(scope.names)
+                if scope.has_changes:
+                    self._add_unrecorded(_FAILED + scope.path)
             if self._journal is not None and not is_cut_off:
                 self._ledger.set_messages(scope.names, self._messages.within(scope.names))
 
