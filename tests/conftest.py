@@ -20,6 +20,7 @@ from hypothesis.internal.conjecture import providers
 from tests.compatibility.releases import checkout, each_release, shared
 from tests.support import cache, effort
 from tests.support.cpu_report import CpuReport
+from tests.support.forks import ForkServers
 from tests.support.timeouts import FACTOR
 
 if TYPE_CHECKING:
@@ -79,6 +80,9 @@ def pytest_configure(config):
         config.option.timeout = float(config.getini("timeout")) * FACTOR
     if files := config.getoption("--cpu-report"):
         config.pluginmanager.register(CpuReport(files))
+    is_measured = "COVERAGE_RUN" in os.environ
+    if sys.platform == "linux" and not (effort.thorough or is_measured):
+        config.pluginmanager.register(ForkServers(), "forks")
 
 
 def configure_hypothesis():
@@ -126,6 +130,18 @@ def pytest_collection():
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let parallel processes import each test file in turn, so that only the first compiles it and its imports."""
+    if sys.platform == "win32" or not isinstance(collector, pytest.Module):
+        return (yield)
+    import fcntl
+
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 @pytest.fixture(scope="session")

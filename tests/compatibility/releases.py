@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from tests.support.cache import cached
-from tests.support.processes import ROOT
+from tests.support.processes import FORKED, ROOT
 from tests.support.requirements import require
 from tests.support.timeouts import DEADLINE_S
 from zmqagents._platform.locks import FileLock
@@ -81,7 +81,7 @@ def run_python(source, *arguments, timeout_s=2 * DEADLINE_S):
     """The output of a Python process that imports from ``source`` first. It must exit with 0."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("ZMQAGENTS_", "PYTEST_"))}
     done = subprocess.run(
-        [sys.executable, *arguments],
+        [FORKED, *arguments],
         cwd=source,
         env={**environment, "PYTHONPATH": str(source)},
         capture_output=True,

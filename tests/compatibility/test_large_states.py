@@ -3,7 +3,6 @@
 import asyncio
 import os
 import sqlite3
-import sys
 import uuid
 from asyncio.subprocess import PIPE
 from contextlib import closing
@@ -12,6 +11,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.support.clusters import within
+from tests.support.processes import FORKED
 from tests.support.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
@@ -41,7 +41,7 @@ async def test_first_release_takes_over_states_that_were_in_chunks(source_of, tm
     books = {AgentId("book", str(n)): {"lines": list(range(n, 30_000))} for n in range(6)}
 
     async def start(**place):
-        command = sys.executable, "-c", HOST, name, f"sqlite://{tmp_path}/shop.db"
+        command = FORKED, "-c", HOST, name, f"sqlite://{tmp_path}/shop.db"
         hosts.append(await asyncio.create_subprocess_exec(*command, stdin=PIPE, **place))
         await runtime.wait_for_agents("book", len(hosts), DEADLINE_S)
 

@@ -7,12 +7,11 @@ import contextlib
 import json
 import os
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any
 
-from tests.support.processes import DEADLINE_S, ROOT
+from tests.support.processes import DEADLINE_S, FORKED, ROOT
 
 
 @dataclass(frozen=True)
@@ -34,7 +33,7 @@ async def command(*arguments: str, **environment: str) -> AsyncIterator[asyncio.
     """The running command; killed if it outlasts the block."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZMQAGENTS_")}
     process = await asyncio.create_subprocess_exec(
-        sys.executable,
+        FORKED,
         "-m",
         "zmqagents.cli",
         *arguments,

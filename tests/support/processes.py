@@ -28,6 +28,14 @@ DEADLINE_S = 1.5 * timeouts.DEADLINE_S
 Report: TypeAlias = dict[str, Any]
 
 
+class _Forked(str):
+    __slots__ = ()
+
+
+FORKED = _Forked(sys.executable)
+"""This interpreter, for a program that need not start afresh; see ``forks.py``."""
+
+
 class Program:
     """One process and what it has reported."""
 
@@ -161,7 +169,7 @@ async def programs() -> AsyncIterator[Launch]:
     async def launch(name: str, /, *, prefix: Sequence[str] = (), source: Path = ROOT, **settings: Any) -> Program:
         process = await asyncio.create_subprocess_exec(
             *prefix,
-            sys.executable,
+            FORKED,
             "-m",
             f"tests.integration.programs.{name}",
             json.dumps(settings),

@@ -11,6 +11,7 @@ BASE_PACKAGES=(python3 python3-venv)
 TEST_PACKAGES=(chromium iproute2 libzmq5 mono-mcs nats-server nftables openssl pgbouncer postgresql redis-server shellcheck)
 command -v npm >/dev/null 2>&1 || TEST_PACKAGES+=(nodejs npm) # for chat clients; Debian's may conflict with another
 TEST_PACKAGES+=(binutils-mingw-w64-x86-64 wine wine64) # for tests/windows
+TEST_PACKAGES+=(chromium-headless-shell) # faster than chromium, where a test drives a page
 TEST_PACKAGES+=(sqlite3) # for the procedure that restores a backup
 TEST_PACKAGES+=(nginx) # its default site would listen on every interface: see disable_nginx
 

@@ -20,7 +20,7 @@ from tests.support.timeouts import NEVER_S
 from zmqagents import persistent
 from zmqagents.keys import make_key
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 REACHED = {"direct", "accepted"}  # whichever of the two connections of a pair was there first
 LOOK = ("--wait", "10")  # at most: who has been found ends it

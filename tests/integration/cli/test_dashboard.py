@@ -12,7 +12,7 @@ from tests.support.clusters import new_name, within
 from tests.support.commands import command, run
 from tests.support.processes import DEADLINE_S
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 
 async def status(address: str, **headers: str) -> int:

@@ -20,7 +20,7 @@ from zmqagents.conversations import host
 from zmqagents.conversations.hosting import registration
 from zmqagents.conversations.private_names import NEWEST_TESTED
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from tests.support.commands import command, run
 from tests.support.gateways import make_worker, stop_worker
 from tests.support.messages import Text
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 
 async def line_with(process: asyncio.subprocess.Process, pattern: str) -> re.Match[str]:

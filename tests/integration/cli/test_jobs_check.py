@@ -14,7 +14,7 @@ from tests.support.commands import run
 from tests.support.databases import contents_of
 from tests.support.processes import ROOT
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.real_start, pytest.mark.slow]
 
 APP = "tests.integration.cli.deployed_jobs"
 

@@ -17,7 +17,7 @@ from tests.support.internals import registry_of
 from tests.support.messages import Number, Text
 from zmqagents import MsgpackSerializer, ZmqAgentRuntime
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 
 class OddError(Exception):

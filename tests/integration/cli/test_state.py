@@ -21,7 +21,7 @@ from zmqagents import StateError, ZmqAgentRuntime
 from zmqagents.cli.backup import BATCH_ROWS
 from zmqagents.errors import ConfigError
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 COUNTER = agent("counter")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import subprocess
-import sys
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -19,11 +18,11 @@ from tests.integration.conversations.functions.clerks import Clerk
 from tests.support import phases
 from tests.support.accessibility import contrast_violations
 from tests.support.analysts import Analyst, Ask
+from tests.support.browsers import launch_chromium
 from tests.support.clusters import Cluster, within
 from tests.support.effort import soak
 from tests.support.internals import limit_scheduler
-from tests.support.processes import DEADLINE_S, ROOT, Launch, Program
-from tests.support.requirements import require_tool
+from tests.support.processes import DEADLINE_S, FORKED, ROOT, Launch, Program
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, reach, script
 from zmqagents import step, wait_for_signal
 from zmqagents.conversations import recorded
@@ -45,7 +44,7 @@ def options() -> list[str]:
 async def address(cluster: Cluster, options: list[str], tmp_path: Path) -> AsyncIterator[str]:
     """Of a dashboard of the cluster, with its token."""
     options = [option.format(folder=tmp_path) for option in options]
-    command = [sys.executable, "-m", "zmqagents.cli", "dashboard", "--cluster", cluster.name, "--listen", "loopback"]
+    command = [FORKED, "-m", "zmqagents.cli", "dashboard", "--cluster", cluster.name, "--listen", "loopback"]
     process = await asyncio.create_subprocess_exec(*command, *options, cwd=ROOT, stdout=subprocess.PIPE)
     assert process.stdout is not None
     try:
@@ -58,10 +57,9 @@ async def address(cluster: Cluster, options: list[str], tmp_path: Path) -> Async
 @pytest.fixture
 async def page(address: str) -> AsyncIterator[Page]:
     """The page in a browser. Fails if its scripts raise anything."""
-    chromium = require_tool("chromium")
     errors: list[str] = []
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
+        browser = await launch_chromium(playwright)
         page = await browser.new_page(viewport={"width": 1600, "height": 1500})
         page.on("pageerror", lambda error: errors.append(str(error)))
         await page.goto(address)

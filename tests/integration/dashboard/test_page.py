@@ -13,7 +13,7 @@ from playwright.async_api import Page, Route, async_playwright, expect
 
 from tests.support import phases
 from tests.support.accessibility import contrast_violations
-from tests.support.requirements import require_tool
+from tests.support.browsers import launch_chromium
 from zmqagents.dashboard.feed import ClusterSample, ProcessSample
 from zmqagents.dashboard.server import STATIC
 from zmqagents.runtime.durable.core import transitions as t
@@ -36,11 +36,10 @@ Show = Callable[[Iterable[ClusterSample]], Awaitable[Page]]
 @pytest.fixture
 async def show() -> AsyncIterator[Show]:
     """Opens the page with these samples. Then its stream ends, as that of a dashboard that has started anew."""
-    chromium = require_tool("chromium")
     expect.set_options(timeout=60_000)  # on a busy machine
     errors: list[str] = []
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
+        browser = await launch_chromium(playwright)
         page = await browser.new_page(viewport={"width": 1440, "height": 1200})
         page.on("pageerror", lambda error: errors.append(str(error)))
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from playwright.async_api import async_playwright, expect
 
+from tests.support.browsers import launch_chromium
 from tests.support.clusters import eventually
-from tests.support.requirements import require_tool
 from tests.support.timeouts import DEADLINE_S
 
 pytestmark = [pytest.mark.integration]
@@ -45,7 +45,7 @@ async def developer(project, options):
     expect.set_options(timeout=1_000 * DEADLINE_S)
     problems = []
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        browser = await launch_chromium(playwright)
         page = await browser.new_page()
         page.set_default_timeout(1_000 * DEADLINE_S)
         page.on("pageerror", lambda error: problems.append(str(error)))

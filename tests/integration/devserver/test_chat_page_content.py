@@ -14,7 +14,7 @@ from playwright.async_api import async_playwright, expect
 from tests.integration.devserver.projects import dev_project
 from tests.integration.devserver.test_chat_page import MARKUP, Developer
 from tests.support.accessibility import contrast_violations
-from tests.support.requirements import require_tool
+from tests.support.browsers import launch_chromium
 from tests.support.timeouts import DEADLINE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
@@ -64,7 +64,7 @@ async def served(tmp_path_factory):
     async with dev_project(tmp_path_factory.mktemp("teams")) as project, async_playwright() as playwright:
         project.environment["LANGSMITH_TRACING"] = "false"
         project.write("app.py", Path(__file__).with_name("teams.py").read_text())
-        launch = playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        launch = launch_chromium(playwright)
         browser, _ = await asyncio.gather(launch, project.start())
         (await project.http.get("/healthz")).raise_for_status()  # once the application runs
         yield project, browser

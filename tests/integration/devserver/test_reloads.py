@@ -5,12 +5,12 @@ import json
 import os
 import shlex
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.clusters import eventually
+from tests.support.processes import FORKED
 
 pytestmark = [pytest.mark.integration]
 
@@ -73,7 +73,7 @@ async def setup(runtime):
 async def command(project, line):
     """The JSON output of a command with the options that the server has printed."""
     [options] = await project.printed("other commands join with (.*)\n")
-    arguments = [sys.executable, "-m", "zmqagents", *shlex.split(line), *shlex.split(options), "--json"]
+    arguments = [FORKED, "-m", "zmqagents", *shlex.split(line), *shlex.split(options), "--json"]
     return json.loads(await asyncio.to_thread(subprocess.check_output, arguments, cwd=project.folder.parent))
 
 

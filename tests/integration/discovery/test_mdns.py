@@ -21,6 +21,7 @@ from zeroconf import DNSOutgoing, ServiceListener, Zeroconf  # type: ignore[attr
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from tests.support.clusters import eventually
+from tests.support.processes import FORKED
 from tests.unit.discovery.seen import DEADLINE_S, Seen, advertisement, random_cluster
 from zmqagents.discovery import Advertisement
 from zmqagents.discovery import mdns as mdns_module
@@ -79,7 +80,7 @@ class Node:
 @asynccontextmanager
 async def node(cluster: str, endpoint: str) -> AsyncIterator[Node]:
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", NODE, cluster, endpoint, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        FORKED, "-c", NODE, cluster, endpoint, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
     try:
         yield Node(process)

@@ -4,7 +4,6 @@ import asyncio
 import os
 import re
 import subprocess
-import sys
 import textwrap
 import threading
 from pathlib import Path
@@ -15,6 +14,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from tests.integration.runtime.telemetry.test_statistics import read
 from tests.support.clusters import within
 from tests.support.effort import soak
+from tests.support.processes import FORKED
 from tests.support.timeouts import DEADLINE_S
 from zmqagents import Retry, concurrency, durable_sleep, patched, step, wait_for_signal
 from zmqagents.conversations import Conversation, host
@@ -37,7 +37,7 @@ def test_order_is_charged_once_despite_its_crash(tmp_path):
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "ZMQAGENTS_DISCOVERY": "none"}
     runs = re.findall(r"\$ python (.*)\n([^$]*)", block("steps.md", "console", "--crash"))
     for (arguments, printed), status in zip(runs, (1, 0), strict=True):
-        command = [sys.executable, *arguments.split()]
+        command = [FORKED, *arguments.split()]
         run = subprocess.run(
             command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=DEADLINE_S, check=False
         )

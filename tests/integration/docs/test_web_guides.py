@@ -17,8 +17,8 @@ import pytest
 from playwright.async_api import async_playwright, expect
 
 from tests.integration.http.servers import running
+from tests.support.browsers import launch_chromium
 from tests.support.clusters import within
-from tests.support.requirements import require_tool
 from tests.support.timeouts import DEADLINE_S
 from zmqagents import User
 from zmqagents.conversations import Conversation, host
@@ -103,7 +103,7 @@ async def test_error_is_the_sample(web: httpx.AsyncClient) -> None:
 @pytest.mark.slow
 async def test_browser_client_shows_the_response(web: httpx.AsyncClient) -> None:
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        browser = await launch_chromium(playwright)
         page = await browser.new_page()
         await page.goto(str(web.base_url.join("/api/healthz")))
         async with page.expect_request("**/events"):
@@ -117,7 +117,7 @@ async def test_page_reloads_after_a_change_and_after_a_refused_stream(web: httpx
     chat = "/api/conversations/support/c1"
     reload = f"const reload = async () => document.body.textContent = await (await fetch('{chat}')).text();"
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        browser = await launch_chromium(playwright)
         page = await browser.new_page()
         await page.goto(str(web.base_url.join("/api/healthz")))
         await page.route("**/events", lambda route: route.fulfill(status=503), times=1)

@@ -17,7 +17,7 @@ import uvicorn
 from examples.chat_backend.__main__ import free_port
 from examples.chat_backend.provider import Provider
 from tests.support.clusters import endpoint_of, eventually
-from tests.support.processes import ROOT
+from tests.support.processes import FORKED, ROOT
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.state import open_store
 
@@ -58,7 +58,7 @@ class Backend:
 
     def start(self, command):
         with self._log.open("a") as log:
-            arguments = [sys.executable, "-m", *command.split()]
+            arguments = [FORKED, "-m", *command.split()]
             self._processes.append(subprocess.Popen(arguments, cwd=ROOT, env=self.environment, stdout=log, stderr=log))
         return self._processes[-1]
 

@@ -12,8 +12,8 @@ from examples.chat_backend.agents import CONTEXT_TURNS, RecentContext
 from examples.chat_backend.provider import CLOSING
 from examples.chat_backend.research import SECTIONS
 from tests.integration.examples.chat_backend import chat_backend
+from tests.support.browsers import launch_chromium
 from tests.support.clusters import eventually, within
-from tests.support.requirements import require_tool
 from tests.support.timeouts import DEADLINE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -77,7 +77,7 @@ async def test_reloaded_page_shows_the_whole_answer_and_can_approve_a_refund(bac
     question, answer = "<b>Refund</b> order 17", f"Order 17 is refunded, with receipt 1. {CLOSING}"
     half, timeout = answer.partition(" Reload")[0], 1_000 * DEADLINE_S
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        browser = await launch_chromium(playwright)
         page, errors = await browser.new_page(), []
         page.on("pageerror", lambda error: errors.append(str(error)))
         messages = page.get_by_role("log").locator(".message, .request p")
@@ -134,7 +134,7 @@ async def test_manager_approves_from_his_inbox_after_a_restart_and_the_customers
 
     await start(1)
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        browser = await launch_chromium(playwright)
         errors = []
 
         async def sign_in(user):

@@ -1,11 +1,10 @@
-// Drives AG-UI's own client: one JSON command per line in; each change of its messages, and each outcome, out.
+// Drives AG-UI's own client for node_server.cjs, and reports each change of its messages, and each outcome.
 const {HttpAgent} = require("@ag-ui/client");
 
-const report = (what, fields) => console.log(JSON.stringify({what, ...fields}));
 console.error = console.warn = () => {};
 process.on("unhandledRejection", () => {});  // the client cancels the reader of a connection that has broken
 
-async function run(agent, {url, state, messages, add, until, ignore, resume, tools, context, forwardedProps}) {
+async function run(agent, report, {url, state, messages, add, until, ignore, resume, tools, context, forwardedProps}) {
   agent.url = url;
   if (state) agent.setState(state);
   if (messages) agent.setMessages(messages);
@@ -22,12 +21,10 @@ async function run(agent, {url, state, messages, add, until, ignore, resume, too
   report("run", {value: {outcome, pending, snapshots, state: agent.state, messages: agent.messages, interrupts: agent.pendingInterrupts}});
 }
 
-(async () => {
+module.exports = report => {
   let agent;
-  for await (const line of require("node:readline").createInterface({input: process.stdin})) {
-    const command = JSON.parse(line);
+  return async command => {
     if (command.open) agent = new HttpAgent({threadId: command.open, headers: {Authorization: `Bearer ${command.token}`}});
-    run(agent, command);
-  }
-  process.exit();
-})();
+    await run(agent, report, command);
+  };
+};

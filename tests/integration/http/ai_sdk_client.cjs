@@ -1,9 +1,8 @@
-// Drives the class behind useChat: one JSON command per line in; each change of its messages, and each outcome, out.
+// Drives the class behind useChat for node_server.cjs, and reports each change of its messages, and each outcome.
 globalThis.crypto ??= require("node:crypto").webcrypto;  // Node.js 18
-const report = (what, fields) => console.log(JSON.stringify({what, ...fields}));
 const MAX_REQUESTS = 10;  // for one command; more are a loop
 
-function openChat(ai, {api, id, token}) {
+function openChat(ai, report, {api, id, token}) {
   const headers = {Authorization: `Bearer ${token}`};
   const changed = () => report("changed", {messages: state.messages});
   const state = {
@@ -42,7 +41,7 @@ function openChat(ai, {api, id, token}) {
   return Object.assign(chat, {resumed: []});
 }
 
-async function call(chat, {method, argument, options}) {
+async function call(chat, report, {method, argument, options}) {
   Object.assign(chat, {requests: [], ownCalls: []});
   await chat[method](argument ?? undefined, options);
   do {  // automatic requests are not awaited, but begin before the next timer
@@ -53,13 +52,13 @@ async function call(chat, {method, argument, options}) {
   report(method, {value: {messages, requests, ownCalls, error: chat.error?.message ?? null}});
 }
 
-(async () => {
-  const ai = await import(require.resolve("ai"));
+const loading = import(require.resolve("ai"));
+
+module.exports = report => {
   let chat;
-  for await (const line of require("node:readline").createInterface({input: process.stdin})) {
-    const command = JSON.parse(line);
-    if (command.do === "open") chat = openChat(ai, command);
-    else call(chat, {...command, method: command.do});
-  }
-  process.exit();
-})();
+  return async command => {
+    const ai = await loading;
+    if (command.do === "open") chat = openChat(ai, report, command);
+    else await call(chat, report, {...command, method: command.do});
+  };
+};

@@ -7,7 +7,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from tests.integration.devserver.teams import agentchat_team, graph_without_messages
-from tests.support.requirements import require_tool
+from tests.support.browsers import launch_chromium
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.conversations import host
 from zmqagents.errors import ConfigError
@@ -35,7 +35,7 @@ async def test_end_user_sees_what_a_team_streams_and_nothing_else_and_can_send_d
     client = await serve(worker, conversations=names, wrap=lambda api: Starlette(routes=[Mount("/api", api), site]))
     expect.set_options(timeout=1_000 * DEADLINE_S)
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        browser = await launch_chromium(playwright)
         page = await browser.new_page()
         page.set_default_timeout(1_000 * DEADLINE_S)
         await page.goto(str(client.base_url))

@@ -12,7 +12,7 @@ from starlette.routing import Mount
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
 from tests.integration.http.cashier import Cashier
 from tests.support.accessibility import contrast_violations
-from tests.support.requirements import require_tool
+from tests.support.browsers import launch_chromium
 from tests.support.timeouts import DEADLINE_S, NEVER_S
 from zmqagents import User
 from zmqagents.conversations import Conversation, TurnResponse, host
@@ -49,7 +49,7 @@ async def visit(worker, serve):
     expect.set_options(timeout=1_000 * DEADLINE_S)
     problems = []
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        browser = await launch_chromium(playwright)
 
         async def open_page(address="chat=cashier&id=c", user="ann"):
             page = await browser.new_page()

@@ -24,6 +24,7 @@ from tests.integration.http import shop
 from tests.integration.http.node_clients import install
 from tests.integration.http.servers import running
 from tests.support.accessibility import contrast_violations
+from tests.support.browsers import launch_chromium
 from tests.support.cache import ROOT, cached
 from tests.support.clusters import eventually, new_cluster, within
 from tests.support.processes import programs
@@ -111,7 +112,7 @@ async def site(tmp_path_factory):
         names = ["support", "plain", "keeping"]
         app = create_app(worker, conversations=names, authenticate=user_of, allowed_origins=[origin])
         async with running(app) as server, async_playwright() as playwright:
-            browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+            browser = await launch_chromium(playwright)
             yield SimpleNamespace(
                 folder=folder, cluster=cluster, worker=worker, origin=origin, server=server, browser=browser
             )

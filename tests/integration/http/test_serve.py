@@ -17,9 +17,9 @@ from tests.integration.http.a2a_clients import TaskTracker, connect, message
 from tests.integration.http.ag_ui_clients import ag_ui_client, shown, texts
 from tests.integration.http.servers import all_events, stream
 from tests.integration.http.shop import setup
+from tests.support.browsers import launch_chromium
 from tests.support.clusters import eventually, within
 from tests.support.commands import command, ended
-from tests.support.requirements import require_tool
 from tests.support.timeouts import DEADLINE_S, NEVER_S
 from zmqagents.cli.main import app
 from zmqagents.http.server import serve
@@ -131,7 +131,7 @@ async def test_chat_page_lets_one_token_ask_and_another_approve(cluster, worker,
     options = "--chat", "--token-file", str(tmp_path / "tokens")
     expect.set_options(timeout=1_000 * DEADLINE_S)
     async with server(cluster, *options) as (_, client), async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        browser = await launch_chromium(playwright)
         ann, bob = await browser.new_page(), await browser.new_page()
         for page in (ann, bob):
             page.set_default_timeout(1_000 * DEADLINE_S)

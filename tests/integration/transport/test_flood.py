@@ -14,7 +14,7 @@ from tests.support.effort import soak
 from tests.support.processes import Launch
 from zmqagents.keys import make_key
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.real_start, pytest.mark.slow]
 
 KEYS = [f"key-{number}" for number in range(8)]
 CALLS_EVERY_S = 0.01

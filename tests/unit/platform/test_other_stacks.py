@@ -36,6 +36,7 @@ print(gc.isenabled())
 """
 
 
+@pytest.mark.real_start
 @pytest.mark.slow
 def test_interpreter_survives_and_collects_again():
     assert run_python(ROOT, "-c", WALKER).strip() == "True"

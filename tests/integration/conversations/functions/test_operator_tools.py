@@ -5,7 +5,6 @@ import json
 import os
 import re
 import subprocess
-import sys
 from collections import Counter
 from dataclasses import dataclass
 
@@ -19,7 +18,7 @@ from tests.integration.runtime.inspection.test_inspection import inspector_of
 from tests.support import commands
 from tests.support.clusters import within
 from tests.support.internals import limit_scheduler
-from tests.support.processes import DEADLINE_S, ROOT
+from tests.support.processes import DEADLINE_S, FORKED, ROOT
 from tests.unit.runtime.durable.steps.scripts import reach
 from zmqagents import step
 from zmqagents.cli.main import app
@@ -266,7 +265,7 @@ def deployed(request, tmp_path_factory):
     """The environment of an application whose jobs wait, and what its worker has printed."""
     url = f"sqlite://{tmp_path_factory.mktemp('deployed')}/jobs.db"
     environment = {"FRAMEWORKS": request.param, "ZMQAGENTS_STATE": url}
-    worker = [sys.executable, "-m", APP, url]
+    worker = [FORKED, "-m", APP, url]
     output = subprocess.check_output(worker, cwd=ROOT, env=os.environ | environment, text=True, timeout=DEADLINE_S)
     assert "RAN" in output
     return environment, output

@@ -13,7 +13,7 @@ from tests.support.actors import ask, start, told
 from tests.support.clusters import Cluster
 from tests.support.processes import Launch, Program
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 EVENTS = 15_000
 EVENT_BYTES = 8_000

@@ -7,7 +7,7 @@ import pytest
 from tests.support.clusters import new_name
 from tests.support.processes import Launch
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 
 async def test_forked_child_cannot_use_the_parents_runtime_but_can_create_its_own(launch: Launch) -> None:

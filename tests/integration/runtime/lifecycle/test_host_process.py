@@ -19,7 +19,7 @@ from tests.support.processes import ROOT
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.state import open_store
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 POOLED = AgentId("pooled", "a")
 

@@ -16,7 +16,7 @@ from tests.support.processes import Launch
 from tests.support.timeouts import NEVER_S
 from zmqagents import PeerLost
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 FOR_EVER_MS = 60_000
 

@@ -10,7 +10,7 @@ from tests.support.messages import Text
 from tests.support.processes import Launch
 from zmqagents import PeerLost
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 
 @pytest.mark.parametrize("how", ["run", "close", "collect"])

@@ -14,7 +14,7 @@ from tests.support.processes import Launch, Program
 from tests.support.timeouts import NEVER_S
 from zmqagents import ZmqAgentRuntime
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 
 async def handling(

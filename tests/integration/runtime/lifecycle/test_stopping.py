@@ -42,7 +42,7 @@ from zmqagents import ConfigError, DeadLetter, PeerLost, ZmqAgentRuntime
 from zmqagents.discovery.mdns import MdnsDiscovery
 from zmqagents.errors import RuntimeNotStartedError
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 
 class Relay(RoutedAgent):
