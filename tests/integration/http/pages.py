@@ -13,10 +13,13 @@ class Page:
     def __init__(self):
         self.shown = []
         """The document that each reload has read."""
+        self.changes = 0
+        """The number of events so far, including those whose reload has yet to end."""
 
     async def follow(self, client, path, events, options):
         async for event in events:
             assert (event.name, event.data) == ("changed", {})
+            self.changes += 1
             self.shown.append((await client.get(path, **options)).raise_for_status().json())
 
     async def shows(self, condition):

@@ -39,11 +39,23 @@ def chat(worker):
     return Conversation(worker, "support", user_key("ann", "c"))
 
 
+async def caught_up(page, worker):
+    """Returns the number of events so far. A slow reload may have shown changes whose events are still queued."""
+
+    async def wait():
+        reloads = None
+        while reloads != page.changes:
+            reloads = len(page.shown)
+            await polls(worker)
+
+    await within(wait())
+    return page.changes
+
+
 async def assert_stays(page, worker):
+    changes_so_far = await caught_up(page, worker)
     await polls(worker)
-    reloads = len(page.shown)
-    await polls(worker)
-    assert len(page.shown) == reloads
+    assert page.changes == changes_so_far
 
 
 class TestOnEachStore:
@@ -104,15 +116,14 @@ async def test_reload_that_loads_the_conversation_is_no_change(serve, worker, fr
             await (await chat.submit(text)).result()
         await client.patch("/conversations/clerk/c", json={"title": "Refund"})
         await page.shows(lambda shown: shown["requests"] and shown.get("title") == "Refund")
-        await polls(worker)
-        reloads = len(page.shown)
+        changes_so_far = await caught_up(page, worker)
         await eventually(lambda: key not in registry_of(worker).catalog.instances)
         await polls(worker)
         assert key not in registry_of(worker).catalog.instances, "watching loads nothing"
         await client.get("/conversations/clerk/c")
         await client.patch("/conversations/clerk/c", json={"title": "Refund"})
         await polls(worker)
-        assert len(page.shown) == reloads
+        assert page.changes == changes_so_far
     assert (await client.get("/conversations/clerk")).json()["conversations"][0]["title"] == "Refund"
 
 
