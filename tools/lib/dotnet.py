@@ -18,6 +18,7 @@ def settings(folder: Path) -> dict[str, str]:
         "DOTNET_EnableDiagnostics": "0",  # whose sockets stay in /tmp when a process is killed
         "DOTNET_GENERATE_ASPNET_CERTIFICATE": "false",
         "DOTNET_NOLOGO": "1",
+        "DOTNET_TC_CallCounting": "0",  # a build ends before optimizing its own code pays off
         "MSBUILDDISABLENODEREUSE": "1",
         "UseArtifactsOutput": "true",
         "UseSharedCompilation": "false",

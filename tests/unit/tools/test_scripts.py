@@ -34,6 +34,7 @@ CHECKS = ["ruff check", "ruff format --check", "lint-imports "]
 
 def run(command: list[str], cwd: Path, **environ: str) -> subprocess.CompletedProcess[str]:
     inherited = {name: value for name, value in os.environ.items() if name not in SETTINGS}
+    inherited["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # as under tools/test
     return subprocess.run(
         command, cwd=cwd, env=inherited | environ, capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )
