@@ -5,7 +5,6 @@ of ``tests``, because a forked program may belong to an earlier release.
 """
 
 import atexit
-import contextlib
 import ctypes
 import gc
 import importlib
@@ -124,8 +123,7 @@ if __name__ == "__main__":
     del sys.path[0]  # this folder
     gc.disable()
     for module in sys.argv[1:]:
-        with contextlib.suppress(ModuleNotFoundError):  # an earlier release lacks it
-            importlib.import_module(module)
+        importlib.import_module(module)
     gc.freeze()
     gc.enable()
     own_request, own_streams = serve()

@@ -110,7 +110,9 @@ class ForkServers:
                     server = subprocess.Popen(command, stdin=theirs, stdout=null, cwd=ROOT, env=self._environment)
                     pid = self._ending.enter_context(server).pid
                 else:
-                    request = _request([SERVER, *PACKAGE], ROOT, self._environment | {"PYTHONPATH": source})
+                    # For a module that a release lacks, the editable install would supply today's.
+                    modules = [name for name in PACKAGE if Path(source, f"{name.replace('.', '/')}.py").exists()]
+                    request = _request([SERVER, *modules], ROOT, self._environment | {"PYTHONPATH": source})
                     if pid := _adopt(self._server_of(turn), request, [theirs.fileno(), null.fileno(), 2]):
                         self._ending.callback(os.waitpid, pid, 0)
             self._ending.callback(ours.close)
