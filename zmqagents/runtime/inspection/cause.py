@@ -6,11 +6,10 @@ import re
 from typing import NamedTuple
 
 from zmqagents._text import abridged
-from zmqagents.runtime.inspection.reports import NOT_RETRIED, JobDetails
+from zmqagents.runtime.inspection.reports import MAX_CODE_CHARS, NOT_RETRIED, JobDetails
 from zmqagents.runtime.telemetry.watchdog import is_library_file
 
 MAX_FRAMES = 3
-MAX_CODE_CHARS = 200
 
 # Inside an exception group, each line has a margin of bars.
 _FRAME = re.compile(

@@ -21,8 +21,8 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.durable.replay.steps import StepRunner
-from zmqagents.runtime.inspection.cause import MAX_CODE_CHARS
 from zmqagents.runtime.inspection.reports import (
+    MAX_CODE_CHARS,
     HandlerReport,
     Inspection,
     InspectRequest,

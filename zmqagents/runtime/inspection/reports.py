@@ -16,6 +16,7 @@ Text = Annotated[str, Meta(max_length=MAX_TEXT_CHARS)]
 Time = Annotated[int, Meta(gt=-(1 << 52), lt=1 << 52)]
 Lanes = Annotated[tuple[tuple[str, Time], ...], Meta(max_length=32)]
 
+MAX_CODE_CHARS = 200  # of a line of source in a stack or a traceback
 NOT_RETRIED = "failed, not retried"  # the status of a step that has run, but whose result can't be stored
 
 
