@@ -80,8 +80,7 @@ def pytest_configure(config):
         config.option.timeout = float(config.getini("timeout")) * FACTOR
     if files := config.getoption("--cpu-report"):
         config.pluginmanager.register(CpuReport(files))
-    is_measured = "COVERAGE_RUN" in os.environ
-    if sys.platform == "linux" and not (effort.thorough or is_measured):
+    if sys.platform == "linux" and not effort.thorough:
         config.pluginmanager.register(ForkServers(), "forks")
 
 
