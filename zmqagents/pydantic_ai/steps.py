@@ -244,6 +244,7 @@ class StepRecorder(AbstractCapability[Any]):
         hook_warnings: Sequence[str] = (),
     ) -> Any:
         losses, has_hooks = Losses(self.turn, ctx, name), not self.hooks.are_replayed
+        self._watcher_for(ctx)  # a replayed failure needs it to find the objects that still have the tool's changes
 
         async def execute() -> ToolOutcome:
             await self._after_replays(decided)

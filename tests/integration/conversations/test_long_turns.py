@@ -116,11 +116,11 @@ async def test_retry_fails_if_a_result_that_is_too_large_has_taken_changes_with_
     assert effects(Log.folder) == ["note 0"]
 
 
-def with_timeout(framework, agent):
+def with_timeout(framework, agent, notebook=Notebook):
     """The run options under which the framework, not the tool, ends the agent's first tool."""
     if framework == "openai_agents":
         agent.tools[0].timeout_seconds = 0.5
-        return lambda _: {"context": Notebook()}
+        return lambda _: {"context": notebook()}
 
     class Timeout(pytest.importorskip("pydantic_ai.capabilities").AbstractCapability):
         async def wrap_tool_execute(self, ctx, *, call, tool_def, args, handler):
@@ -129,7 +129,7 @@ def with_timeout(framework, agent):
             except asyncio.TimeoutError:
                 return "timed out"
 
-    return lambda _: {"deps": Notebook(), "capabilities": [Timeout()]}
+    return lambda _: {"deps": notebook(), "capabilities": [Timeout()]}
 
 
 @pytest.mark.parametrize("has_changes", [True, False])
@@ -154,3 +154,27 @@ async def test_replay_warns_if_it_loses_the_notes_of_a_timed_out_tool(there, log
         await retried(turn := await chat.submit(plan("hi", [call("crawl")], [COUNT], fail=True)), log)
     warnings = (await turn.status()).warnings
     assert ["crawl" in text and "before it raised or timed out" in text for text in warnings] == [True] * has_changes
+
+
+@pytest.mark.parametrize("notebook", ["shared", "too large to compare"])
+@pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])
+async def test_replay_of_a_timed_out_tool_that_has_lost_nothing_does_not_warn(there, log, framework, notebook):
+    shared = Notebook()
+
+    async def crawl(_):
+        await note(shared)
+        await asyncio.Event().wait()
+
+    def with_cycle():
+        own = Notebook()
+        own.notes.append(own.notes)
+        return own
+
+    shops.scripted(framework)
+    agent = carts.agent_of(framework, [crawl])
+    options = with_timeout(framework, agent, (lambda: shared) if notebook == "shared" else with_cycle)
+    await host(there, agent, name="notebook", options=options)
+    turn = await Conversation(there, "notebook", "ann").submit(plan("hi", [call("crawl")], [call("crawl")], fail=True))
+    await retried(turn, log)
+    assert shared.notes
+    assert (await turn.status()).warnings == ()

@@ -8,6 +8,7 @@ References are weak. Python has none to lists, dictionaries or objects with slot
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
@@ -31,6 +32,8 @@ class ChangedObjects:
 
     def __init__(self) -> None:
         self._boxes: list[_Box] = []
+        self.lookups: list[Callable[[list[str]], object]] = []
+        """For each run of the attempt, a function that returns the object at a path such as ``["deps", "notes"]``."""
         self.failure: Exception | None = None
         """Why a change that must be replayed can't be. The attempt must fail, even if its agent catches that."""
 
@@ -56,6 +59,10 @@ class ChangedObjects:
             return known is not None and known is candidate
         self._boxes.append(known)  # so that it is released with this attempt's own
         return any(held is candidate for held in known.contents)
+
+    def is_still_at(self, token: str, path: list[str]) -> bool:
+        """Return whether a run of this attempt has the object that got the token, at this path."""
+        return any(self.has_survived(token, look_up(path)) for look_up in self.lookups)
 
     def release(self) -> None:
         """Release the held objects at the end of the turn."""

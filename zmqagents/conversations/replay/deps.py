@@ -158,6 +158,7 @@ class DepsWatcher:
         self._is_own = is_own
         self._persisted = [[next(iter(roots)), name] for name in persisted]
         self._first_changed_objects = current_changed_objects()
+        self._first_changed_objects.lookups.append(lambda path: reduce(_member, path, roots))
         self._running = self._in_threads = 0
         self._last = _Snapshot(None, {}, None)
         self._untaken: list[dict[str, Any]] = []
@@ -215,7 +216,15 @@ class DepsWatcher:
         """Note that the calling tool has raised or timed out, so that a replay warns if it loses changes."""
         if self._recording is not None and self._running == 1:  # else a tool beside it takes the changes
             now = _Snapshot.of(self._roots, earlier=self._last)
-            self._recording.scope().has_changes = any(_differences(self._last, now, []))
+            differences = _differences(self._last, now, [])
+            changes = [_record_of(difference, self._changed_objects, is_persisted=False) for difference in differences]
+            scope = self._recording.scope()
+            scope.objects_changed_before_failure = {
+                change["object"]: change["path"] if change["is_in_place"] else change["path"][:-1]
+                for change in changes
+                if change.get("lost") != _TOO_LARGE  # which may be unchanged
+            }
+            scope.has_changes = bool(scope.objects_changed_before_failure)
 
     def take_changes(self) -> list[dict[str, Any]]:
         """Return the changes since the last call, as JSON data, for a tool that has finished."""

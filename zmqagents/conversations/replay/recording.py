@@ -66,6 +66,8 @@ class StepScope:
     """Whether it is declined, but a replay gets a placeholder instead of running it."""
     has_changes: bool = False
     """Whether it has changed ``deps``, a context or a session. Only the record of a result restores that."""
+    objects_changed_before_failure: dict[str, list[str]] = field(default_factory=dict)
+    """Their paths, by their tokens of ``ChangedObjects``. Empty if they are unknown."""
     may_lack_record: bool = False
     """Whether it has ended in such a way that a replay may not get its record."""
     sources: dict[str, str] = field(default_factory=dict)
@@ -422,8 +424,11 @@ class Recording:
         return record
 
     def _warn_of_lost_changes(self, scope: StepScope) -> None:
-        """Warn if this failure is replayed, and its call had changed the run's data."""
-        if not scope.has_run and _FAILED + scope.path in self._notes.unrecorded:
+        """Warn if this failure is replayed, and its call had changed data that has not survived."""
+        if scope.has_run or (entry := self._notes.unrecorded.get(_FAILED + scope.path)) is None:
+            return
+        objects = entry.get("objects")
+        if not (objects and all(current_changed_objects().is_still_at(*changed) for changed in objects.items())):
             warn_of_tool_change(
                 f"a replay has lost what {scope.names[-1]} changed in deps or the context before it raised or timed"
                 " out: handle that in the tool, and return a text (in Pydantic AI, raise ToolFailed or ModelRetry)"
@@ -495,7 +500,7 @@ class Recording:
             if not (call.results or is_cut_off):  # a fallback or a retry starts that text anew
                 self._messages.withdraw_texts(scope.names)
                 if scope.has_changes:
-                    self._add_unrecorded(_FAILED + scope.path)
+                    self._add_unrecorded(_FAILED + scope.path, objects=scope.objects_changed_before_failure)
             if self._journal is not None and not is_cut_off:
                 self._ledger.set_messages(scope.names, self._messages.within(scope.names))
 
