@@ -9,6 +9,7 @@ import sqlite3
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -24,11 +25,11 @@ from tests.support.internals import limit_scheduler, registry_of
 from zmqagents import User, persistent, step, wait_for_signal
 from zmqagents.cli.main import app
 from zmqagents.conversations import Conversation, File, TurnEnded, ask, host
-from zmqagents.errors import ConfigError
+from zmqagents.errors import ConfigError, StoreError
 from zmqagents.http import create_app, user_key
 from zmqagents.runtime.administration import messages as administration
 from zmqagents.runtime.dispatch import failures
-from zmqagents.runtime.durable import housekeeping, reminders
+from zmqagents.runtime.durable import housekeeping, reminders, user_data
 from zmqagents.runtime.durable.core.message import RetryPolicy
 from zmqagents.runtime.durable.hosts import backfill
 from zmqagents.runtime.durable.hosts.backfill import has_all_links
@@ -441,7 +442,9 @@ class TestDeletion:
 
     @only_sqlite
     @pytest.mark.parametrize("options", [{}, {"from_step": "copy", "force": True}], ids=["retry", "redo"])
-    async def test_child_is_deleted_although_its_parents_journal_has_dropped_it(self, worker, store, running, options):
+    async def test_child_is_deleted_although_its_parents_journal_has_dropped_it(
+        self, worker, store, running, options, monkeypatch
+    ):
         class Approved(Archive):
             @rpc
             async def on_job(self, message: str, ctx: MessageContext) -> str:
@@ -457,6 +460,9 @@ class TestDeletion:
             with pytest.raises(ValueError, match="too late"):
                 await within(job.result())
             await job.retry(**options)
-        assert (await invoke("state", "forget", "--user", "ann", "--state", store)).exit_code == 0
+        with monkeypatch.context() as outage:  # once the parent is gone
+            outage.setattr(user_data, "rows_of_user", Mock(side_effect=StoreError("it is down")))
+            assert (await invoke("state", "forget", "--user", "ann", "--state", store)).exit_code != 0
+        await invoke("state", "forget", "--user", "ann", "--state", store)
         assert traces_in(store, "ann") == []
         assert [await job.message() async for job in worker.jobs(AgentId("archive", "other"))] == ["echo secret-of-bob"]

@@ -122,8 +122,8 @@ class UserDeletion:
         """The keys of the deleted messages that the user had sent to shared agents or other users' agents."""
         self._children: set[str] = set()
         """The jobs that their journals have named. One that was being submitted is found by the next pass."""
-        self._needs_scan = False
-        """Whether a ``retry()`` may have removed a child from one of those journals."""
+        self._by_parent: dict[str, set[str]] | None = None
+        """The keys of all jobs' children, once a scan was needed."""
 
     async def run(self) -> int:
         """Delete until nothing more is found. Return the number of agents, plus messages sent to other agents."""
@@ -173,7 +173,7 @@ class UserDeletion:
         # Listed first: a link that is written later may lead to a message that this pass misses.
         links = await records_under(store, TALLY.of_agents(LINKS + self._prefix))
         deleted: list[DurableMessage] = []
-        if not self._needs_scan and (keys := await keys_of_user(store, self._user_id)) is not None:
+        if (keys := await keys_of_user(store, self._user_id)) is not None:
             deleted += await self._delete_among(records, sorted({*keys, *self._children}))
         else:
             async for page in by_prefix(store.list_records, MESSAGE.prefix):
@@ -195,7 +195,6 @@ class UserDeletion:
                 # A child that has no user has no link. It goes first, so that a repeat finds it through its parent.
                 children = await self._children_of(message)
                 self._children.update(children)
-                self._needs_scan |= message.kind is Kind.JOB and message.planned_ms > 0
                 deleted += await self._delete_among(records, children)
                 # The journal goes first, so that a repeat finds its job, and again for what an attempt has added.
                 await delete_prefix(records, journal_of(message.key))
@@ -207,11 +206,22 @@ class UserDeletion:
         return deleted
 
     async def _children_of(self, job: DurableMessage) -> list[str]:
-        """Return the keys of the jobs that the journal names, including some that the job has only awaited."""
+        """Return the keys of the job's children, and of some jobs that it has only awaited."""
+        is_retried = job.kind is Kind.JOB and job.planned_ms > 0  # which may have removed a child from its journal
+        children = (await self._scan_for_children()).get(job.key, set()) if is_retried else set()
         with suppress(msgspec.DecodeError):  # a damaged journal must not prevent the deletion
             entries, _ = await read_all_entries(self._store, job)
-            return sorted({entry.path[0][0] for entry, _ in entries if entry.kind == "job"} - self._messages)
-        return []
+            children |= {entry.path[0][0] for entry, _ in entries if entry.kind == "job"}
+        return sorted(children - self._messages)
+
+    async def _scan_for_children(self) -> dict[str, set[str]]:
+        if self._by_parent is None:
+            self._by_parent = {}
+            async for page in by_prefix(self._store.list_records, MESSAGE.prefix):
+                async for record in with_bodies(self._store, [listed.key for listed in page]):
+                    if (message := message_of(record)) is not None and message.parent is not None:
+                        self._by_parent.setdefault(message.parent.key, set()).add(message.key)
+        return self._by_parent
 
     def _is_users(self, message: DurableMessage) -> bool:
         is_child = message.parent is not None and message.parent.key in self._messages
