@@ -6,6 +6,7 @@ import json
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -14,25 +15,29 @@ MIN_PYTHON = {"agent-framework": (3, 11)}
 
 
 def _origin() -> dict[str, Any]:
-    """Return where the installer got this package from, as PEP 610 records it; empty if that is unknown."""
+    """Return where the installer got this package from, as PEP 610 records it; empty if from an index."""
     from importlib import metadata  # noqa: PLC0415 - slow to import, and needed only for an error
 
     # A clone's own egg-info comes first on the path if the clone is the working directory, and records no origin.
-    for distribution in metadata.distributions(name="zmqagents"):
+    distributions = list(metadata.distributions(name="zmqagents"))
+    for distribution in distributions:
         if recorded := distribution.read_text("direct_url.json"):
             return dict(json.loads(recorded))
-    return {}
+    is_installed = any(distribution.read_text("RECORD") for distribution in distributions)
+    return {} if is_installed else {"url": Path(__file__).resolve().parents[1].as_uri()}  # a clone on the path
 
 
 def _install_command(extras: str) -> str:
-    """Return the pip command for these extras. It names a path or a URL: the bare name is not ours on PyPI."""
+    """Return the pip command for these extras, which installs from where this package came from."""
     from urllib.request import url2pathname  # noqa: PLC0415 - as above
 
     origin = _origin()
     url = origin.get("url", "")
     if repository := origin.get("vcs_info"):
         return f"pip install 'zmqagents[{extras}] @ {repository['vcs']}+{url}@{repository['commit_id']}'"
-    path = url2pathname(urlsplit(url).path) if url.startswith("file:") else "/path/to/zmqagents"
+    if not url.startswith("file:"):
+        return f"pip install 'zmqagents[{extras}] @ {url}'" if url else f"pip install 'zmqagents[{extras}]'"
+    path = url2pathname(urlsplit(url).path)
     editable = "-e " if origin.get("dir_info", {}).get("editable") else ""
     return f"pip install {editable}'{path}[{extras}]'"
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from importlib import metadata
 
 import pytest
 
+from tests.support.processes import ROOT
 from tests.support.timeouts import DEADLINE_S
 from zmqagents import _extras
 
@@ -36,7 +38,8 @@ def test_feature_without_its_extra_says_what_to_install(module, code, extra):
 @pytest.mark.parametrize(
     ("origin", "command"),
     [
-        ({}, "'/path/to/zmqagents[http,redis]'"),
+        ({}, "'zmqagents[http,redis]'"),
+        ({"url": "https://example.org/z.zip"}, "'zmqagents[http,redis] @ https://example.org/z.zip'"),
         ({"url": "file:///my%20code/clone", "dir_info": {}}, "'/my code/clone[http,redis]'"),
         ({"url": "file:///clone", "dir_info": {"editable": True}}, "-e '/clone[http,redis]'"),
         (
@@ -48,6 +51,14 @@ def test_feature_without_its_extra_says_what_to_install(module, code, extra):
 def test_hint_installs_from_where_the_package_came_from(monkeypatch, origin, command):
     monkeypatch.setattr(_extras, "_origin", lambda: origin)
     assert _extras.install_hint("http", "redis") == f"install it: pip install {command}"
+
+
+@pytest.mark.parametrize(("files", "source"), [(["METADATA", "RECORD"], "zmqagents"), (["PKG-INFO"], ROOT)])
+def test_hint_tells_an_install_from_an_index_from_a_clone_on_the_path(monkeypatch, tmp_path, files, source):
+    for name in files:
+        (tmp_path / name).write_text("zmqagents")
+    monkeypatch.setattr(metadata, "distributions", lambda **_: [metadata.PathDistribution(tmp_path)])
+    assert _extras.install_hint("http") == f"install it: pip install '{source}[http]'"
 
 
 def test_extra_that_needs_a_newer_python_says_so(monkeypatch):
