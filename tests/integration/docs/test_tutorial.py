@@ -91,7 +91,7 @@ def test_tutorial_refunds_once_after_a_kill(installation: str, tmp_path: Path, e
     folder = tmp_path / "teashop"
     if installation == "preinstalled":
         folder.mkdir()
-        environment = preinstalled(environment)
+        environment = preinstalled(environment) | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # the page installs none
     else:
         shutil.copytree(ROOT, tmp_path / "zmqagents", ignore=shutil.ignore_patterns(".*", "__pycache__", "build"))
         run_shell(install, tmp_path, environment, isolated=False)  # pip needs the network
@@ -99,8 +99,9 @@ def test_tutorial_refunds_once_after_a_kill(installation: str, tmp_path: Path, e
     write_files(text, folder)
     commands[commands.index(DEV)] = DEV_IN_ANOTHER_TERMINAL + CHAT_AND_STOP_DEV
 
-    printed = run_shell("".join(commands).replace("  # fails", " && exit 1"), folder, environment)
+    printed = run_shell("".join(commands).replace("  # fails", " 2>&1 && exit 1"), folder, environment)
 
+    assert "Warning" not in printed
     for promised in blocks(text, "text"):
         assert promised.strip() in printed
     assert len(list(folder.glob("refund-17-*.txt"))) == 1
