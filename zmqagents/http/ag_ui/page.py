@@ -147,6 +147,7 @@ class _Snapshot:
             size_bytes += _size_of(messages)
             base64_bytes = (self._limits.details_bytes - self._left_file_bytes) * 4 // 3
             is_beyond_limit = bool(snapshot) and size_bytes - base64_bytes > self._limits.turns_bytes
+            # Older turns go if the page is being reduced, and stay out if an earlier reduction has dropped them.
             if is_beyond_limit and (self._is_reducing or self._is_settled) and not self._retains(messages):
                 break
             snapshot[:0] = messages

@@ -108,11 +108,12 @@ class RunStarter(TurnStarter):
         """Return the run's turn; None if it has succeeded already, or if the client only wants the thread."""
         results = self._frontend_results(run.messages) if self._requests else {}
         last = run.messages[-1] if run.messages else None
+        # The page answers interrupts, or has run its own tools and sent no new message after their results.
         if run.resume or (results and last is not None and last.role != "user"):
             return await self._resume(run.resume or [], results, run.state)
-        if last is None:
+        if last is None:  # a new or reloaded page reads the thread
             return None
-        if last.role != "user":
+        if last.role != "user":  # the page runs again with what it shows
             return await self._retry_of(last)
         given = await self._input_of(last, links)
         message_id = message_id_of(check_id("messages[-1].id", last.id))
@@ -145,7 +146,7 @@ class RunStarter(TurnStarter):
         }
 
     async def _resume(self, resume: list[ResumeEntry], results: dict[str, Any], state: Any) -> Job | None:
-        if resume and all(entry.status == "cancelled" for entry in resume):
+        if resume and all(entry.status == "cancelled" for entry in resume):  # the user has dismissed them
             # A repeated cancellation must not dismiss the requests of a later turn.
             if {request.id for request in self._requests} == {entry.interrupt_id for entry in resume}:
                 await self._chat.give_up()
@@ -184,7 +185,7 @@ def _answer_in(entry: ResumeEntry, requests: tuple[InputRequest, ...]) -> Any:
     Many clients answer an approval with ``{"approved": true}``. An unknown member may approve something else.
     """
     is_approval = any(request.id == entry.interrupt_id and request.kind == "approval" for request in requests)
-    if entry.status == "cancelled":
+    if entry.status == "cancelled":  # beside others that are answered
         return False if is_approval else None
     if not is_approval or not isinstance(entry.payload, dict):
         return entry.payload

@@ -95,7 +95,7 @@ class RunStream(ThreadStream[Thread]):
         requests = self._thread.requests
         cards = [card for _, card in requests if card is not None]
         outcome: dict[str, Any] | None = None
-        if requests and all(is_frontend_call(request) for request, _ in requests):
+        if requests and all(is_frontend_call(request) for request, _ in requests):  # the page runs these without a user
             outcome = {"type": "success", "pendingToolCallIds": [card.call_id for card in cards]}
         elif requests:
             outcome = {"type": "interrupt", "interrupts": [_interrupt(*pair) for pair in requests]}
@@ -117,13 +117,14 @@ class RunStream(ThreadStream[Thread]):
         given, replaces = input_in(message), getattr(message, "replaces", "")
         history, failure, dropped = await self._reread_history(job)
         is_own_failure = bool(failure) and failure[0].turn_id == job.id
+        # The user has written on after a failure, which the host will keep before it runs this turn.
         self._has_unkept = bool(failure) and failure[0].stopped and not is_own_failure and not replaces
         earlier = [*_before(history, dropped), *failure] if self._has_unkept else history
         self._earlier = _before(earlier, job.id, replaces)
         self._announced.clear()
         self._streamed = []
         thread = Thread(self._earlier)
-        if has_failed and is_own_failure:
+        if has_failed and is_own_failure:  # no message has followed it yet
             thread.add_failed(given, failure[1])
         elif has_failed and (kept := [entry for entry in history if entry.turn_id == job.id]):  # by a queued message
             thread.add_turn(*kept)
@@ -220,7 +221,7 @@ class RunStream(ThreadStream[Thread]):
         events.append(self._requested_calls())
         if is_outdated or not self._thread.replace_exchange(own):
             events.append(self._show(Thread([*self._earlier, *own])))
-        elif not self._page.shows_last_exchange(self._thread):
+        elif not self._page.shows_last_exchange(self._thread):  # the history differs from what has streamed
             events.append(self._show(self._thread))
         return b"".join(events)
 
@@ -234,7 +235,7 @@ class RunStream(ThreadStream[Thread]):
             message for entry in entries for message in with_refusal_as_text(entry).messages if message.kind == "text"
         ]
         streamed = [text.content for text in self._streamed]
-        if streamed == [message.text for message in texts[: len(streamed)]]:
+        if streamed == [message.text for message in texts[: len(streamed)]]:  # the page lacks at most the last ones
             return texts[len(streamed) :]
         # A snapshot follows, but a client that reads only the events must get the response too.
         return [] if ends_with_text else [message for message in texts[-1:] if message.text not in streamed]
