@@ -75,7 +75,8 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      image: python:3.11-bookworm # .ci/run installs Debian's packages, as root
+      # .ci/run installs Debian's packages, as root. The deploy example's image has Python 3.13.
+      image: python:${{ (github.event_name == 'schedule' || inputs.newest) && '3.13' || '3.11' }}-bookworm
       # The tests create network namespaces, wait for orphans to be reaped, listen on ::1, and run PostgreSQL.
       options: --privileged --init --sysctl net.ipv6.conf.all.disable_ipv6=0 --shm-size 1g
     env:
