@@ -35,6 +35,48 @@ that is hosted without a factory.
 **Size.** A conversation's state may have ``max_message_bytes``, and a turn's CPU time grows with it. Pydantic AI and
 LangGraph serialize only new and changed messages. However, LangGraph rewrites all messages after an edited or removed
 one, and a custom serializer gets the whole list.
+
+**Large turns.** A step stores what its tool has changed in ``deps``, a context or a graph's state, so that a retry can
+restore it. Of a large value, such as a growing list of notes, it stores only the difference. These are stored whole:
+
+- A tool's result, such as a ``Command`` with a graph's update.
+- Each changed key of Agent Framework's ``session.state``.
+- A turn's first edit of each value in a graph's state.
+- The first change of a persisted field in each run, also in that of a subagent.
+- At times, much of a persisted set, whose items move as it grows.
+
+With the approvals of Pydantic AI and LangGraph, each answer begins another run, and stores those first changes again.
+
+A turn's steps can take 256 MiB in all, and each one ``max_message_bytes``. A turn that exceeds a limit still finishes.
+But if it is retried, or continued after an ``ask``, it has only what was stored:
+
+- Without a tool's result, it warns, and tells the model that the result is no longer available.
+- Without a tool's result and its changes, it fails before another tool runs, and names the limit.
+- Once all 256 MiB are used, it fails before anything runs, and names the limit.
+
+In the first two cases, a graph instead runs that node and the later ones again, with a warning.
+
+A replay also loses a tool's changes, with a warning, if its failure was handled outside the call: by the ``timeout`` of
+OpenAI's SDK, or by Pydantic AI's ``wrap_tool_execute``. Catch such an error in the tool, and return a text.
+
+**Kept failures.** ``keep_failed`` also covers a turn that has reached ``max_turns`` or a graph's recursion limit. It
+misses one that became a dead letter because its workers crashed; keep that with ``cancel(keep=True)``. A failed turn
+that is replaced with ``force=True`` stays discarded even if the new message fails too.
+
+A tool's result may be what the provider has refused. So the host can replace a kept failure with its *short form*: the
+user's text, and an assistant message that names the finished tools. It has no results, and none of the turn's changes
+to the agent's state. The model gets it in these cases, and the host logs each:
+
+- The next message fails before any step has finished or anything has streamed. That message then runs once more on the
+  short form, which can repeat a graph's failing node. If it fails at once again, the whole turn returns.
+- The next message fails later than that, and the user writes yet again.
+- The failed turn's job has expired, or can't be replayed.
+
+A 429, a 5xx, a timeout or a lost connection probably says nothing about the prompt. So the first case then applies only
+from the second such message, and the second case from the third.
+
+If an edit fails while a request is open, and that is then answered or expires, the model forgets the edit's finished
+tools. The host warns of that when the edit fails.
 """
 
 from zmqagents.conversations import hashed_classes  # noqa: F401 - it registers them

@@ -54,7 +54,8 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
 
     **Renaming.** A replay needs each tool and hand-off that the turn has used, so keep the old ``tool_name_override``
     of ``handoff()`` when you rename an agent. If one is missing, ``dismiss(keep=True)`` and expiry keep the turn only
-    up to that call. Later results and changes to ``persisted_fields`` are lost, with a warning.
+    up to that call. Later results and changes to ``persisted_fields`` are lost, with a warning. If the missing tool
+    belongs to an agent that is used as a tool, the turn goes on, and the model may repeat that agent's calls.
 
     **A replay loses the following:**
 

@@ -73,7 +73,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
 
     **Dependencies.** A replay restores the *data* in ``deps``: dataclasses, Pydantic models, and whatever an agent's
     state can hold. The host warns if a turn asks after a tool has changed a field that isn't in ``persisted_fields``.
-    With ``shared_state``, the host creates the ``deps``, or copies those from ``options``.
+    With ``shared_state``, the host creates the ``deps``, or copies those from ``options``. A replay also restores a
+    skipped tool's changes to ``ctx.metadata``.
 
     **Streaming.** Text arrives whole if a validator, ``TextOutput`` function, hook or fallback could reject or rewrite
     it. The text of a broken stream is not retracted.

@@ -357,6 +357,9 @@ class Conversation:
         on the fresh agent, but one that has finished a tool fails with ``JobError``. The shared state is emptied, a
         factory creates another agent, and earlier turns can no longer be replaced or kept.
 
+        A failed turn is added to the history if the host's ``keep_failed`` covers it. ``on_turn_ended`` isn't called.
+        An open AG-UI page sends its copy of the shared state again with its next message.
+
         Args:
             timeout_s: The call's deadline; by default the setting ``call_timeout_s``.
 
@@ -491,7 +494,11 @@ class Conversation:
         return str(await self.agent_id())
 
     async def delete(self) -> None:
-        """Delete the conversation, with its history and its turns. A running turn is cancelled."""
+        """Delete the conversation, with its history and its turns. A running turn is cancelled.
+
+        Its waiting and dead ``on_turn_ended`` notifications and its dead ``publish_to`` events are deleted too. An
+        event that is still on its way is delivered.
+        """
         agent = await self.agent_id()
         self._may_exist = False
         await self._runtime.forget(agent)

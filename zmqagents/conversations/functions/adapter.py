@@ -25,6 +25,8 @@ class FunctionAdapter(Adapter[Callable[[str], Any]]):
 
     After an ``ask``, the function runs again from its start. Its finished steps and its agents' finished calls are
     replayed. A durable wait, a ``submit`` or a ``signal`` outside a step is not, since the answer is another job.
+
+    A step's own ``retry`` repeats the tools of the agents inside that step, with a warning.
     """
 
     can_keep = True

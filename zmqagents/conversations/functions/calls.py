@@ -52,6 +52,19 @@ async def recorded(name: str, function: Callable[P, Awaitable[T]], /, *args: P.a
 
         If a job has stored a ``step`` with this name before a deploy, its outcome stands, and the function isn't
         called. The reverse doesn't work: to go back to ``step``, use another name.
+
+        The job gets a warning in these cases:
+
+        - The function meets no model call, tool call or step.
+        - A replayed prompt has another number of messages. One that only has another text gets its stored answer,
+          usually without a warning.
+        - Concurrent tools share their ``deps`` or ``context``, and a crash cuts off some of them. A change may then be
+          applied twice.
+        - A replay repeats a team that was given a ``runtime``, or the local tools of OpenAI's SDK.
+        - A replay skips Pydantic AI's hooks before and after a tool.
+
+        A result that can't be stored is treated as in a turn; see the docstring of ``zmqagents.conversations``. A call
+        with one model answer takes about five of a job's 50,000 journal entries.
     """
     if not callable(given := cast("object", function)):
         if inspect.iscoroutine(given):
