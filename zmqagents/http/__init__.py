@@ -8,14 +8,29 @@ The app holds no state, so any replica serves any request.
 
 It needs no message classes either: hosts describe their types, so a deploy of the workers needs none of the server.
 
+Limits of the JSON routes:
+
+- While an edit is the ``active_turn`` or the ``failed_turn``, the history still has the turns to be dropped. The edit's
+  ``replaces`` and ``through`` name them.
+- A stream of changes doesn't load its conversation. Its keep-alives come every 15 seconds, so a client that isn't a
+  browser needs a longer read timeout.
+
 Limits of the routes for the AI SDK:
 
 - Only the text and the files of a user's message are read. The page's own tools and edited arguments are not supported.
+- Unknown body fields and a message's ``metadata`` are ignored.
 - Tool arguments arrive whole. A text's speaker is in its ``providerMetadata.zmqagents.source``.
 - Resuming replays only the last answer. Reload the history for another tab's messages, or for an answer that was
   running ahead of a queued message.
 - A turn that was dismissed without being kept stays in the history until the next one ends, but the model forgets it.
   A dismissal that keeps the turn removes its ``data-request``. Both set ``metadata.stopped``.
+  The answer may then have no visible part. The model is told that the user has stopped a kept turn.
+- Behind an unfinished turn, a message with ``dismiss`` dismisses nothing. It waits, and is refused if a request is open
+  afterwards.
+- The server withdraws streamed text after a worker's crash, or if a graph leaves that text out of its history. Version
+  7 of the SDK updates the message in place. Version 6 reports an error, on which ``useAgent`` resumes the stream.
+- The model may not remember text that Stop has cut off, although the page shows it.
+- With ``keep_failed=False``, a new message still keeps a failed turn that was answering a request.
 - A failed turn that a new message has kept also has ``metadata.stopped``.
 - A turn counts as refused, and is left out of the history, if its own tool raises an error for which the server
   responds with a 409, such as ``JobConflictError`` or another conversation's ``InputRequiredError``.
@@ -33,6 +48,10 @@ Limits of A2A:
 - ``ListTasks`` without a ``contextId`` covers the user's 100 latest contexts, within ``retention_s``.
 - If a response has no text, no requests and no typed output, its artifact ends with the turn's last text, such as the
   answer of a supervisor's worker.
+- A stream sends the messages that aren't in the artifact only when the turn ends, as status updates.
+- If the agent's output is ``{"a2a": "message"}``, ``SendMessage`` returns a message instead of a task.
+- A failed task's ``history`` has its finished tool calls. Resending its message repeats none of them within
+  ``retention_s``. Once the context's next message has kept them, the task stays failed.
 - Binary files must have one of the card's ``media_types``, which come from the adapter or ``host``.
 
 Limits of AG-UI:
@@ -48,9 +67,21 @@ Limits of AG-UI:
   text is cut if it must be. A call that waits for the page's answer is never cut to fit.
 - Resuming an approval costs a snapshot, as does an unstreamed message before a streamed one. So does each run of a
   client that rewrites messages, as assistant-ui does with the spaces in JSON results.
+- An edit's turn has a new id, which the conversation's ``active_turn`` names. If it fails before a tool has finished, a
+  new message follows the original turns, and a snapshot shows them again. A failed turn's finished tools stay on the
+  page.
+- Cancelling all interrupts keeps their turn only if a tool has finished in it.
 - Each run reads the whole history from the worker.
 - A LangGraph node's or a team member's streamed message ends only with that speaker's next one, or with the turn.
 - A stopping server ends a run after 15 seconds, with the code ``unavailable``.
+
+Limits of both the AI SDK and AG-UI:
+
+- ``through`` names only a page's last message. So a tab that doesn't follow changes can still drop another tab's edit
+  of that message, or a turn that it has missed before it.
+- In an abridged tool value, objects, lists and texts of JSON keep their shape, with shorter strings and lists inside. A
+  ``data-request`` has all arguments.
+- Behind a proxy, links to files get the browser's origin, or that of ``X-Forwarded-Host`` and ``X-Forwarded-Proto``.
 """
 
 from zmqagents._extras import importing_extra

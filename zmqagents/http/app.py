@@ -92,6 +92,10 @@ def create_app(
         additional server can admit another sixteenth of that quota. On the built-in stores, quotas and lists of
         conversations use an index. The server scans a user's data only to refuse bytes, and to measure agents other
         than conversations.
+
+        Deleting a user, copying their data and ``jobs list --user`` use an index too. They scan all stored jobs instead
+        in a custom store, while a release before 0.8.0 is running, and until the workers have indexed its records
+        afterwards. Deleting also scans if ``retry()`` was called on one of the user's jobs at a shared agent.
     """
     settings = AppSettings(
         agents=agents,

@@ -38,7 +38,8 @@ _HEADERS = {
 def chat_page(*, api: str, conversations: Collection[str], title: str = "Chat") -> Starlette:
     """Return an ASGI app with the chat page of ``zmqagents dev``, without its steps and tracebacks.
 
-    The page asks for a bearer token if the API needs one, and shows approvers their inbox.
+    The page asks for a bearer token if the API needs one, and shows approvers their inbox. It can list a failed turn's
+    tools only while that turn's worker is still running.
 
     Args:
         api: The path at which the same server has mounted ``create_app``, such as ``"/api"``.

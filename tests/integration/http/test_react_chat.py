@@ -37,8 +37,10 @@ from zmqagents.http import create_app, user_key
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.slow]
 
 EXAMPLE = ROOT / "examples/react_chat"
-MANUAL = (ROOT / "docs/protocols.md").read_text()
+MANUAL = (ROOT / "docs/use-chat.md").read_text() + (ROOT / "docs/ag-ui.md").read_text()
 OVERRIDES = {
+    "plain-client": {},
+    "next-page": {},
     "ai-7": {},
     "ai-6": {"@ai-sdk/react": "3.0.252", "ai": "6.0.250"},  # each release of @ai-sdk/react needs exactly one of ai
     "assistant-ui": {"@assistant-ui/react": "0.15.37", "@assistant-ui/react-ai-sdk": "1.4.24"},
@@ -50,6 +52,11 @@ OVERRIDES = {
 }
 RECIPES = {"assistant-ui": "useAISDKRuntime", "assistant-ag-ui": "useAgUiRuntime"}
 SETTINGS = "export const api = window.testApi, getToken = async () => sessionStorage.token ?? window.testUser;"
+RENDER_PAGE = """
+import {StrictMode} from "react";
+import {createRoot} from "react-dom/client";
+createRoot(document.getElementById("root")).render(<StrictMode><Page /></StrictMode>);
+"""
 BEGINNING = "Hello! I am a scripted model, and I write slowly."
 GREETED = re.compile(rf"^{BEGINNING} That gives [^|*]+ only once\.\s+WriteTo see[^|]+follow-up$")
 FAILURE = "Something went wrong."
@@ -61,6 +68,11 @@ both_versions = pytest.mark.parametrize("build", ["ai-7", "ai-6"])
 version_6_in_soaks = pytest.mark.parametrize("build", ["ai-7", pytest.param("ai-6", marks=pytest.mark.soak)])
 
 
+def recipe_with(text):
+    [recipe] = (block for block in re.findall(r"(?s)```jsx\n(.*?)```", MANUAL) if text in block)
+    return recipe.replace('"http://localhost:8000', 'new URL(testApi).origin + "').replace("support", "keeping")
+
+
 def build_into(site, build):
     versions = json.loads((EXAMPLE / "package.json").read_text())["dependencies"] | OVERRIDES[build]
     packages = [f"{name}@{version}" for name, version in versions.items()]
@@ -70,11 +82,15 @@ def build_into(site, build):
     (folder / "node_modules").symlink_to(installed / "node_modules")
     (folder / "settings.js").write_text(SETTINGS)
     if build in RECIPES:
-        [recipe] = (block for block in re.findall(r"(?s)```jsx\n(.*?)```", MANUAL) if RECIPES[build] in block)
-        for example, actual in {'"http://localhost:8000"': "new URL(testApi).origin", "support": "keeping"}.items():
-            recipe = recipe.replace(example, actual)
-        (folder / "Chat.jsx").write_text(recipe)
+        (folder / "Chat.jsx").write_text(recipe_with(RECIPES[build]))
         shutil.copy(Path(__file__).with_name("assistant_ui_page.jsx"), folder / "page.jsx")
+    elif build == "plain-client":
+        (folder / "page.jsx").write_text(recipe_with("DefaultChatTransport") + RENDER_PAGE.replace("Page", "Chat"))
+    elif build == "next-page":
+        shutil.copy(Path(__file__).with_name("next_router.jsx"), folder)
+        (folder / "Chat.jsx").write_text(recipe_with("// Chat.jsx"))
+        page = re.sub(r'"next/\w+"', '"./next_router.jsx"', recipe_with("// app/page.jsx"))
+        (folder / "page.jsx").write_text(page + RENDER_PAGE)
     subprocess.run([require_tool("npm"), "run", "--silent", "build"], cwd=folder, check=True)
 
 
@@ -198,6 +214,9 @@ class Tab:
         await expect(self.page.locator("[role=alert] p")).to_have_text([alert] if alert else [], timeout=TIMEOUT_MS)
         assert not re.search(r'\{"(?!rum)|operator', await self.page.locator("body").inner_text())
 
+    async def has_paragraphs(self, *texts):
+        await expect(self.page.locator("p")).to_have_text(list(texts), timeout=TIMEOUT_MS)
+
     async def notes(self, text):
         await self.page.get_by_text(text, exact=True).wait_for()
 
@@ -225,9 +244,36 @@ def refunded(order):
     return re.compile(rf"^Order {order} is refunded, with the receipt \w{{6}}\.$")
 
 
-@pytest.mark.parametrize("name", ["useAgent.js", "requests.js"])
-async def test_example_has_the_recipe_of_the_manual(name):
-    assert f"```js\n{(EXAMPLE / name).read_text()}```" in MANUAL
+@pytest.mark.parametrize("build", ["plain-client"])
+async def test_plain_client_continues_a_conversation(ann):
+    await ann.context.set_extra_http_headers({"authorization": f"Bearer {ann.name}"})
+    tab = await ann.open("keeping")
+    await tab.input.press_sequentially("Hello\n")
+    await tab.has_paragraphs("Hello", "Turn 1")
+    await tab.input.press_sequentially("Again\n")
+    await tab.has_paragraphs("Hello", "Turn 1", "Again", "Turn 2")
+
+
+@pytest.mark.parametrize("build", ["next-page"])
+async def test_page_for_nextjs_switches_chats_reloads_and_stops(ann, gate):
+    tab = await ann.open("keeping")
+    await tab.visit(ann.url)
+    await tab.send("say one")
+    await tab.lists("say one")
+    await tab.click("New chat")
+    await tab.has_paragraphs()
+    await tab.send("say two")
+    await tab.lists("say two", "say one")
+    await tab.page.get_by_role("link", name="say one").click()
+    await tab.has_paragraphs("say one", "one")
+
+    async with tab.page.expect_response("**/ai-sdk/keeping"):
+        await tab.send(f"wait {gate}")
+    await tab.page.reload()
+    await tab.lists("say two", "say one")
+    await tab.click("Stop")
+    await tab.send("crash")
+    await tab.button("Retry").wait_for()
 
 
 @version_6_in_soaks
