@@ -103,8 +103,8 @@ class StoreError(ZmqAgentsError):
 
     ``committed`` is False if the request certainly changed nothing, and None if that is unknown.
 
-    A working store may reject one agent's data, as when a constraint fails. (A revoked privilege counts as an outage
-    instead.) What follows depends on what was rejected:
+    A working store may reject one agent's data: a constraint or trigger fails, a row is damaged, or a Redis key has the
+    wrong type. (A revoked privilege counts as an outage instead.) What follows depends on what was rejected:
 
     - A handler's ``submit``, ``remind``, durable publish or nested call raises in the handler.
     - A step, wait or journal makes its running job a dead letter, as an undecodable journal does. ``resume()`` repeats
@@ -249,6 +249,12 @@ class StateError(DeliveryError):
     """An agent's state could not be loaded or persisted.
 
     ``committed`` is False if the store certainly does not have the handler's changes, and None if that is unknown.
+    With ``executed``, it says how far a call got:
+
+    - Both are False: the handler did not run.
+    - ``executed`` is True and ``committed`` False: it ran, and its commit failed. Without ``per_agent=1``, another
+      handler may have committed some of its changes.
+    - ``committed`` is None: the store may have its changes. Retry with the same ``message_id``.
     """
 
     committed: bool | None = None

@@ -338,6 +338,9 @@ def top(*, target: Target, wait: DiscoveryWait = 3.0, as_json: AsJson = False, v
 
     Refreshes every second until Ctrl-C. RUN counts running handlers, WAIT queued messages, and LAG is event loop lag.
     Without a terminal, or with --json, prints one sample.
+
+    FAILED includes undeliverable calls. A queue's SLOTS are those in use on all hosts, and JOBS counts due and running
+    jobs. A process can be blocked by a handler, draining, or withdrawn after losing the store.
     """
     from zmqagents.cli.top import show_top
 
@@ -462,6 +465,12 @@ def dashboard(
 
     Shows traffic, latency and tokens, and the store's runs, approvals, dead letters and schedules. Joins the cluster as
     a guest and prints the page's URL, including its access token. Needs the extra dashboard.
+
+    In a search, put an agent id with spaces in double quotes. A filter by user or agent prefix reads only those agents'
+    runs, so it reaches further back. A timeline has the last 200 entries, and 4,000 characters of each result. Alerts
+    about stored work remain until you deal with that work or it expires.
+
+    The run for an approver's answer shows the user who made the request, unless the answer came from Python.
     """
     from zmqagents.cli.dashboard import serve_dashboard
 

@@ -183,6 +183,9 @@ def claim(
 
     Processes of other clusters then refuse to start. Within ten seconds, running ones leave jobs, reminders and stored
     events alone. Releases before 0.5.0 ignore the claim.
+
+    To rename a cluster, or for a blue-green deploy, drop the claim with --release, start the new cluster, and claim the
+    store for it.
     """
     from zmqagents.cli import state_actions
     from zmqagents.cli.store import StoreTarget
@@ -228,7 +231,9 @@ def import_(
     Nothing is written unless all lines are valid and the export has its end. Other missing lines cause a warning.
 
     Existing data of the same agents is replaced, and so is the store's claim if the export has one. An interrupted
-    import is safe to retry. Due reminders are delivered once a host of their agents starts.
+    import is safe to retry. Due reminders are delivered once a host of their agents starts or stops.
+
+    In a read-only container, point TMPDIR at a volume, or the input is buffered in memory.
     """
     from zmqagents.cli import backup
     from zmqagents.cli.store import StoreTarget

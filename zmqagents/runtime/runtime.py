@@ -79,6 +79,8 @@ class ZmqAgentRuntime(AgentRuntime):
     It belongs to the event loop that started it. From another thread, use ``asyncio.run_coroutine_threadsafe``; a
     forked child needs a new runtime. If the loop closes without ``stop``, callers get ``PeerLost``. In a notebook, a
     new runtime stops an earlier one with the same agent type, ``port`` or ``instance_id``.
+
+    End a child of ``os.fork()`` with ``os._exit()``, or it can stop the parent's event loop.
     """
 
     def __init__(
@@ -186,7 +188,8 @@ class ZmqAgentRuntime(AgentRuntime):
         Once this process is idle, it waits up to ``idle_timeout_s`` for that remote work, and then stops with a
         warning.
 
-        It doesn't wait for jobs, background tasks, or the events of C# handlers.
+        It doesn't wait for jobs, background tasks, or the events of C# handlers. An endless exchange never becomes
+        idle, so use ``stop_when`` for that.
         """
         await self._lifecycle.stop_when(self._is_idle)
 
@@ -203,7 +206,12 @@ class ZmqAgentRuntime(AgentRuntime):
         await self._lifecycle.wait_until_stopped(signals)
 
     async def wait_until_stopped(self) -> None:
-        """Wait until the runtime has stopped. SIGTERM and SIGINT stop it."""
+        """Wait until the runtime has stopped. SIGTERM and SIGINT stop it.
+
+        The previous signal handlers are restored afterwards, and get any second signal. Callbacks of
+        ``loop.add_signal_handler`` stay active. A runtime in another thread gets signals only while one in the main
+        thread waits too.
+        """
         await self._lifecycle.wait_until_stopped(EXIT_SIGNALS)
 
     async def close(self) -> None:
@@ -416,8 +424,12 @@ class ZmqAgentRuntime(AgentRuntime):
         - While the store is down or full, events for persisted agents wait in order. With ``@concurrency``, they hold
           their agent's lock, so calls queue behind them.
 
+        A persisted subscriber recognizes a repeated event for ``event_retention_s``, or for ten minutes if it is a
+        plain event from outside a handler.
+
         Causal order covers the last eight events in a chain, a handler's own events on up to three topics, and 256
-        subscribers of each event.
+        subscribers of each event. It excludes responses, messages from scripts, stateless agents, and C# or gRPC
+        workers.
 
         A message that arrives early waits up to 30 seconds, or until the publisher is lost. The effects of a script's
         second event can overtake its first, and a caller's next message can overtake the callee's event.
@@ -510,14 +522,19 @@ class ZmqAgentRuntime(AgentRuntime):
         return agent_id
 
     def register_exception(self, *classes: type[BaseException]) -> None:
-        """Let these exception classes cross to and from other processes."""
+        """Let these exception classes cross to and from other processes.
+
+        Built-in and AutoGen exceptions, ``JSONDecodeError``, Pydantic's ``ValidationError`` and exception groups of up
+        to 64 members need no registration.
+        """
         for cls in classes:
             self._registry.exceptions.add(cls)
 
     async def add_subscription(self, subscription: Subscription) -> None:
         """Add a subscription for the whole cluster.
 
-        It ends with this process, unless a handler adds it: then it migrates to another host at ``stop``.
+        It ends with this process, and only this process can remove it. But if a handler adds it, any process can remove
+        it, and it migrates to another host at ``stop``, unless there is none or the subscription has a custom class.
 
         Raises:
             ValueError: An equal subscription was added here before.
@@ -560,6 +577,9 @@ class ZmqAgentRuntime(AgentRuntime):
           ``extra="allow"`` or ``extra="forbid"``.
         - Binary formats refuse lone surrogates.
         - C# and gRPC workers read plain JSON, without Python's types.
+
+        If a field's subclass or union member moves to another module, a resent message takes effect again. Let retries
+        finish before you deploy the move.
         """
         self._registry.payloads.add(serializer)
 
@@ -630,7 +650,7 @@ class ZmqAgentRuntime(AgentRuntime):
         """Deactivate the agent, and delete its state, reminders, jobs and dead letters.
 
         Its id remains in the jobs that it sent to other agents. An agent whose row you delete with SQL also counts as
-        forgotten.
+        forgotten. If the agent's type has no host, this process needs access to the store.
         """
         is_hosted = True
         if self._lifecycle.started or self._registry.store is not None:

@@ -54,7 +54,11 @@ class Store(Protocol):
     loop.
 
     A custom store gets whole states instead of changed chunks. With it, each process schedules by its own machine's
-    clock, so those clocks must agree.
+    clock, so those clocks must agree. The built-in stores use the database's clock, which each process reads at least
+    every 30 seconds.
+
+    These methods serve state and reminders. Jobs, cron schedules, durable events, stored dead letters, ``expire_s`` and
+    the detection of a split cluster also need those of ``RecordStore``.
     """
 
     async def open(self) -> str:

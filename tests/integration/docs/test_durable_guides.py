@@ -6,6 +6,7 @@ import re
 import subprocess
 import textwrap
 import threading
+from dataclasses import fields
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,12 @@ def block(page, language, containing):
     blocks = re.findall(rf"```{language}\n(.*?)```", (ROOT / "docs" / page).read_text(), re.DOTALL)
     [found] = [one for one in blocks if containing in one]
     return found
+
+
+def test_defaults_of_retry_are_those_of_its_table():
+    section = (ROOT / "docs/jobs.md").read_text().partition("\n## Retries\n")[2].partition("\n## ")[0]
+    listed = dict(re.findall(r"^\| `(\w+)` \| `(.*?)`", section, re.MULTILINE))
+    assert listed == {one.name: getattr(one.default, "__name__", str(one.default)) for one in fields(Retry)}
 
 
 def test_order_is_charged_once_despite_its_crash(tmp_path):

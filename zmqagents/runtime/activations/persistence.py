@@ -64,9 +64,10 @@ def persistent(
     registered instances and ``every_s`` agents, each call or reminder that could be rolled back costs an extra
     ``save_state``. When a call or reminder is rolled back, a warning names the discarded keys, once per handler.
 
-    Expiry can be late by a tenth of ``expire_s`` and a minute. For existing states, the period starts when
-    ``expire_s`` is set.
-    An expired agent's finished jobs keep their ``retention_s``.
+    For ``expire_s``, any message counts as use, and so does reading the state through a runtime. For existing states,
+    the period starts when ``expire_s`` is set. While the type has a host, expiry is at most a tenth of ``expire_s`` and
+    a minute late. Without a store, it removes the agent from memory. An expired agent's finished jobs and dead letters
+    keep their own retention.
 
     Besides JSON, a state may hold tuples, sets, dictionaries with any keys, ``deque``, ``Counter``, ``OrderedDict``,
     ``defaultdict``, bytes, dates and times, ``UUID``, ``Decimal``, ``Fraction``, ``complex``, paths, module-level

@@ -26,10 +26,18 @@ MAX_LOGGED = 10_000  # pairs of topic type and reason; each is logged once
 class DeadLetter:
     """An event that did not reach an agent.
 
-    A job or event that has crashed three processes becomes a dead letter. After two crashes, a host runs the suspects
-    one at a time, for up to two minutes each, so that the third crash identifies the culprit. Slow suspects run in
-    groups, which can cost more processes. Events need no store for this. Fifty lost processes end any job, however far
-    it has progressed, and those lost in its nested calls count too.
+    An event without a subscriber becomes a dead letter. That is common in AutoGen programs, so it is logged only at
+    INFO level. A message also becomes a dead letter in these cases:
+
+    - It can't be decoded, or leaves a state that is unserializable or too large.
+    - It has crashed three processes. A finished step or child resets that count.
+    - Its commit to a working store, or the activation of a job's or reminder's agent, has failed eight times.
+    - It has waited ``event_retention_s`` for a host that can handle it.
+    - The store rejects a job's data, or a stored event's subscriber keeps failing.
+
+    After two crashes, a host runs the suspects one at a time, for up to two minutes each, so that the third crash
+    identifies the culprit. Slow suspects run in groups, which can cost more processes. Events need no store for this.
+    Fifty lost processes end any job, however far it has progressed, and those lost in its nested calls count too.
 
     With a C# publisher or subscriber, the runtime can't isolate the event. After nine crashes, it gives up on all
     unacknowledged events.

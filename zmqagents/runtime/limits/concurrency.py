@@ -55,7 +55,9 @@ def concurrency(
 
     ``fair_by`` must be fast, and return a hashable value. If it returns None or raises, the agent is its own tenant.
 
-    If handlers of two types wait for each other's slots, their calls borrow slots after about 2 seconds.
+    A handler lends its slot to any agent of its own type that it calls. If handlers of two types wait for each other's
+    slots, their calls borrow slots after about 2 seconds. Deadlock detection doesn't reach through C# processes or gRPC
+    workers, so give such calls a deadline.
 
     Raises:
         ConfigError: A limit is invalid.

@@ -359,6 +359,7 @@ class Job:
 
         Args:
             children: Also cancel the jobs that this job has submitted, recursively, even if this job has finished.
+                Jobs that a clean-up submits are spared.
 
         Returns:
             True if the job is now cancelled, or False if it had already succeeded or failed.
@@ -404,12 +405,21 @@ class Job:
         The job keeps its id, so idempotency keys that the handler derives from it stay the same. But a call to an agent
         in a repeated step is a new call.
 
+        A redo needs ``force`` in these cases, and then has these effects:
+
+        - The job has succeeded. Its handler's changes to the state are made again, and a parent keeps the old result.
+        - It was cancelled. The earlier steps are kept, even if its clean-up has undone them, so redo it from the first
+          step that was undone.
+        - It would lose a step with ``commit=True``. That step changes the state again.
+        - It would lose a child. The child remains: a ``submit`` with a ``job_id`` returns it **with its old result**,
+          and any other starts a second child.
+        - It would lose a failed step that others followed. That step runs again, even if it was compensated.
+
         Args:
             from_step: The name of an outermost step, or ``(name, count)`` for a name that repeats, counting from 1.
                 The job loses that step, whatever began after the step had ended, and all signals that its remaining
                 waits haven't consumed.
-            force: Allows ``from_step`` for a job that has succeeded or was cancelled, and for one that would lose a
-                step with ``commit=True``, a child job, or a failed step that other steps have followed.
+            force: Allows ``from_step`` in the cases above.
 
         Returns:
             True if the job was queued. False if it is unfinished, or has succeeded and ``from_step`` is None.
