@@ -146,7 +146,7 @@ OURS, OTHER = KeyPair(b"o" * 32), KeyPair(b"x" * 32)
             "has no cluster key, and this process has one",
         ),
         ((), (PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH), "has a cluster key, and this process has none"),
-        ((OURS,), (ENDED, 32), "ended the handshake: it has another cluster key"),
+        ((OURS,), (ENDED, 32), "ended the handshake: it has another cluster key, or none, or another cluster's name"),
         ((), (ENDED, 32), "ended the handshake: it has a cluster key and this process has none"),
     ],
 )

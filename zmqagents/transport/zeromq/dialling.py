@@ -51,7 +51,8 @@ from zmqagents.transport.zeromq.refusal import RefusalProbe
 _NO_FD = -1
 
 _OTHER_KEY = (
-    f"ended the handshake: it has another cluster key, or none, or is another program; {KEY_ADVICE} and cluster"
+    "ended the handshake: it has another cluster key, or none, or another cluster's name, or is another program;"
+    f" {KEY_ADVICE} and cluster"
 )
 _NOT_KEYED = f"has no cluster key, and this process has one; {KEY_ADVICE}"
 _KEYED = f"has a cluster key, and this process has none; {KEY_ADVICE}"
