@@ -38,7 +38,7 @@ async def refund(order: int) -> str:
     approvers = "managers" if order >= FIRST_LARGE_ORDER else None
     if not await ask(f"Refund order {order}?", kind="approval", approvers=approvers):
         return f"Order {order} stays as it is."
-    print(f"Paying for order {order}", flush=True)  # for a real payment, see docs/conversations.md#turns-are-atomic
+    print(f"Paying for order {order}", flush=True)  # it can repeat: see docs/delivery-guarantees.md#turns-and-tools
     return f"Order {order} is refunded, with the receipt {secrets.token_hex(3)}."
 
 

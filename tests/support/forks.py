@@ -6,8 +6,8 @@ come from two servers in turn, so that their hash seeds differ. The servers impo
 patches those that it finds loaded.
 
 A fork has more modules loaded than its program imports, and doesn't free them at its exit. Mark a test ``real_start``
-if that matters. Programs also start afresh with ``--all``, outside Linux, and whenever a fork can't imitate the command,
-as with an option of the interpreter.
+if that matters. Programs also start afresh with ``--all``, outside Linux, and whenever a fork can't imitate the
+command, as with an option of the interpreter.
 """
 
 import contextlib

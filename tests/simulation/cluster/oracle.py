@@ -57,7 +57,7 @@ class Waiver(Enum):
         "delivery-guarantees.md",
         "Its agents fail over within 5 seconds, and its running jobs after 10.",
     )
-    RESUMED = "steps.md", "A worker that was taken for lost, and resumes, may run its step once more"
+    RESUMED = "steps.md", "If a worker freezes for so long that its job moves, it may still finish its current step"
     SILENT_IN_SPLIT = "delivery-guarantees.md", "if its worker is blocked, or can't renew its heartbeat in the store"
     WITHDRAWN = "delivery-guarantees.md", "Its running jobs are retried elsewhere without using an attempt"
     DRAIN_ENDED = "jobs.md", "It has `drain_timeout_s` to finish its step, and then moves without using an attempt."
