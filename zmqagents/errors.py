@@ -207,6 +207,8 @@ class DeliveryError(ZmqAgentsError):
     """A message failed. ``peer`` is the label of the process concerned, if any.
 
     ``executed`` is True if the handler ran, False if it certainly did not, and None if that is unknown.
+    It is also True if the handler propagated the error from a nested call, and None if an earlier attempt of an
+    ``@idempotent`` call was lost.
     """
 
     executed: bool | None = None

@@ -33,6 +33,12 @@ the workflow, the executor, and the counters of a tool and its middleware. These
   sends a message that can't be stored.
 - The host can't record an agent without a ``BaseChatClient`` (such as a ``RemoteAgent``), an executor that waits
   durably, or a stream that its reader drops. It logs them, and they run again.
+
+**Custom types.** An executor's state can hold standard values, the framework's types, dataclasses and Pydantic models.
+Any other state is lost in a restart. For a ``RemoteAgent``, register custom types of session state in both processes,
+with ``register_state_type``.
+
+**Kept turns.** Context providers get no ``after_run`` for a kept turn.
 """
 
 import importlib

@@ -17,6 +17,16 @@ model's tokens. A string also answers a ``Swarm`` that has handed off to the use
 
 **State.** A conversation also stores ``OpenAIAgent``, ``FileSurfer``, and the agents in an agent's attributes. A
 replayed tool restores the agents, model contexts and ``ExternalTermination`` that its function refers to.
+
+Don't rely on a rollback or restart to restore the browser or thread of ``MultimodalWebSurfer``,
+``OpenAIAssistantAgent`` and ``AzureAIAgent``. After a deploy, a team's new member starts with an empty history, and a
+changed ``GraphFlow`` starts from its first node.
+
+**Keeping a turn.** A subclass of ``AssistantAgent`` must not override how it runs or saves its state, and its model
+context must not override ``add_message`` or ``save_state``.
+
+**Custom messages.** Import their classes in both processes, and declare structured ones in the team's
+``custom_message_types``.
 """
 
 import importlib

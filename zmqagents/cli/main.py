@@ -229,6 +229,12 @@ def dev(
 
     It also serves the HTTP API and the dashboard. It runs in a cluster of its own, with a store in ./.zmqagents,
     whatever the ZMQAGENTS_* variables say. Needs the extra dev-server.
+
+    The worker reloads when you change a Python file, .env or a file that it read at startup, or add a file to a folder
+    that it listed then. Requests wait for the new code, and get its traceback if it fails to start.
+
+    Frameworks are imported before your module. If one reads a variable on import, set it in the shell or the
+    --env-file.
     """
     from zmqagents.cli.dev import develop
 
@@ -267,6 +273,9 @@ def run_workers(
 
     A worker that exits is restarted. SIGHUP replaces the workers one at a time, each after its successor is ready.
     SIGTERM and Ctrl-C let running handlers finish.
+
+    To deploy by switching a symlink, pass it as an absolute --app-dir. For settings that have no variable, pass
+    --runtime app:make_runtime, a function that adds them and passes its **settings on to create_distributed_runtime.
     """
     from zmqagents.cli.runner import serve
     from zmqagents.runner.control import AppSpec
@@ -471,6 +480,12 @@ def dashboard(
     about stored work remain until you deal with that work or it expires.
 
     The run for an approver's answer shows the user who made the request, unless the answer came from Python.
+
+    The alerts and each page read about 2,000 entries, so a filter may find nothing and offer to search further.
+    `zmqagents jobs show --json` prints a whole timeline.
+
+    Actions are logged, and can't come from other sites. Only a conversation's owner can answer a request that has no
+    approvers.
     """
     from zmqagents.cli.dashboard import serve_dashboard
 

@@ -77,6 +77,9 @@ from the second such message, and the second case from the third.
 
 If an edit fails while a request is open, and that is then answered or expires, the model forgets the edit's finished
 tools. The host warns of that when the edit fails.
+
+**Requests.** If a tool asks several times, ask the approvers last, or they approve without knowing the later answers.
+If a request is dismissed after its answer has failed, the turn appears as failed, without a response.
 """
 
 from zmqagents.conversations import hashed_classes  # noqa: F401 - it registers them

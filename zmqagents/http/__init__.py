@@ -10,6 +10,7 @@ It needs no message classes either: hosts describe their types, so a deploy of t
 
 Limits of the JSON routes:
 
+- Bytes travel as Base64. Protobuf messages are not served.
 - While an edit is the ``active_turn`` or the ``failed_turn``, the history still has the turns to be dropped. The edit's
   ``replaces`` and ``through`` name them.
 - A stream of changes doesn't load its conversation. Its keep-alives come every 15 seconds, so a client that isn't a
@@ -59,6 +60,8 @@ Limits of AG-UI:
 - A page's edits to the shared state are discarded if they come with a retry, a dismissal, an answer to ``ask``, or an
   answer while a request waits for approvers. An interrupted subgraph or a parallel node may overwrite them. Validation
   drops undeclared fields.
+- Editing a message restores the shared state that came with it. Of the user's later changes, only those made after the
+  last turn stay.
 - There are no predictive state updates: tool arguments arrive whole, and tools can return only state events.
 - Clients send the whole thread each time. So a snapshot embeds files up to an eighth of ``max_body_bytes``, and links
   to the others. It adds the newest tool calls and reasoning up to another eighth.

@@ -68,8 +68,10 @@ def create_app(
         max_requests: How many requests and streams may be open at once. Beyond it, only users who have few get in.
         max_requests_per_user: How many of them one user may have. Streams of a conversation's changes are counted
             separately, both here and for ``max_requests``.
-        max_turns_per_user: How many unfinished turns and jobs one user may have.
-        max_bytes_per_user: How much one user may have in the store: conversations, states and retained jobs.
+        max_turns_per_user: How many unfinished turns and jobs one user may have. A job that waits for an approver
+            counts; a turn doesn't.
+        max_bytes_per_user: How much one user may have in the store: conversations, states and retained jobs, but not
+            titles and metadata.
         timeout_s: How long a request waits for an agent's response.
         retry: Which exceptions of jobs and turns are retried; by default none.
         retention_s: How long finished jobs are retained, and with them idempotency keys; by default one day.

@@ -21,7 +21,8 @@ set. For a ``response_format``, ``output_keys`` takes the names of its fields, o
 its ``data``. If a streaming model reports no tokens, the host warns; ``host(..., stream=False)`` avoids that.
 If the stream of an invoked model ends inside a tool's arguments, the call is in ``invalid_tool_calls``, as without a
 stream. That also holds with ``streaming=True``, but not in a thread that lacks the node's context variables. A node
-that calls ``stream`` itself gets LangChain's chunks, whose sum completes the arguments.
+that calls ``stream`` itself gets LangChain's chunks, whose sum completes the arguments, so it must check for the
+model's token limit.
 
 **History.** A turn's texts are the agent messages that the root graph's ``messages`` has gained, by id.
 
@@ -51,6 +52,18 @@ repeated tool gives a warning.
 
 **Removed nodes.** Answering a request of a renamed or removed node raises ``InvalidAnswerError``, and a retry that
 would resume there fails. In a subgraph that wasn't added as a node, the run ends silently, as it does unhosted.
+
+**Removed middleware.** Before you remove ``HumanInTheLoopMiddleware``, dismiss its open requests.
+
+**Subgraphs.** Let a subgraph inherit its node's config and checkpointer, or a retry repeats its finished nodes.
+
+**Breakpoints.** ``interrupt_before`` and ``interrupt_after`` ask for approval to continue, and a refusal rolls the
+state back.
+
+**Custom input and output.** Override ``LangGraphAdapter.input_of`` or ``response_of``, and pass your subclass to
+``host`` as ``adapter``. Your ``input_of`` must check ``turn.is_trusted`` itself.
+
+**Timelines.** An error that the graph handles itself, as with a ``RetryPolicy``, isn't marked. Log it in the node.
 """
 
 from zmqagents._extras import importing_extra

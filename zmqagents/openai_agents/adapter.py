@@ -77,6 +77,12 @@ class OpenAIAgentsAdapter(Adapter[agents.Agent[Any]]):
     off only if the turn was running when it was stopped.
 
     A turn fails at a model's checkpoint, as in persistent reasoning, and with an ``OpenAIHostedMultiAgentModel``.
+
+    **Hooks.** A turn runs copies of your agents. So compare agents by ``name``, and change only the agent that the hook
+    gets. If tools, guardrails or hooks change the same field of the context concurrently, a replay may lose or repeat a
+    change. In that case, set ``parallel_tool_calls=False`` and ``run_in_parallel=False``.
+
+    **Usage.** A streaming turn sends ``stream_options`` to Chat Completions, even with ``include_usage=False``.
     """
 
     can_keep = True

@@ -100,6 +100,10 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
     - An output function or handler of deferred calls that has its own steps, waits or agents. Those are replayed.
     - ``pydantic_ai.direct``, embeddings and provider compaction, unless they are inside a finished tool. The turn's
       ``usage`` omits them.
+
+    With ``replay_tool_hooks=True``, the hooks run again around the stored result, and must decide as they did before.
+
+    The class of a persisted field may move to another module, even while a request is open.
     """
 
     can_keep = True

@@ -81,6 +81,20 @@ class ZmqAgentRuntime(AgentRuntime):
     new runtime stops an earlier one with the same agent type, ``port`` or ``instance_id``.
 
     End a child of ``os.fork()`` with ``os._exit()``, or it can stop the parent's event loop.
+
+    **Large messages.** A decoded message can take over 40 times its size in memory. Lower ``max_message_bytes`` if that
+    is too much. Large messages cross even a 256 kbit/s link, but concurrent large calls on such a link can fail with
+    ``PeerLost``. Submit them as jobs.
+
+    **Logs.** Control characters in users' text are escaped, so it can't forge a log line. A formatter that renders
+    ``exc_info`` itself must do its own escaping.
+
+    **Forks.** A child inherits none of the runtime's ports or locks. SQLite's own locks are unsafe after a fork.
+
+    **macOS and Windows.** The LAN can query the mDNS record of a runtime that listens on loopback, though it can't
+    connect. A worker outlives a killed runner while it holds the GIL. Windows' default event loop polls sockets in a
+    helper thread, which adds latency. A selector loop avoids that, but is limited to 512 sockets and can't start
+    subprocesses.
     """
 
     def __init__(
@@ -434,6 +448,9 @@ class ZmqAgentRuntime(AgentRuntime):
         A message that arrives early waits up to 30 seconds, or until the publisher is lost. The effects of a script's
         second event can overtake its first, and a caller's next message can overtake the callee's event.
 
+        A stored event waits for an absent subscriber only with a ``TypeSubscription`` or ``TypePrefixSubscription``.
+        Don't reuse a call's ``message_id`` for new work, or its events count as duplicates.
+
         Args:
             message: What ``send_message`` accepts.
             topic_id: The topic, which subscriptions map to agents.
@@ -580,6 +597,9 @@ class ZmqAgentRuntime(AgentRuntime):
 
         If a field's subclass or union member moves to another module, a resent message takes effect again. Let retries
         finish before you deploy the move.
+
+        Encoding and decoding block the event loop, except for a dataclass's long ``str`` field, so use a dataclass for
+        texts of many megabytes.
         """
         self._registry.payloads.add(serializer)
 
@@ -683,6 +703,9 @@ class ZmqAgentRuntime(AgentRuntime):
 
         After an error, a one-time reminder may have been stored, so setting it again can make it fire twice, even with
         a ``name``. Reminders share the limits of jobs. Set ``idle_s`` if they activate more agents than fit in memory.
+
+        ``ctx.message_id`` consists of the reminder's name and time, so other agents can get the same id. A handler that
+        has cancelled its own reminder isn't retried after a crash, so cancel it last.
 
         Args:
             agent: The recipient. The hosts of its type need a store.

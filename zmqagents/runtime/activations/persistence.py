@@ -75,6 +75,9 @@ def persistent(
     number, a named tuple whose class is gone becomes a tuple, and a removed enum member reaches ``migrate`` as its
     value. A ``defaultdict`` loses a custom factory, so set that again in ``load_state``.
 
+    A ``save_state`` that awaits should collect the state first, since other handlers may change it meanwhile. If
+    ``load_state`` raises during a handover, an agent that isn't persisted starts empty.
+
     Args:
         kept: False to never write the state to the store.
         every_s: Write the state this long after a change. A killed process loses the changes not yet written.

@@ -125,6 +125,10 @@ def placement(policy: str | None = None, *, weight: int | None = None) -> Callab
     With ``by_key``, Python hosts get all agents of a type that C# processes also host. Without a Python host, the
     oldest C# process gets them, and the others stand by.
 
+    During a deploy, an agent doesn't migrate for a new message class if it is pinned, is already on a newer worker,
+    isn't a ``RoutedAgent``, lacks ``save_state``, overrides ``on_message``, ``on_message_impl`` or
+    ``on_unhandled_message``, or comes from a factory without ``expected_class``.
+
     Args:
         policy: One of the policies of ``Placement``. The default is ``"by_key"``.
         weight: This process's share of the agents, relative to other hosts. The default is the setting ``weight``.
@@ -151,6 +155,8 @@ def idempotent(handler: HandlerT) -> HandlerT:
 
     A call to such a handler is retried if the handler's process is lost. Put this decorator above or below
     ``@message_handler``, ``@rpc`` or ``@event``.
+
+    If several handlers accept the same message class, mark all of them.
 
     Raises:
         TypeError: The decorator is applied to something other than a method.

@@ -59,6 +59,8 @@ def concurrency(
     slots, their calls borrow slots after about 2 seconds. Deadlock detection doesn't reach through C# processes or gRPC
     workers, so give such calls a deadline.
 
+    For a type whose factory is registered without ``expected_class``, use the setting ``concurrency``.
+
     Raises:
         ConfigError: A limit is invalid.
         TypeError: It has a positional argument, or does not decorate a class.

@@ -78,6 +78,9 @@ async def _step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs
     A job can have 50,000 steps and waits, of 256 MiB in all, and each replay reads all of them. A step replays the last
     8 MiB of its streamed parts.
 
+    A repeated call to a persisted agent gets its earlier response. If it must run again in each try, pass
+    ``message_id=uuid4().hex``. Likewise, a step's retry gets the same child unless ``submit`` has a fresh ``job_id``.
+
     Args:
         name: Identifies the step in a replay. Steps with the same name are numbered in the order of their calls.
         function: A sync or async function. A sync one runs in the event loop.
