@@ -71,6 +71,15 @@ export function useAgent(id, history, callbacks = {}) {
   const page = useChat({chat, resume: history.slice(-1).some(isUnfinished)});
   const isRefused = refusalIn(page.error);
 
+  useEffect(() => {  // a chat that the user has left frees its connection, of which a browser has six; its turn goes on
+    latest.shown = chat;
+    return () => {
+      latest.shown = undefined;
+      // The server must get the message first. By then, Strict Mode has shown the same chat again.
+      Promise.allSettled([latest.response]).then(() => latest.shown === chat || chat.stop());
+    };
+  }, [chat]);
+
   useEffect(() => watch(`${conversationsUrl}/${id}`, () => {
     setChange({});
     latest.callbacks.onChange?.();

@@ -276,6 +276,21 @@ async def test_page_for_nextjs_switches_chats_reloads_and_stops(ann, gate):
     await tab.button("Retry").wait_for()
 
 
+@pytest.mark.parametrize("build", ["next-page"])
+async def test_page_for_nextjs_returns_to_a_running_answer_more_often_than_a_browser_has_connections(ann, gate):
+    tab = await ann.open("keeping")
+    await tab.visit(ann.url)
+    async with tab.page.expect_response("**/ai-sdk/keeping"):
+        await tab.send(f"wait {gate}")
+    for _ in range(7):
+        await tab.click("New chat")
+        await tab.has_paragraphs()
+        async with tab.page.expect_response("**/stream"):
+            await tab.page.get_by_role("link", name="Untitled").click()
+    await tab.click("Stop")
+    await tab.lists(f"wait {gate}")
+
+
 @version_6_in_soaks
 async def test_example_outlasts_reloads_and_failures_and_pays_once(site, ann, gate):
     pytest.importorskip("pydantic_ai", reason="needs Python 3.11")
