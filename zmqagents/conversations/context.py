@@ -25,12 +25,14 @@ from typing_extensions import assert_never
 from zmqagents._awaiting import must_be_awaited
 from zmqagents._tasks import create_task, try_set_result
 from zmqagents.conversations.history.message_log import MessageLog
+from zmqagents.conversations.history.stored_turns import StoredTurn, entries_of
 from zmqagents.conversations.messages import (
     SHARED_STATE,
     CustomEvent,
     Decision,
     EmittedPart,
     FrontendTool,
+    HistoryEntry,
     InputRequest,
     ReasoningDelta,
     TextDelta,
@@ -42,6 +44,7 @@ from zmqagents.conversations.messages import (
     Usage,
     to_json,
 )
+from zmqagents.conversations.objects import copied
 from zmqagents.conversations.persisted_fields import PersistedFields
 from zmqagents.conversations.replay.changed_objects import current_changed_objects
 from zmqagents.conversations.replay.journal import FunctionJournal, StoreStep, TurnJournal
@@ -94,6 +97,7 @@ HOST_MEMBERS = (
     "__init__",
     "can_ask",
     "catching_up",
+    "earlier_turns",
     "has_ended",
     "has_finished_tools",
     "has_model_answer",
@@ -125,6 +129,8 @@ class TurnContext(metaclass=_HidesHostMembers):
     """For ``Adapter.stopped``: the text of the assistant message that ends a kept turn."""
     paused_messages: Sequence[Mapping[str, Any]] = ()
     """The history's messages of the paused turns that this one continues, which ``messages`` doesn't repeat."""
+    earlier_turns: Callable[[], list[StoredTurn]] = list
+    """Returns the turns of ``history``, in their stored form."""
     can_ask = True
     """Whether a conversation can bring the answer to ``ask``."""
     _WHY_UNMATCHED = "its concurrent calls had other inputs in the earlier attempt"
@@ -272,6 +278,14 @@ class TurnContext(metaclass=_HidesHostMembers):
         """
         origin = self.identity.origin
         return digest_of([origin, sorted(self.notes.newest_answers)]) if origin else self.identity.id
+
+    def history(self) -> list[HistoryEntry]:
+        """Return the conversation before this turn's message, oldest first; empty outside a conversation.
+
+        Unlike ``Conversation.history``, it omits the turns that were rolled back, those that this one replaces, and
+        those whose requests it answers. So a retry or an answer gets the same entries, unless the history was full.
+        """
+        return [entry for turn in self.earlier_turns() for entry in entries_of(copied(turn))]
 
     def note_effect(self) -> None:
         """Count what has finished as a tool: if this turn fails, the same answers continue it, and no others."""

@@ -197,3 +197,23 @@ async def test_manager_approves_a_large_amount(agent_cluster):
     await run_block("approvals.md", "ApprovalRequired", agent=agent, limit=-1)
     names = await run_block("approvals.md", 'User("bob"', agent=agent, runtime=await started(agent_cluster))
     assert "Refunded" in (await names["submitted"].result()).text
+
+
+async def test_function_remembers_the_mail_of_a_failed_turn_but_nothing_that_an_edit_drops(agent_cluster):
+    from pydantic_ai.models.function import FunctionModel
+
+    def respond(messages, info):
+        prompt = messages[0].parts[0].content
+        if len(messages) > 1:
+            raise ConnectionError("the provider is down")
+        mail = pydantic_ai.ToolCallPart("send_mail", {"report": "Tea"})
+        return pydantic_ai.ModelResponse([mail if prompt == "user: Mail it" else pydantic_ai.TextPart(prompt)])
+
+    names = await run_block("functions.md", ".history()")
+    names["writer"].model = FunctionModel(respond)
+    await names["setup"](runtime := await started(agent_cluster))
+    chat = Conversation(runtime, "researcher", "ann")
+    await chat.submit("Mail it")
+    earlier = "user: Mail it\nassistant: I have mailed the report.\n"
+    assert (await (await chat.submit("Well?", turn_id="m2")).result()).text == f"{earlier}user: Well?"
+    assert (await (await chat.submit("Hello?", replaces="m2")).result()).text == f"{earlier}user: Hello?"

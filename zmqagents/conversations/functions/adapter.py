@@ -16,7 +16,8 @@ from zmqagents.conversations.messages import TextDelta, TurnResponse
 class FunctionAdapter(Adapter[Callable[[str], Any]]):
     """Hosts ``async def function(text)``, and records the agents that it runs as ``recorded`` does.
 
-    The function has no memory of earlier turns. ``current_context().input`` has the message's files and data.
+    The function keeps no state. ``current_context().history()`` returns the earlier turns, also those before a reset,
+    and ``current_context().input`` has the message's files and data.
 
     A string result is the response's text, and a ``TurnResponse`` is the response. Anything else is its ``output``.
 
@@ -70,7 +71,8 @@ class FunctionAdapter(Adapter[Callable[[str], Any]]):
         return TurnResult(None, result)
 
     async def replay(self, turn: TurnContext) -> None:
-        """Do nothing, since there is no state to recover."""
+        """Recover only what the agents' tools have emitted. The function doesn't run, since it has no state."""
+        turn.recording.restore_messages()
 
     async def stopped(self, turn: TurnContext) -> None:
         """Return no state. Only the history keeps the turn."""

@@ -121,6 +121,11 @@ class Transcript:
         start = max(end - count, 0)
         return stored_turns.expanded(self.turns[start:], StateFiles(state), count=end - start)
 
+    def standing_turns(self, state: Any) -> list[StoredTurn]:
+        """Return the expanded turns, except those that were rolled back and those of an exchange that is still open."""
+        turns = stored_turns.expanded(self.turns, StateFiles(state), count=len(self.turns) - self.phase.turns)
+        return [turn for turn in turns if not turn.get("cancelled")]
+
     # -- the last exchange ---------------------------------------------------------------------------------------------
 
     @property

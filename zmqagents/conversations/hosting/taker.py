@@ -202,6 +202,7 @@ class TurnTaker(LoadedConversation):
         )
         if isinstance(self.runtime, ZmqAgentRuntime):
             turn.recording.may_store_differences = internals_of(self.runtime).all_read_differences(self.id.type)
+        turn.earlier_turns = partial(start.transcript.standing_turns, start.state)
         if isinstance(start.phase, Paused):
             turn.paused_messages = [said for old in start.transcript.exchange for said in messages_of(old["response"])]
         return turn

@@ -434,6 +434,13 @@ class Recording:
                 " out: handle that in the tool, and return a text (in Pydantic AI, raise ToolFailed or ModelRetry)"
             )
 
+    def restore_messages(self) -> None:
+        """Give the history what the stored steps have emitted, without replaying them."""
+        for names, messages in self._ledger.messages.items():
+            is_in_outer_step = any(self._ledger.messages.get(names[:length]) for length in range(1, len(names)))
+            if not is_in_outer_step:
+                self._messages.restore(messages, names)
+
     def _replay_messages(self, scope: StepScope) -> None:
         self._messages.restore(self._ledger.messages.get(scope.names, []), scope.names)
 

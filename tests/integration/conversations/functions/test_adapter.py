@@ -181,6 +181,40 @@ async def test_stopped_turn_stays_in_the_history_and_the_function_does_not_run_a
     assert begun == ["slow", "fast"]
 
 
+async def test_history_is_what_precedes_the_message_in_an_edit_and_in_an_answer(hosted):
+    seen = []
+
+    async def research(text):
+        history = current_context().history()
+        seen.append([entry.text or entry.data.pop("of") for entry in history])
+        if text == "edited":
+            await ask("Sure?")
+        return {"of": text.upper()}
+
+    chat = await hosted(research, max_replaceable=5)
+    for text in "abc":
+        await chat.send(text, turn_id=text)
+    [request] = (await chat.send("edited", replaces="b", through="c")).requests
+    await within((await chat.answer({request.id: "yes"})).result())
+    assert seen == [[], ["a", "A"], ["a", "A", "b", "B"], ["a", "A"], ["a", "A"]]
+
+
+async def test_kept_failure_shows_once_what_a_finished_tool_has_emitted(hosted):
+    async def mail():
+        await current_context().emit(TextDelta("Mailed."))
+
+    async def research(text):
+        await current_context().step("delegate", lambda: current_context().step("mail", mail))
+        raise ConnectionError
+
+    chat = await hosted(research)
+    turn = await chat.submit("mail")
+    with pytest.raises(ConnectionError):
+        await within(turn.result())
+    await turn.cancel(keep=True)
+    assert [message.text for message in (await chat.history())[1].messages] == ["Mailed."]
+
+
 async def test_message_after_a_kept_failure_runs_only_once(hosted, clerk):
     begun = []
 
