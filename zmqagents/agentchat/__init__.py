@@ -20,7 +20,8 @@ replayed tool restores the agents, model contexts and ``ExternalTermination`` th
 
 Don't rely on a rollback or restart to restore the browser or thread of ``MultimodalWebSurfer``,
 ``OpenAIAssistantAgent`` and ``AzureAIAgent``. After a deploy, a team's new member starts with an empty history, and a
-changed ``GraphFlow`` starts from its first node.
+changed ``GraphFlow`` starts from its first node. If a tool calls a ``RemoteAgent``, that agent's finished turns remain
+even if the calling turn fails.
 
 **Keeping a turn.** A subclass of ``AssistantAgent`` must not override how it runs or saves its state, and its model
 context must not override ``add_message`` or ``save_state``.

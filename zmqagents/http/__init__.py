@@ -35,7 +35,6 @@ Limits of the routes for the AI SDK:
 - A failed turn that a new message has kept also has ``metadata.stopped``.
 - A turn counts as refused, and is left out of the history, if its own tool raises an error for which the server
   responds with a 409, such as ``JobConflictError`` or another conversation's ``InputRequiredError``.
-- If a turn fails while another message is queued, the model forgets it even if tools have finished in it.
 - ``max_history`` has to cover a message's turn and all turns that answer its requests.
 - An answer uploads the assistant's whole message, so that one message has to fit into ``max_body_bytes``.
 - A stopping server ends a stream after 15 seconds, with an error that names ``resumeStream()``.

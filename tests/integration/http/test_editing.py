@@ -178,6 +178,25 @@ async def test_queued_edit_that_lacks_force_is_refused_and_can_be_sent_with_it(c
     assert prompted(log) == await shown(client) == ["m4"]
 
 
+@each_protocol
+async def test_only_use_chat_needs_force_for_a_turn_that_was_stopped_in_its_tool(
+    client, open_chat, log, edit, monkeypatch
+):
+    async def mail():
+        Log().add("sending")
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(clerks, "mail", mail)
+    turn = await (await open_chat()).submit("<m1 mail>", turn_id="m1")
+    await eventually(lambda: "sending" in log.lines())
+    await turn.cancel(keep=True)
+    response = await edit(client, "<m2>", "m1")
+    if edit is by_use_chat:
+        assert refusal(response) == "needs force"
+    else:
+        assert prompted(log) == await shown(client) == ["m2"]
+
+
 @pytest.mark.slow
 async def test_sdk_edits_regenerates_retries_and_writes_on(client, open_chat, log):
     await open_chat("<m1>", "<m2>", "<m3>", "<m4>")
