@@ -651,3 +651,12 @@ class TestBrokenRules:
         assert isinstance(hello, f.Hello)
         assert hello.known_session == 0
         assert wire.effects(e.Incoming) == []
+
+
+@pytest.mark.parametrize(("delay_s", "has_stalled"), [(0.1, False), (2.0, True)])
+def test_stall_before_the_first_tick_is_noticed(delay_s: float, has_stalled: bool) -> None:
+    node, now_s = Node(make_record("own"), None, now_s=100.0), 100.0 + delay_s
+    assert node.has_stalled_since(100.0, now_s) is has_stalled
+    node.tick(now_s)
+    assert node.has_stalled_since(100.0, now_s) is has_stalled
+    assert not node.has_stalled_since(now_s, now_s)

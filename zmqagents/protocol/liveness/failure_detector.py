@@ -84,6 +84,7 @@ class FailureDetector:
         self._stuck_s = min(state.limits.stretch * STUCK_AFTER_S, max(STUCK_AFTER_S, state.limits.reach_wait_s))
         """How long frames may wait for a path: longer on a slow link, but not stretched beyond the sender's limit."""
         self._check_at_s: float | None = None
+        self._first_tick_s = math.inf
         self._checked_s = 0.0
         self._awake_at_s: float | None = None
         """When the messages that waited during a suspension will have been read; else None."""
@@ -192,7 +193,8 @@ class FailureDetector:
 
     def has_stalled_since(self, since_s: float, now_s: float) -> bool:
         """Return whether this process was suspended since then, and may have read messages too late."""
-        return self._woke_s >= since_s or self.has_stalled(now_s)
+        is_first_tick_late = min(self._first_tick_s, now_s) - since_s > ASLEEP_S  # no check was planned before it
+        return is_first_tick_late or self._woke_s >= since_s or self.has_stalled(now_s)
 
     def tick(self, now_s: float) -> bool:
         """Check what is due. True if every peer is to be checked now."""
@@ -212,6 +214,7 @@ class FailureDetector:
                     self.check(node_id, now_s)
         due = self._check_at_s is None or self._check_at_s <= now_s
         if due:
+            self._first_tick_s = min(self._first_tick_s, now_s)
             self._check_at_s, self._checked_s = now_s + CHECK_S, now_s
         self.suspicions.tick(now_s)  # drops suspicions without evidence
         self._state.wake_by(self._check_at_s or now_s)
