@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any
 
+from zmqagents._tasks import create_task
 from zmqagents.conversations.replay.recorded import Path, RecordedSteps, text_of
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 from zmqagents.runtime.api.serialization import dump_failure, load_failure
@@ -174,9 +174,7 @@ class TurnNotes(RecordedSteps):
         """Return the step's record or raise its failure, after those of the steps that had ended before it."""
         key = text_of(path)
         while key in self.due and next(iter(self.due)) != key:
-            try:
-                await asyncio.wait_for(self._advanced.wait(), ORDER_S)
-            except asyncio.TimeoutError:
+            if not await self._advances():
                 self._pass_all_before(key)
         self._pass(key)
         if key in self.failures:
@@ -185,9 +183,20 @@ class TurnNotes(RecordedSteps):
 
     async def wait_for_replays(self) -> None:
         """Wait until the steps that had ended before the pause are replayed, or seem to be gone."""
-        with suppress(asyncio.TimeoutError):
-            while self.due:
-                await asyncio.wait_for(self._advanced.wait(), ORDER_S)
+        while self.due and await self._advances():
+            pass
+
+    async def _advances(self) -> bool:
+        """Wait until another step is passed, and its caller has had a moment to react. False after ``ORDER_S``.
+
+        Since Python 3.12, ``wait_for`` returns too soon for that, and the next tool would overtake that caller's hook.
+        """
+        waiting = create_task(self._advanced.wait())
+        try:
+            await asyncio.wait([waiting], timeout=ORDER_S)
+            return waiting.done()
+        finally:
+            waiting.cancel()
 
     def _pass(self, key: str) -> None:
         self.due.pop(key, None)
