@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
-from weakref import WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 from zmqagents._platform import environment
 
@@ -32,8 +32,8 @@ class ChangedObjects:
 
     def __init__(self) -> None:
         self._boxes: list[_Box] = []
-        self.lookups: list[Callable[[list[str]], object]] = []
-        """For each run of the attempt, a function that returns the object at a path such as ``["deps", "notes"]``."""
+        self.lookups: WeakSet[Callable[[list[str]], object]] = WeakSet()
+        """For each ongoing run, a function that returns the object at a path such as ``["deps", "notes"]``."""
         self.failure: Exception | None = None
         """Why a change that must be replayed can't be. The attempt must fail, even if its agent catches that."""
 

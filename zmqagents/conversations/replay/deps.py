@@ -158,7 +158,7 @@ class DepsWatcher:
         self._is_own = is_own
         self._persisted = [[next(iter(roots)), name] for name in persisted]
         self._first_changed_objects = current_changed_objects()
-        self._first_changed_objects.lookups.append(lambda path: reduce(_member, path, roots))
+        self.look_up = lambda path: reduce(_member, path, roots)  # a bound method would vanish from a WeakSet
         self._running = self._in_threads = 0
         self._last = _Snapshot(None, {}, None)
         self._untaken: list[dict[str, Any]] = []
@@ -316,7 +316,10 @@ def watcher_for(recording: Recording, roots: dict[str, Any], **options: Any) -> 
     watcher = DepsWatcher(roots, recording=recording, **options)
     watcher.is_shared = recording.function() is not None
     place = id(running_handler()), current_step.get(), recording.scope().path
-    return _shared.setdefault((*place, *roots, *map(id, roots.values())), watcher) if watcher.is_shared else watcher
+    if watcher.is_shared:
+        watcher = _shared.setdefault((*place, *roots, *map(id, roots.values())), watcher)
+    current_changed_objects().lookups.add(watcher.look_up)
+    return watcher
 
 
 def _members_of(value: Any, level: int) -> dict[str, Any] | None:
