@@ -288,7 +288,7 @@ async def test_page_for_nextjs_returns_to_a_running_answer_more_often_than_a_bro
         async with tab.page.expect_response("**/stream"):
             await tab.page.get_by_role("link", name="Untitled").click()
     await tab.click("Stop")
-    await tab.lists(f"wait {gate}")
+    await tab.lists(re.compile(r"^wait "))  # the title cuts off a long path
 
 
 @version_6_in_soaks
