@@ -56,6 +56,7 @@ def _recorded_workbench(original: Callable[..., Any]) -> Callable[..., Any]:
             load=ToolResult.model_validate,
             key=dict(named.get("arguments") or {}),
             is_failure=lambda result: result.is_error,
+            tool_name=named["name"],
             placeholder=lambda text: ToolResult(name=named["name"], result=[TextResultContent(content=text)]),
         )
 
@@ -77,7 +78,7 @@ def _recorded_tool(original: Callable[..., Any]) -> Callable[..., Any]:
         if is_in_tool_step.get():
             return await call()
         given: Mapping[str, Any] = arguments[0] if arguments else options["args"]
-        return await turn.step(f"tool {self.name}", call, dump=pack, load=unpack, key=dict(given))
+        return await turn.step(f"tool {self.name}", call, dump=pack, load=unpack, key=dict(given), tool_name=self.name)
 
     return run_json
 
@@ -102,7 +103,9 @@ def _recorded_tool_agent(original: Callable[..., Any]) -> Callable[..., Any]:
             return isinstance(result, ToolException)
 
         name = f"tool {message.name}"
-        result = await turn.step(name, call, dump=pack, load=unpack, key=message.arguments, is_failure=is_failure)
+        result = await turn.step(
+            name, call, dump=pack, load=unpack, key=message.arguments, is_failure=is_failure, tool_name=message.name
+        )
         if is_failure(result):
             raise result
         return result
