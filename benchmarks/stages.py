@@ -35,20 +35,20 @@ class Stage:
         self.hosts: list[Worker] = []
         self.servers: list[Worker] = []
         self.gateways: list[Worker] = []
-        self._caller: Worker | None = None
+        self.callers: list[Worker] = []
         self._events = 0
 
     @property
     def caller(self) -> Worker:
-        """The calling process. Raises BenchError before the imports are done."""
-        if self._caller is None:
+        """The first calling process. Raises BenchError before the imports are done."""
+        if not self.callers:
             raise BenchError(f"{self.contender.name} is not started")
-        return self._caller
+        return self.callers[0]
 
     @property
     def measured(self) -> list[Worker]:
         """The processes whose resources count: not an HTTP client, which stands for other people's programs."""
-        callers = [] if self.contender.options.get("http") else [self.caller]
+        callers = [] if self.contender.options.get("http") else self.callers
         return [*self.hosts, *self.servers, *self.gateways, *callers]
 
     async def cpu_s(self) -> float:
@@ -62,7 +62,7 @@ class Stage:
         self.hosts = [worker for role, worker in zip(roles, launched, strict=True) if role == "host"]
         self.servers = [worker for role, worker in zip(roles, launched, strict=True) if role == "server"]
         self.gateways = [worker for role, worker in zip(roles, launched, strict=True) if role == "gateway"]
-        self._caller = launched[-1]
+        self.callers = [worker for role, worker in zip(roles, launched, strict=True) if role == "caller"]
         await asyncio.gather(*(worker.ready() for worker in launched))
 
     async def _launch(self, role: str, index: int) -> Worker:
@@ -75,9 +75,8 @@ class Stage:
 
     async def begin(self) -> None:
         """Start the sides, in the order that the contender needs."""
-        for worker in self.hosts + self.servers + self.gateways:
+        for worker in self.hosts + self.servers + self.gateways + self.callers:
             self.address = await worker.ask("start", address=self.address)
-        self.address = await self.caller.ask("start", address=self.address)
 
     async def begin_at_once(self) -> None:
         """As ``begin``, for sides that find each other by themselves."""

@@ -1,0 +1,108 @@
+"""The rows on load balancing: how long a burst takes, over its time in one shared queue that costs nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import random
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from .contenders import BURST_PEERS, OWN_BURSTS
+from .measures import Sample
+from .processes import Worker
+from .results import Better, Goal
+from .row import Row
+from .stages import Stage
+from .wire import BenchError
+
+TICKS_PER_MEASUREMENT = 30  # so a tick is 0.1 s, unless --seconds says otherwise
+
+
+@dataclass(frozen=True)
+class Host:
+    """A machine with one slot."""
+
+    slowness: int = 1
+    joins_at_tick: int = 0
+
+
+@dataclass(frozen=True)
+class Burst:
+    """Tasks that are all sent at once."""
+
+    hosts: Sequence[Host]
+    durations_ticks: Sequence[int]
+    """What each task takes on the fastest host."""
+    callers: int = 1
+
+    def ideal_ticks(self) -> int:
+        """Return when the last task ends, if each goes in turn to the host that is free first."""
+        free = sorted((host.joins_at_tick, host.slowness) for host in self.hosts)
+        end = 0
+        for duration in self.durations_ticks:
+            start, slowness = free[0]
+            heapq.heapreplace(free, (start + duration * slowness, slowness))
+            end = max(end, start + duration * slowness)
+        return end
+
+
+async def time_over_ideal(burst: Burst, stage: Stage, seconds: float) -> Sample:
+    """Run the burst. A late host's time to join counts, but not that of its imports."""
+    tick_s = seconds / TICKS_PER_MEASUREMENT
+    while len(stage.servers) < len(burst.hosts):
+        await stage.add_server()
+    machines = list(zip(stage.servers, burst.hosts, strict=False))
+    early = [(server, host) for server, host in machines if not host.joins_at_tick]
+    late = [(server, host) for server, host in machines if host.joins_at_tick]
+    callers = stage.callers[: burst.callers]
+
+    async def join(server: Worker, host: Host) -> None:
+        await asyncio.sleep(host.joins_at_tick * tick_s)
+        await server.ask("join", slowness=host.slowness)
+
+    async def send(caller: Worker, durations_ticks: Sequence[int]) -> float:
+        durations_s = [ticks * tick_s for ticks in durations_ticks]
+        if await caller.ask("burst", durations_s=durations_s) != durations_s:
+            raise BenchError(f"{caller.name} got wrong results")
+        return time.monotonic()
+
+    await asyncio.gather(*(join(*machine) for machine in early))
+    for caller in callers:
+        await caller.ask("expect", workers=len(early))
+        await send(caller, [0] * 2 * len(early))  # opens the connections
+    begun_s = time.monotonic()
+    sending = (send(caller, burst.durations_ticks[index :: len(callers)]) for index, caller in enumerate(callers))
+    ends_s, _ = await asyncio.gather(asyncio.gather(*sending), asyncio.gather(*(join(*machine) for machine in late)))
+    await asyncio.gather(*(server.ask("leave") for server, _ in machines))
+    took_s = max(ends_s) - begun_s
+    return Sample(took_s / (burst.ideal_ticks() * tick_s), {"s": took_s})
+
+
+_UNEQUAL = [Host(), Host(10), Host(10), Host(10)]
+# From 43 to 52 tasks, each slow host takes four. At either end, a millisecond would decide about a quarter of the time.
+_TASKS = [1] * 47
+_MIXED = random.Random(0).sample([1] * 80 + [10] * 20, 100)
+
+_BURSTS = {
+    "unequal-hosts": ("on one host and three that are ten times slower", Burst(_UNEQUAL, _TASKS)),
+    "three-callers": ("from three callers on those unequal hosts", Burst(_UNEQUAL, _TASKS, callers=3)),
+    "tenfold-durations": ("on four equal hosts, with a fifth ten times longer", Burst([Host()] * 4, _MIXED)),
+    "joining-host": ("on two hosts and one that joins", Burst([Host(), Host(), Host(joins_at_tick=10)], [3] * 56)),
+}
+
+BALANCING_ROWS = tuple(
+    Row(
+        name,
+        f"a burst of {len(burst.durations_ticks)} tasks {title}",
+        "x ideal",
+        Better.LESS,
+        (*OWN_BURSTS, *BURST_PEERS),
+        partial(time_over_ideal, burst),
+        goals=tuple(Goal(own, "", must=1.25, aim=1.05) for own in OWN_BURSTS),
+        needs_warming=False,
+    )
+    for name, (title, burst) in _BURSTS.items()
+)
