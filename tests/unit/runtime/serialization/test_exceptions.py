@@ -8,6 +8,7 @@ import json
 import pickle
 import sys
 import tracemalloc
+from decimal import Decimal
 from typing import Any
 
 import autogen_core.exceptions
@@ -32,6 +33,7 @@ from zmqagents.runtime.serialization.exceptions import (
     from_wire,
     wire_text,
 )
+from zmqagents.runtime.serialization.failures import dump_failure, load_failure
 
 EXCEPTIONS = [
     value
@@ -341,3 +343,29 @@ def test_remote_exceptions_of_the_delivery_itself_keep_their_class() -> None:
 def test_text_for_the_wire_is_bounded_and_can_be_encoded(subject: object, text: str) -> None:
     assert wire_text(subject) == text
     wire_text(subject).encode()
+
+
+class OverdrawnError(Exception):
+    def __init__(self, amount):
+        self.amount = amount
+
+    def __str__(self):
+        return f"{self.amount} is missing"
+
+
+class WrappingError(Exception):
+    def __str__(self):
+        return f"{self.__cause__.amount} is missing" if self.__cause__ else "unknown"
+
+
+@pytest.mark.parametrize("error", [OverdrawnError(Decimal("1.50")), raised(WrappingError(), OverdrawnError("1.50"))])
+def test_exception_whose_text_needs_a_lost_value_prints_the_senders_text(error):
+    arrived = round_trip(error, type(error))
+    for copy in (arrived, round_trip(arrived, type(error))):
+        assert isinstance(copy, type(error))
+        assert str(copy).endswith("1.50 is missing")
+
+
+def test_replayed_exception_keeps_its_class_if_its_text_needs_a_stored_value():
+    replayed = load_failure(dump_failure(OverdrawnError(Decimal("1.50"))))
+    assert (type(replayed), str(replayed)) == (OverdrawnError, "1.50 is missing")
