@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
@@ -12,13 +13,14 @@ from tests.support.agents import Patient
 from tests.support.clusters import eventually, instance_of, node_of, within
 from tests.support.internals import lifecycle_of, registry_of
 from tests.support.messages import Text
+from tests.twins.clock import block_loop
 from tests.unit.runtime.by_hand import ByHand
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import DeadLetter, MsgpackSerializer, ZmqAgentRuntime
 from zmqagents.errors import StateError
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.bounds import MAX_EVENT_HOPS
-from zmqagents.runtime.events.publisher import BURST
+from zmqagents.runtime.events.publisher import BURST, UNBATCHED
 
 NEWS = TopicId("news", "default")
 
@@ -243,3 +245,19 @@ async def test_publisher_that_never_pauses_yields_to_other_tasks(wired: WiredClu
         await publisher.publish_message(Text("hi"), NEWS)
     other.cancel()
     assert turns >= 4
+
+
+@pytest.mark.parametrize(("count", "at_once"), [(1, 1), (3, 3), (50, UNBATCHED)])
+async def test_first_events_after_a_pause_leave_before_the_script_blocks(wired, count, at_once):
+    host, publisher = await wired.pair(Noting)
+    await subscribed(host, publisher, "noting")
+    await publisher.publish_message(Text("the first also announces its class"), NEWS)
+    await asyncio.sleep(1)
+    transport = lifecycle_of(publisher).running.driver._transport
+    for _ in range(3):
+        with mock.patch.object(transport, "send", wraps=transport.send) as send:
+            for _ in range(count):
+                await publisher.publish_message(Text("hi"), NEWS)
+        assert send.call_count == at_once
+        block_loop(0.01)
+    await eventually(lambda: len(registry_of(host).catalog.instances["noting/default"].ids) == 1 + 3 * count)
