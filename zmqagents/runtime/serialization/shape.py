@@ -165,6 +165,18 @@ def bounded(error: BaseException) -> BaseException:
     return error if text else UnfitError(type(error).__name__)
 
 
+def is_ndarray(cls: Any) -> bool:
+    """Return whether the class is ``numpy.ndarray`` itself. Never imports numpy."""
+    return cls is getattr(sys.modules.get("numpy"), "ndarray", object())
+
+
+def advice_for(cls: type[Any]) -> str:
+    """Return what to do about a value of a class that can't be written where it is."""
+    if is_ndarray(cls):
+        return "send it in a field that is declared as plain numpy.ndarray, or convert it with tolist()"
+    return "convert it to bytes or plain data, or give the message a serializer with add_message_serializer(...)"
+
+
 def python_scalar(value: Any) -> Any:
     """Convert a numpy scalar to ``bool``, ``int`` or ``float``, and leave other values alone. Never imports numpy."""
     generic: Any = getattr(sys.modules.get("numpy"), "generic", ())
