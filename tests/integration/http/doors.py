@@ -140,7 +140,7 @@ class A2aDoor(JsonDoor):
 
     async def stop(self):
         [task] = (await self.call("ListTasks", contextId="c", status="TASK_STATE_WORKING"))["tasks"]
-        self.cancelled = await self.call("CancelTask", id=task["id"])
+        await self.call("CancelTask", id=task["id"])
 
     async def dismiss(self):
         self._note(await self.call("CancelTask", id=self.task["id"]))
@@ -149,8 +149,7 @@ class A2aDoor(JsonDoor):
         self._note(await self.call("GetTask", id=self.task["id"]))
 
     async def page(self):
-        stopped = {self.cancelled["id"]: self.cancelled} if hasattr(self, "cancelled") else {}
-        return json.dumps(list((self.tasks | stopped).values()))
+        return json.dumps(list(self.tasks.values()))
 
     async def reload(self):
         listed = await self.call("ListTasks", contextId="c")
