@@ -79,19 +79,19 @@ async def test_responses_are_replayed_and_listed_unchanged(host, sdk):
 
 async def test_new_process_replays_responses_before_its_first_request(sdk):
     responses = {name: await request() for name, request in sdk.REQUESTS.items()}
-    stored = {name: (new_codec().encode_own(one), type(one).__module__) for name, one in responses.items()}
+    stored = {name: (new_codec().encode_own(one)[0], type(one).__module__) for name, one in responses.items()}
     run = partial(subprocess.run, check=True, timeout=2 * DEADLINE_S, cwd=Path(__file__).parents[5])
     run([sys.executable, "-c", REPLAY], input=msgspec.msgpack.encode(stored))
 
 
 async def test_valid_response_keeps_the_form_that_earlier_releases_read(sdk):
     for response in (await sdk.chat(), await sdk.responses(), await sdk.messages()):
-        assert new_codec().encode_own(response) == new_codec().encode(response)
+        assert new_codec().encode_own(response) == (new_codec().encode(response), "")
 
 
 async def test_model_around_a_response_is_validated_and_keeps_its_secrets(sdk):
     response = await sdk.parsed_chat()
-    payload = new_codec().encode_own(Report(response=response, token="hunter2"))
+    payload, _ = new_codec().encode_own(Report(response=response, token="hunter2"))
     assert b"hunter2" not in payload[2]
     assert new_codec().decode_own(payload, __name__) == Report(response=response)
     with pytest.raises(SerializationError, match="pages"):
@@ -106,14 +106,14 @@ async def test_parsed_output_is_never_dropped_silently(sdk):
 
 async def test_response_may_have_the_name_of_a_message_class(sdk):
     codec, response = new_codec(), await sdk.messages()
-    stored_earlier = new_codec().encode_own(response)
+    stored_earlier, _ = new_codec().encode_own(response)
     codec.encode(Message())
-    for payload in (codec.encode_own(response), stored_earlier):
+    for payload in (codec.encode_own(response)[0], stored_earlier):
         assert codec.decode_own(payload, type(response).__module__) == response
 
 
 async def test_class_of_the_application_does_not_stand_in_for_a_missing_sdk(sdk):
-    name, content_type, body = new_codec().encode_own(await sdk.messages(changes={"stop_reason": "tired"}))
+    (name, content_type, body), _ = new_codec().encode_own(await sdk.messages(changes={"stop_reason": "tired"}))
     with pytest.raises(SerializationError, match="not loaded"):
         new_codec().decode_own((name, content_type, body.replace(b"anthropic.types.message:", b"absent:")), "")
 

@@ -1,0 +1,120 @@
+"""A replayed result behaves like the original, or the job gets a warning that names the field."""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, defaultdict, deque
+from dataclasses import dataclass
+from datetime import datetime, time, timedelta, timezone, tzinfo
+from http import HTTPStatus
+from typing import Any, NamedTuple
+from zoneinfo import ZoneInfo
+
+import pytest
+from pydantic import BaseModel
+
+from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, script, signalled, warnings_of
+from zmqagents import step, wait_for_signal
+from zmqagents.errors import JobFailedError
+
+BERLIN = ZoneInfo("Europe/Berlin")
+NINE = datetime(2027, 3, 24, 9, tzinfo=BERLIN)
+
+
+class Booking(BaseModel):
+    at: datetime
+
+
+@dataclass
+class Row:
+    value: Any = None
+    status: int = 200
+    price: float = 1
+
+
+class Pair(NamedTuple):
+    first: Booking
+
+
+class Settings(dict):
+    pass
+
+
+class Text(str):
+    __slots__ = ()
+
+
+class LibraryZone(tzinfo):
+    def utcoffset(self, moment):
+        return moment and timedelta(hours=1)
+
+
+def replayed(host, value):
+    async def loading(_):
+        loaded = await step("load", lambda: value)
+        await wait_for_signal("go")
+        await step("pay", paid, "pay")
+        return loaded
+
+    return signalled(host, loading)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        NINE,
+        datetime(2027, 10, 31, 2, 30, fold=1, tzinfo=BERLIN),
+        time(9, tzinfo=BERLIN),
+        {NINE},
+        {NINE: 1},
+        Counter(tea=5),
+        defaultdict(list, paid=[1]),
+        OrderedDict(a=1),
+        deque([1], maxlen=3),
+        bytearray(b"a"),
+    ],
+    ids=repr,
+)
+async def test_nested_value_is_replayed_as_it_was(host, value):
+    job = await replayed(host, nested := {"rows": [(value, 1)]})
+    assert (await job.result(), await warnings_of(job)) == (repr(nested), ())
+    assert repr((await job.steps())[0].result) == repr(nested)
+
+
+@pytest.mark.parametrize(
+    ("value", "loss"),
+    [
+        (Booking(at=NINE), "time zone of result.at"),
+        (Pair(Booking(at=NINE)), "time zone of result[0].at"),
+        ({"row": Row(), "at": NINE}, "time zone of result['at']"),
+        (Row({NINE: 1}), "time zone of a key of result.value"),
+        (NINE.replace(tzinfo=LibraryZone()), "time zone of result"),
+        ([Row(Counter(tea=5))], "class Counter of result[0].value"),
+        (Row(status=HTTPStatus.OK), "class HTTPStatus of result.status"),
+        (Row(deque([1], maxlen=3)), "maxlen of result.value"),
+        (defaultdict(lambda: 1), "class defaultdict of result"),
+        ([Settings(a=1)], "class Settings of result[0]"),
+    ],
+)
+async def test_replay_warns_of_what_could_not_be_stored(host, value, loss):
+    [warning] = await warnings_of(await replayed(host, value))
+    assert warning.startswith(f"step 'load' was replayed without the {loss},")
+
+
+async def test_value_that_behaves_the_same_gives_no_warning(host):
+    zones = [None, timezone.utc, ZoneInfo("UTC"), timezone(timedelta(hours=2))]
+    job = await replayed(
+        host, [Row(Text("a")), Row({1.5, (1, 2)}), *(Booking(at=NINE.replace(tzinfo=z)) for z in zones)]
+    )
+    await job.result()
+    assert await warnings_of(job) == ()
+
+
+async def test_strict_replay_stops_only_a_job_that_gets_the_poorer_copy(start_host):
+    async def direct(_):
+        return (await step("load", Booking, at=NINE)).at
+
+    host = await start_host(Actor, strict_replay=True)
+    assert await (await host.submit(script(direct), ACTOR)).result() == repr(NINE)
+    with pytest.raises(JobFailedError, match="time zone"):
+        await (await replayed(host, Booking(at=NINE))).result()
+    assert calls["pay"] == 0
