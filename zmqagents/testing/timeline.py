@@ -89,12 +89,12 @@ def advice_for(difference: Difference) -> str:
         causes = [
             (
                 "The idempotency key is missing, or differs in the next attempt. Build it from ctx.message_id, or in a"
-                " tool from current_turn().idempotency_key."
+                " tool use tool_call_key()."
             ),
             "Code outside steps runs again. Put effects, calls to agents, timestamps and random values into steps.",
             (
-                "The service has no idempotency keys, as with mail. If a repeat with equal details does no harm, pass"
-                " may_repeat=True to effect()."
+                "The service has no idempotency keys, as with mail. Mark a tool with @at_most_once. If a repeat with"
+                " equal details does no harm, pass may_repeat=True to effect()."
             ),
         ]
     else:

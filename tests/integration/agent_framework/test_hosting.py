@@ -147,14 +147,14 @@ async def test_retry_matches_the_error_of_the_provider(there, ann, probe):
     assert (await within(turn.result())).text == "Hello"
 
 
-async def test_tool_whose_error_preceded_the_failure_runs_again(there, ann, probe):
+async def test_tool_whose_error_the_model_has_seen_does_not_run_again(there, ann, probe):
     look_up, answer = in_turn(ConnectionError(), "shipped"), in_turn(ConnectionError(), None)
 
     def find() -> str:
         return look_up(None)
 
     await host(there, agent("desk", probe, {"find": {}}, lambda prompt: answer(None) or prompt[-1], tools=[find]))
-    assert (await within((await ann.submit("Where?", retry=RETRY)).result())).text == "tool: shipped"
+    assert (await within((await ann.submit("Where?", retry=RETRY)).result())).text == "tool: Error: Function failed."
 
 
 def pipeline(first, function):

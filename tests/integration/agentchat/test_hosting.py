@@ -145,7 +145,7 @@ def alone(agent):
 
 
 @pytest.mark.parametrize("build", [lambda agent: agent, alone], ids=["agent", "team"])
-async def test_tool_whose_error_preceded_the_failure_runs_again(there, build):
+async def test_tool_whose_error_the_model_has_seen_does_not_run_again(there, build):
     outages = ["tool", "model"]
 
     async def fail_once(task: str) -> str:
@@ -155,7 +155,7 @@ async def test_tool_whose_error_preceded_the_failure_runs_again(there, build):
 
     await host(there, lambda: build(assistant("clerk", fail_once, before=fail_once)), name="desk")
     turn = await Conversation(there, "desk", "ann").submit("Where?", retry=RETRY)
-    assert (await within(turn.result())).text == "shipped"
+    assert (await within(turn.result())).text == "tool"
 
 
 class Verdict(BaseModel):

@@ -107,7 +107,7 @@ def _risks_of(
         yield f"a release before 0.7.0 has stored {label_of(unmarked)}, so it may have changed the agent's state"
     if child := next((entry for entry in repeated if entry.kind == "job"), None):
         yield f"its child {label_of(child)} remains: a job_id returns it with its old result, or else a second one runs"
-    outcomes = (replace(entry, released=0) for entry in repeated if entry.kind in ("step", "result"))
+    outcomes = (replace(entry, released=0, is_used=False) for entry in repeated if entry.kind in ("step", "result"))
     failures = [entry for entry in outcomes if entry.is_failure]
     effects = [entry for entry in entries if entry.is_effect]
     unused = {entry.index for entry in unused_failures([*failures, *effects])}

@@ -1,0 +1,349 @@
+"""One call has one effect, in every framework: an error that the model has seen, call keys, and ``at_most_once``."""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from tests.integration.conversations import shops
+from tests.integration.conversations.conformance import script
+from tests.integration.conversations.conformance.script import Log, call, plan
+from tests.integration.conversations.shops import as_call, as_job
+from tests.support.clusters import eventually
+from zmqagents import Retry
+from zmqagents.conversations import (
+    Conversation,
+    FunctionAdapter,
+    InvalidAnswerError,
+    ask,
+    at_most_once,
+    host,
+    tool_call_key,
+)
+from zmqagents.conversations.tool_calls import UNKNOWN_OUTCOME
+from zmqagents.testing import crash_test, effect
+
+pytestmark = pytest.mark.integration
+
+ONCE = Retry(attempts=1)
+FRAMEWORKS = [*shops.FRAMEWORKS, shops.openai_agents]
+each_framework = pytest.mark.parametrize("build", FRAMEWORKS)
+
+
+@pytest.fixture(autouse=True)
+def log(tmp_path, monkeypatch):
+    monkeypatch.setattr(Log, "folder", tmp_path)
+    return Log(tmp_path / "ann")
+
+
+@pytest.fixture
+def equal_ids(monkeypatch):
+    """Makes the provider give all calls one id."""
+    monkeypatch.setattr(script, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex="0")))
+
+
+@pytest.fixture
+def results(monkeypatch):
+    """The tools' results in the model's latest prompt."""
+    seen, respond = [], script.respond
+
+    def watch(messages, given, **options):
+        seen[:] = map(str, given)
+        return respond(messages, given, **options)
+
+    monkeypatch.setattr(script, "respond", watch)
+    return seen
+
+
+async def chat_with(runtime, build, *tools, **options):
+    await host(runtime, partial(build, list(tools)), name="shop", **options)
+    return Conversation(runtime, "shop", "ann")
+
+
+async def failed(chat, text="", **given):
+    turn = await chat.submit(text, retry=ONCE, **given)
+    with pytest.raises(Exception, match="is down"):
+        await turn.result()
+    return turn
+
+
+async def retried(turn):
+    await (await turn.job()).retry()
+    return await turn.result()
+
+
+# -- an error that the model has seen --------------------------------------------------------------------------------
+
+
+def graph_that_handles_errors(tools):
+    middleware = pytest.importorskip("langchain.agents.middleware").ToolRetryMiddleware(max_retries=0)
+    module = shops.scripted("langgraph")
+    return module.create_agent(module.Model(), tools, middleware=[middleware])
+
+
+def openai_with_timeout(tools):
+    agent = shops.openai_agents(tools)
+    agent.tools[0].timeout_seconds = 0.1
+    agent.tools[0].needs_approval = True
+    return agent
+
+
+HANDLERS = [*(build for build in FRAMEWORKS if build is not shops.langgraph), graph_that_handles_errors]
+
+
+@pytest.fixture(params=[*HANDLERS, pytest.param(openai_with_timeout, marks=pytest.mark.slow)])
+async def approval(request, there, log):
+    """A chat, and the request for a refund that pays and then fails. The model fails after it, until it is repaired."""
+    error_class = pytest.importorskip("pydantic_ai").ModelRetry
+
+    async def refund() -> str:
+        """Pays."""
+        if request.param is openai_with_timeout:
+            log.add("paid")
+            await asyncio.Event().wait()
+        if not await ask("Refund?", kind="approval"):
+            return "declined"
+        log.add("paid")
+        raise error_class("the bank has not answered")
+
+    chat = await chat_with(there, request.param, refund)
+    [asked] = (await chat.send(plan("refund", [call("refund")], fail=True))).requests
+    return chat, asked.id
+
+
+@pytest.mark.parametrize("again", [None, as_job, as_call], ids=["retry", "job", "call"])
+async def test_error_that_the_model_has_seen_is_the_outcome_of_its_call(approval, log, results, again):
+    chat, request_id = approval
+    turn = await failed(chat, answers={request_id: True})
+    seen = list(results)
+    log.add("repaired")
+    with pytest.raises(InvalidAnswerError):
+        await chat.send(answers={request_id: False})
+    response = await (retried(turn) if again is None else again(chat, answers={request_id: True}))
+    assert (response.text, log.lines().count("paid"), results) == ("Heard refund", 1, seen)
+
+
+async def test_seen_error_also_stands_if_the_answer_was_no_job(approval, log):
+    chat, request_id = approval
+    with pytest.raises(Exception, match="is down"):
+        await as_call(chat, answers={request_id: True})
+    log.add("repaired")
+    await as_call(chat, answers={request_id: True})
+    assert log.lines().count("paid") == 1
+
+
+async def test_retry_continues_a_subagent_whose_outage_has_also_hit_its_caller(there, log):
+    async def delegate() -> str:
+        task = plan("inner", [call("work", key="a", after="")], fail=True)
+        return (await shops.agentchat([script.work]).run(task=task)).messages[-1].content
+
+    turn = await failed(await chat_with(there, shops.agentchat, delegate), plan("outer", [call("delegate")], fail=True))
+    log.add("repaired")
+    assert ((await retried(turn)).text, log.lines().count("start a")) == ("Heard outer <a>", 1)
+
+
+async def test_error_stands_if_the_tools_own_model_has_recovered(there, log):
+    async def refund() -> str:
+        for fail in (True, False):
+            with suppress(script.ModelDownError):
+                await shops.agentchat([]).run(task=plan("inner", fail=fail))
+        log.add("paid")
+        raise TimeoutError
+
+    turn = await failed(await chat_with(there, shops.agentchat, refund), plan("outer", [call("refund")], fail=True))
+    log.add("repaired")
+    await retried(turn)
+    assert log.lines().count("paid") == 1
+
+
+# -- tool_call_key ---------------------------------------------------------------------------------------------------
+
+RELEASED_KEYS = {
+    "pydantic_ai": "23286b66522db3d61427b2c8cc0fd86b",
+    "langgraph": "6506888a07fbdefc6e45ff44250d7d8e",
+    "agentchat": "cda0793e20c995319a416d0ad1dbc4ad",
+    "agent_framework": "6975fff8da711946f714dcd3c455ccaa",
+    "openai_agents": "23286b66522db3d61427b2c8cc0fd86b",
+    "agentchat_team": "cda0793e20c995319a416d0ad1dbc4ad",
+    "workflow": "5b31aca9e06ce95e1134034510dcb559",
+}
+"""A call that one release has begun may run again under the next, so these must never change."""
+
+
+@pytest.mark.usefixtures("equal_ids")
+@pytest.mark.parametrize("name", RELEASED_KEYS)
+async def test_key_is_that_of_earlier_releases(there, name):
+    def pay() -> str:
+        """Runs in a thread."""
+        return f"<{tool_call_key()}>"
+
+    chat = await chat_with(there, getattr(shops, name), pay)
+    assert (await as_job(chat, plan("pay", [call("pay")]), turn_id="m1")).text == f"Heard pay <{RELEASED_KEYS[name]}>"
+
+
+@each_framework
+async def test_equal_calls_have_different_keys_which_survive_an_ask(there, build):
+    keys = []
+
+    async def pay() -> str:
+        """Pays."""
+        keys.append(tool_call_key())
+        return await ask("Really?") if len(keys) > 2 else "paid"
+
+    chat = await chat_with(there, build, pay)
+    [request] = (await as_call(chat, plan("pay", [call("pay")] * 2, [call("pay")]))).requests
+    await as_job(chat, answers={request.id: "yes"})
+    assert [keys.index(key) for key in keys] == [0, 1, 2, 2]
+
+
+@pytest.mark.usefixtures("equal_ids")
+@pytest.mark.parametrize("build", [shops.pydantic_ai, shops.agentchat])
+async def test_calls_with_one_id_have_different_keys(there, results, build):
+    async def pay() -> str:
+        return tool_call_key()
+
+    await as_job(await chat_with(there, build, pay), plan("pay", [call("pay")], [call("pay")]))
+    assert len(set(results)) == 2
+
+
+@pytest.mark.parametrize("build", [shops.pydantic_ai, shops.langgraph])
+async def test_error_that_fails_the_turn_is_retried_with_the_same_key(there, build):
+    keys = []
+
+    async def pay() -> str:
+        """Pays."""
+        keys.append(tool_call_key())
+        if len(keys) == 1:
+            raise ValueError("the bank is down")
+        return "<paid>"
+
+    turn = await failed(await chat_with(there, build, pay), plan("pay", [call("pay")]))
+    assert ((await retried(turn)).text, keys) == ("Heard pay <paid>", [keys[0]] * 2)
+
+
+async def test_key_survives_a_failure_beside_its_call(there):
+    keys = []
+
+    async def pay() -> str:
+        keys.append(tool_call_key())
+        await eventually(lambda: len(keys) == 2)
+        return "paid"
+
+    async def shop(text):
+        run = asyncio.create_task(shops.agentchat([pay]).run(task=text))
+        if not keys:
+            await eventually(lambda: keys)
+            run.cancel()
+            await asyncio.wait([run])
+            raise ValueError("the shop is down")
+        await run
+
+    await host(there, shop, adapter=FunctionAdapter)
+    await retried(await failed(Conversation(there, "shop", "ann"), plan("pay", [call("pay")])))
+    assert keys == [keys[0]] * 2
+
+
+def test_key_needs_a_tool_call():
+    with pytest.raises(RuntimeError, match="only in a recorded tool call"):
+        tool_call_key()
+
+
+# -- at_most_once ----------------------------------------------------------------------------------------------------
+
+Address = str
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:only one run was tried")
+@each_framework
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_crash_sends_no_second_mail_and_changes_no_key(build, is_async, results):
+    mails = []
+
+    def mail(to: "Address") -> str:
+        """Sends a mail."""
+        effect("mail", may_repeat=True, apply=lambda: mails.append(to))
+        return "sent"
+
+    async def mail_async(to: "Address") -> str:
+        """Sends a mail."""
+        return mail(to)
+
+    async def pay() -> str:
+        """Pays."""
+        effect("pay", key=tool_call_key())
+        return "paid"
+
+    tool = at_most_once(mail_async if is_async else mail)
+
+    async def setup(runtime):
+        await chat_with(runtime, build, pay, tool)
+
+    async def scenario(runtime, cluster):
+        mails.clear()
+        text = plan("mail", [call("pay")], [call(tool.__name__, to="bob")])
+        await as_job(Conversation(runtime, "shop", "ann"), text)
+
+    def check(outcome):
+        assert (len(outcome.effects["pay"]), mails) == (1, ["bob"])
+
+    if is_async:
+        await crash_test(setup, scenario, only="kill@after-effect-1", check=check)
+    await crash_test(setup, scenario, only="kill@after-effect-2", check=check)
+    assert results == ["paid", UNKNOWN_OUTCOME]
+
+
+@pytest.mark.parametrize("build", [shops.pydantic_ai, shops.langgraph])
+@pytest.mark.parametrize(("first", "second"), [(as_job, as_job), (as_job, as_call), (as_call, as_job)])
+async def test_marked_tool_runs_again_for_its_answer_but_not_after_its_error(there, log, results, build, first, second):
+    @at_most_once
+    async def mail() -> str:
+        """Sends a mail."""
+        await ask("Send it?", kind="approval")
+        log.add("mailed")
+        raise ValueError("the server is down")
+
+    chat = await chat_with(there, build, mail)
+    [request] = (await as_job(chat, plan("mail", [call("mail")]))).requests
+    with pytest.raises(Exception, match="is down"):
+        await first(chat, answers={request.id: True})
+    with pytest.raises(InvalidAnswerError):
+        await chat.send(answers={request.id: False})
+    await second(chat, answers={request.id: True})
+    assert (log.lines().count("mailed"), results) == (1, [UNKNOWN_OUTCOME])
+
+
+async def test_marked_helper_serves_a_whole_call_and_is_not_repeated_for_a_later_ask(there, caplog):
+    mails = []
+
+    @at_most_once
+    async def mail(to):
+        mails.append(to)
+
+    async def invite() -> str:
+        await mail("bob")
+        await mail("eve")
+        return await ask("Anybody else?")
+
+    chat = await chat_with(there, shops.pydantic_ai, invite)
+    [request] = (await as_job(chat, plan("invite", [call("invite")]))).requests
+    await as_job(chat, answers={request.id: "No"})
+    assert (mails, caplog.messages) == (["bob", "eve"], [])
+
+
+async def test_marked_tool_warns_once_where_nothing_is_stored(there, caplog):
+    @at_most_once
+    def mail() -> str:
+        return "<sent>"
+
+    chat = await chat_with(there, shops.pydantic_ai, mail)
+    assert (await as_call(chat, plan("mail", [call("mail")], [call("mail")]))).text == "Heard mail <sent> <sent>"
+    assert mail() == "<sent>"
+    assert (caplog.text.count("use submit"), caplog.text.count("no recorded tool call")) == (1, 1)
+
+
+def test_decorator_refuses_a_frameworks_tool():
+    with pytest.raises(TypeError, match="directly above the def"):
+        at_most_once(pytest.importorskip("pydantic_ai").Tool(script.refund))
