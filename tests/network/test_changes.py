@@ -46,6 +46,7 @@ async def test_processes_follow_their_hosts_into_another_subnet(launch, listen):
         await until_answered(caller)
         assert await totals(caller, "x") == [2]
         assert listening(net, "a") <= {"10.77.0.1", "127.0.0.1", "*"}
+        assert "Traceback" not in worker.stderr
 
 
 @pytest.mark.soak

@@ -25,6 +25,8 @@ With over 300 processes on one link, discovery slows down, so groups that have n
 from __future__ import annotations
 
 import asyncio
+import errno
+import logging
 import os
 import random
 import socket
@@ -57,7 +59,7 @@ from zmqagents.discovery.interfaces import (
     with_permission_hint,
 )
 from zmqagents.discovery.oneshot import ask
-from zmqagents.discovery.threaded import ThreadedDiscovery
+from zmqagents.discovery.threaded import THREAD_NAME, ThreadedDiscovery
 from zmqagents.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -81,6 +83,7 @@ RESOLVE_TIMEOUT_MS = 3_000  # zeroconf's own default: three queries
 _TYPE_PTR = 12  # RFC 1035 section 3.2.2
 _CLASS_IN = 1  # RFC 1035 section 3.2.4
 _FLAGS_QUERY = 0
+_LINK_IS_GONE = (errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL, errno.ENODEV)
 
 
 class MdnsDiscovery(ThreadedDiscovery):
@@ -137,6 +140,7 @@ class MdnsFinder:
         """Announce ``own`` and browse. Raises ConfigError for an unknown interface or an invalid endpoint."""
         write_txt(own)  # raises before anything is open
         self._found = found
+        logging.getLogger("zeroconf").addFilter(_is_worth_logging)  # never added twice
         try:
             await self._open(own)
         except BaseException:
@@ -353,6 +357,15 @@ def _service_info(own: Advertisement) -> AsyncServiceInfo | None:
         server=f"{label}.local.",
         parsed_addresses=list(dict.fromkeys(str(address).partition("%")[0] for address, _port in endpoints)),
     )
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Reject zeroconf's traceback for a packet of ours, such as the goodbye, on a link that has just gone.
+
+    The runtime follows such changes by itself. The program's own use of zeroconf, in other threads, is still logged.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    return not (record.threadName == THREAD_NAME and isinstance(error, OSError) and error.errno in _LINK_IS_GONE)
 
 
 def _advice() -> str:

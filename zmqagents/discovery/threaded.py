@@ -28,6 +28,7 @@ from zmqagents.discovery.base import Advertisement, DiscoveredPeer, Finder, Foun
 
 _log = get_logger(__name__)
 
+THREAD_NAME = "zmqagents-discovery"
 MAX_PENDING = 4_096  # discovered peers that a busy program has not processed yet; the oldest are dropped
 CLOSING_S = 1.0  # closing takes milliseconds; but the thread can't continue if the caller holds a lock that it needs
 
@@ -130,7 +131,7 @@ class _Thread(threading.Thread):
     """The thread in which a finder runs, from start to stop."""
 
     def __init__(self, finder: Finder, own: Advertisement, owner: ThreadedDiscovery) -> None:
-        super().__init__(name="zmqagents-discovery", daemon=True)
+        super().__init__(name=THREAD_NAME, daemon=True)
         self._finder = finder
         self._owner = weakref.ref(owner, lambda _owner: self.end())
         selector = selectors.DefaultSelector()

@@ -22,6 +22,8 @@ import zmq
 from tests.contract.transports import FAST, Node, at_ports_of, eventually, port_of
 from tests.integration.transport.zeromq_peer import NODE_ID as PEER_ID
 from tests.support.timeouts import DEADLINE_S
+from zmqagents.protocol.wire.codec import encode_envelope
+from zmqagents.protocol.wire.frames import Envelope, Ping
 from zmqagents.transport.base import Bound, TransportOptions
 from zmqagents.transport.zeromq import ZeroMqTransport
 
@@ -349,3 +351,19 @@ async def test_many_restarts_of_a_peer_leave_one_working_path(a: Node, node: Mak
         await b.close()
         b = node("b", at_ports_of(bound, QUICK))
     await b.close()
+
+
+async def test_unread_messages_of_a_replaced_connection_are_dropped_without_a_warning(a, caplog):
+    caplog.set_level("DEBUG", "zmqagents")
+    ping = encode_envelope(Envelope(PEER_ID, a.id, 0, 0, 0, 0, [Ping(1, 0)]))
+
+    def has_dropped_one():
+        for _ in range(2):  # the event loop can't read meanwhile
+            with zmq.Context() as context, context.socket(zmq.DEALER) as client:
+                client.routing_id = PEER_ID
+                client.connect(a.endpoint)
+                client.send_multipart(ping)
+        return bool(a.seen.strays) or "not a node id" in caplog.text
+
+    await eventually(has_dropped_one, "a dropped message")
+    assert not a.seen.strays

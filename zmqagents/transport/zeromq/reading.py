@@ -11,11 +11,15 @@ from typing import cast
 import zmq
 import zmq.backend
 
+from zmqagents._logging import get_logger
 from zmqagents._platform.readiness import SocketWatch
+from zmqagents.protocol.wire.codec import is_header
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.protocol.wire.ids import NODE_ID_BYTES
 from zmqagents.transport.base import MAX_PARTS
 from zmqagents.transport.zeromq.options import get_int
+
+_log = get_logger(__name__)
 
 _SLICE_S = 0.005  # how long one wake-up may work before timers and other sockets get their turn
 _CATCH_UP_S = 1.0  # the same after the event loop was blocked: some 100,000 messages, far more than the windows allow
@@ -182,7 +186,19 @@ class RouterReader(Reader):
             return False
         parts = self._read_remaining([])
         if len(sender) != NODE_ID_BYTES or sender[0] == 0:
-            self._on_invalid(f"a message from a peer whose routing id is not a node id: {sender[:NODE_ID_BYTES].hex()}")
+            self._drop_unidentified(sender, parts[0] if parts else b"")
         elif parts is not None:
             deliver(sender, parts)
         return True
+
+    def _drop_unidentified(self, sender: bytes, first_part: Part) -> None:
+        """Report a message whose routing id is not a node id, unless a reconnection explains that.
+
+        When a peer reconnects, libzmq gives its old connection a generated id, under which the unread messages then
+        arrive. The link retransmits what they held.
+        """
+        text = f"a message from a peer whose routing id is not a node id: {sender[:NODE_ID_BYTES].hex()}"
+        if sender.startswith(b"\0") and is_header(first_part):
+            _log.debug("dropped %s", text)
+        else:
+            self._on_invalid(text)
