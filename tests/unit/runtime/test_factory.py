@@ -8,9 +8,12 @@ from typing import Any
 import pytest
 from autogen_core import DefaultTopicId
 
+from tests.support.agents import Echo, agent
 from tests.support.clusters import new_name, within
 from zmqagents import ConfigError, ZmqAgentRuntime, create_distributed_runtime
+from zmqagents.keys import make_key
 from zmqagents.state import default_url
+from zmqagents.state.urls import file_of
 
 
 def test_runtime_is_brokerless_without_a_broker_url() -> None:
@@ -82,18 +85,34 @@ def test_states_persist_in_a_cluster_file_on_a_single_machine(
     assert create_distributed_runtime(cluster="shop").config.state is None
 
 
-def test_states_are_in_memory_with_a_warning_if_others_may_join(
+async def test_states_are_in_memory_with_a_warning_if_others_may_join(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.delenv("ZMQAGENTS_STATE", raising=False)
-    assert create_distributed_runtime(seeds=["tcp://10.0.0.5:7000"]).config.state is None
-    assert "Set ZMQAGENTS_STATE to a store that all of them reach" in caplog.text
+    runtime = create_distributed_runtime(cluster=new_name(), seeds=["tcp://10.0.0.5:7000"])
+    assert runtime.config.state is None
+    assert not caplog.messages  # a caller needs no store
+    for name in ("first", "second"):
+        await Echo.register(runtime, name, Echo)
+    [warning] = caplog.messages
+    assert "Set ZMQAGENTS_STATE to a store that all of them reach" in warning
+    assert "sqlite:" not in warning
 
 
-def test_states_are_in_memory_with_a_warning_if_no_directory_is_writable(
+async def test_warning_names_the_default_store_that_a_key_has_dropped(monkeypatch, caplog, tmp_path):
+    monkeypatch.delenv("ZMQAGENTS_STATE", raising=False)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    file_of(default_url("shop")).touch()
+    await Echo().register_instance(create_distributed_runtime(cluster="shop", cluster_key=make_key()), agent("echo"))
+    assert f"ZMQAGENTS_STATE={default_url('shop')}" in caplog.text
+
+
+async def test_states_are_in_memory_with_a_warning_if_no_directory_is_writable(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.delenv("ZMQAGENTS_STATE", raising=False)
     monkeypatch.setenv("XDG_STATE_HOME", "/dev/null")
-    assert create_distributed_runtime().config.state is None
+    runtime = create_distributed_runtime()
+    await Echo.register(runtime, "echo", Echo)
+    assert runtime.config.state is None
     assert "Not a directory" in caplog.text
