@@ -9,8 +9,9 @@ from zmqagents import __version__
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-def test_new_fields_change_no_hash(python):
-    released, current = (python(version, "-m", "tests.compatibility.hashes") for version in ("0.7.0", __version__))
+@pytest.mark.parametrize("release", each_release("0.7.0"))
+def test_new_fields_change_no_hash(python, release):
+    released, current = (python(version, "-m", "tests.compatibility.hashes") for version in (release, __version__))
     assert "HistoryEntry" in released
     changed = [line.split()[0] for line in released.splitlines() if line not in current]
     assert not changed, "put the new field last, with a default, and list its class in conversations/hashed_classes.py"
@@ -28,6 +29,6 @@ def test_job_that_has_passed_a_response_on_replays_after_an_upgrade(python, tmp_
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("version", ["0.7.0", __version__])
+@pytest.mark.parametrize("version", [*each_release("0.7.0"), __version__])
 def test_job_that_has_passed_a_response_on_replays_after_a_restart_or_a_rollback(python, tmp_path, version):
     assert_continues(python, tmp_path, __version__, version)

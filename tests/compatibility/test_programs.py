@@ -64,6 +64,13 @@ SINCE_0_7_0 = {
     "zmqagents jobs retry --from-step",
     "http route POST /conversations/{}/{}/turns/{}/retry",
 }
+SINCE_0_8_0 = {
+    "zmqagents.conversations.recorded",
+    "zmqagents.conversations.Conversation.update takes title=",
+    "zmqagents.conversations.host takes keep_failed=",
+    "zmqagents state export --user",
+    "http route PATCH /conversations/{}/{}",
+}
 FIRST_RELEASED = {
     "0.1.0": ONE_OF_EACH_KIND,
     "0.3.0": SINCE_0_3_0,
@@ -71,6 +78,7 @@ FIRST_RELEASED = {
     "0.5.0": SINCE_0_5_0,
     "0.6.0": SINCE_0_6_0,
     "0.7.0": SINCE_0_7_0,
+    "0.8.0": SINCE_0_8_0,
 }
 
 

@@ -18,7 +18,9 @@ def run(python, version, half, url, cluster):
 
 
 @pytest.mark.parametrize("engine_url", ENGINES, indirect=True)
-@pytest.mark.parametrize(("first", "second"), [("0.7.0", __version__), (__version__, "0.7.0")])
+@pytest.mark.parametrize(
+    ("first", "second"), [("0.7.0", __version__), pytest.param(__version__, "0.7.0", marks=pytest.mark.soak)]
+)
 def test_work_continues_after_an_upgrade_or_a_rollback(python, engine_url, first, second):
     cluster = new_name()
     run(python, first, "begin", engine_url, cluster)
