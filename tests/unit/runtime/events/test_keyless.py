@@ -73,3 +73,17 @@ async def test_the_publisher_says_once_how_to_get_one_order(wired, caplog):
     await publisher.publish_message(1, TASKS)
     await publisher.publish_message(2, TASKS)
     assert caplog.text.count("place the type by 'by_key'") == 1
+
+
+async def test_events_return_to_their_host_after_a_link_reset_and_run_once(wired):
+    handled = defaultdict(list)
+    first, _ = await host(wired, handled), await host(wired, handled)
+    publisher = await wired.host()
+    await publisher.wait_for_agents("worker", 2)
+    for number in range(8):
+        await publisher.publish_message(number, TASKS)
+    await asyncio.sleep(0.1)
+    state = node_of(publisher).agents.state
+    state.reset_link(state.peers[node_of(first).node_id])
+    await eventually(lambda: not node_of(publisher).unfinished_events, 60)
+    assert sorted(handled.values()) == [[0, 2, 4, 6], [1, 3, 5, 7]]
