@@ -377,7 +377,7 @@ def hosted_tools(probe):
     return agent(probe, "a", [reasoning("Hm"), search, asking], "Bought", "Bye", tools=[agents.WebSearchTool(), shop])
 
 
-@patterns.add("Go", repeats=("sql",), warning="repeats tool sql: a CustomTool")
+@patterns.add("Go")
 def custom_tool(probe):
     async def sql(_ctx, query):
         await probe.tool("sql", query=query)

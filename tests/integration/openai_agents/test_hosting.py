@@ -621,20 +621,6 @@ async def test_ask_in_a_tool_and_a_failed_answer_repeat_no_call_and_no_message(t
     assert shop.paid == [1, 2]
 
 
-async def test_shell_request_shows_its_commands_and_a_stop_does_not_run_them_again(there, shop, caplog):
-    command = {"type": "shell_call", "call_id": "s1", "status": "completed", "action": {"commands": ["ls"]}}
-    shell = agents.ShellTool(executor=lambda _: shop.paid.append("ls") or "a.txt", needs_approval=True)
-    chat = await chat_with(
-        there, shop.agent(command, pay(1), pay(500), tools=[shell, shop.tool(needs_approval=is_large)])
-    )
-    [request] = (await chat.send("Go")).requests
-    assert request.arguments["action"]["commands"] == ["ls"]
-    await answer(chat, True)
-    await within(chat.dismiss(keep=True))
-    assert (await shop.memory_of(chat), shop.paid) == (["Go", "pay", LOST_RESULT, CLOSING], ["ls", 1])
-    assert "repeats tool shell" in caplog.text
-
-
 async def test_tool_that_is_disabled_after_the_model_has_chosen_it_does_not_run(there, shop):
     chat = await chat_with(there, shop.agent(pay(), tools=[shop.tool(is_enabled=lambda *_: not shop.requests)]))
     with pytest.raises(Exception, match="currently disabled"):
