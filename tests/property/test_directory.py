@@ -53,6 +53,7 @@ class Model:
 
     def __init__(self) -> None:
         self.records: dict[NodeId, Record] = {}
+        self.ever_pinned: set[AgentKey] = set()
 
     @property
     def active(self) -> list[Record]:
@@ -85,7 +86,7 @@ class Model:
             return min(full, key=lambda node: (-rendezvous_score(node, agent, hosts[node].weight), node))
         if hosts:
             return min(hosts, key=lambda node: (self.records[node].started_ms, node))
-        return min(self.pinning_the_type(agent_type_of(agent)), default=None)
+        return None if agent in self.ever_pinned else min(self.pinning_the_type(agent_type_of(agent)), default=None)
 
     def pinning_the_type(self, agent_type: str) -> set[NodeId]:
         return {r.node_id for r in self.active if agent_type in map(agent_type_of, r.pinned)}
@@ -146,6 +147,7 @@ def replace(directory: Directory, model: Model, change: Record | int) -> list[Ho
     old = model.records.pop(node, None)
     if new is not None:
         model.records[node] = new
+    model.ever_pinned.update(*(record.pinned for record in model.active))
     return directory.replace(old, new) if new is not None or old is not None else []
 
 
@@ -193,12 +195,13 @@ def answers(model: Model) -> object:
 
 
 @given(changes)
-def test_directory_holds_nothing_once_everybody_is_gone(steps: list[Record | int]) -> None:
+def test_directory_holds_only_former_pins_once_everybody_is_gone(steps: list[Record | int]) -> None:
     directory, model = Directory(), Model()
     for change in (*steps, *range(1, NODES + 1)):
         replace(directory, model, change)
     check(directory, model)
     kept = {name: value for name, value in vars(directory).items() if isinstance(value, dict) and name != "_topics"}
+    assert kept.pop("_former_pins").keys() == model.ever_pinned
     assert all(not value for value in kept.values()), kept
     assert directory.conflicts() == []
 

@@ -336,3 +336,14 @@ class TestTopics:
         directory = directory_of(make_record(1, subscriptions=[(PREFIX, "", "reader")]))
         assert {directory.agent_types(f"t{number}") for number in range(25)} == {("reader",)}
         assert len(directory._topics) <= 10
+
+
+def test_only_the_latest_former_pins_are_remembered(monkeypatch):
+    monkeypatch.setattr(directory_module, "MAX_FORMER_PINS", 2)
+    directory = Directory()
+    for key in "abc":
+        record = make_record(1, pinned=[f"camera/{key}"])
+        directory.replace(None, record)
+        directory.replace(record, None)
+    directory.replace(None, make_record(2, pinned=["camera/door"]))
+    assert [directory.home(f"camera/{key}") for key in "abc"] == [node_id(2), None, None]

@@ -1,0 +1,74 @@
+"""Messages for a registered instance wait for its process, although another has an instance of the same type."""
+
+import asyncio
+
+import pytest
+from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
+from autogen_core.exceptions import UndeliverableException
+
+from tests.support.clusters import eventually, within
+from zmqagents import CallTimeoutError
+
+GARAGE = AgentId("camera", "garage")
+
+
+class Camera(RoutedAgent):
+    def __init__(self):
+        super().__init__("Takes pictures")
+        self.seen = []
+
+    @message_handler
+    async def on_text(self, message: str, ctx: MessageContext) -> str:
+        self.seen.append(message)
+        return self.id.key
+
+
+async def machine(wired, name, camera=None, **settings):
+    runtime = wired.make(**settings)
+    await (camera or Camera()).register_instance(runtime, AgentId("camera", name))
+    await runtime.add_subscription(TypeSubscription("alarms", "camera"))
+    await runtime.start()
+    return runtime
+
+
+@pytest.fixture
+def state(tmp_path):
+    return f"sqlite:{tmp_path / 'state.db'}"
+
+
+@pytest.fixture(params=["the other machine", "an earlier caller", "a later caller"])
+async def caller(request, wired, state):
+    """A runtime in a cluster whose garage has just left."""
+    door, garage = await machine(wired, "door", state=state), await machine(wired, "garage", state=state)
+    earlier = await wired.host()
+    assert await earlier.send_message("before", GARAGE) == "garage"
+    await garage.stop()
+    return {"the other machine": door, "an earlier caller": earlier}.get(request.param) or await wired.host()
+
+
+async def test_call_event_and_job_wait_for_the_restart(wired, caller, state):
+    call = asyncio.create_task(caller.send_message("call", GARAGE))
+    job = asyncio.create_task(caller.submit("job", GARAGE))
+    await caller.publish_message("event", TopicId("alarms", "garage"))
+    await asyncio.sleep(2)
+    await machine(wired, "garage", camera := Camera(), state=state)
+    assert await within(call) == await within((await job).result()) == "garage"
+    await eventually(lambda: sorted(camera.seen) == ["call", "event", "job"])
+
+
+@pytest.mark.parametrize(("timeout_s", "expected"), [(None, UndeliverableException), (1, CallTimeoutError)])
+async def test_call_names_the_instance_that_has_not_returned(wired, caller, timeout_s, expected):
+    with pytest.raises(expected, match="hosts the instance camera/garage") as raised:
+        await caller.send_message("call", GARAGE, timeout_s=timeout_s)
+    assert raised.value.executed is False
+
+
+async def test_instance_that_was_never_registered_gets_autogens_error(wired, caller):
+    with pytest.raises(RuntimeError, match=r"was not registered.* registers camera/attic"):
+        await caller.send_message("call", AgentId("camera", "attic"))
+
+
+async def test_event_becomes_a_dead_letter_if_the_instance_stays_away(wired, caller, caplog):
+    await caller.publish_message("event", TopicId("alarms", "garage"))
+    await eventually(lambda: "did not reach camera/garage" in caplog.text)
+    await within(caller.stop_when_idle())
