@@ -70,6 +70,7 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
         network.check_ports(config, adapters, view.peers),
         *await check_seeds(config, view.peers),
         cluster_checks.check_cluster(config, view),
+        cluster_checks.check_firewalls(view),
         cluster_checks.check_pairs(view),
         cluster_checks.check_neighbours(config, view),
         cluster_checks.check_rejected_peers(view),

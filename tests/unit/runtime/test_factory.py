@@ -116,3 +116,9 @@ async def test_states_are_in_memory_with_a_warning_if_no_directory_is_writable(
     await Echo.register(runtime, "echo", Echo)
     assert runtime.config.state is None
     assert "Not a directory" in caplog.text
+
+
+def test_grpc_url_is_warned_of_once(caplog, monkeypatch):
+    monkeypatch.delenv("ZMQAGENTS_STATE", raising=False)
+    create_distributed_runtime(f"grpc://{new_name()}:50051")
+    assert caplog.text.count("is treated as") == 1

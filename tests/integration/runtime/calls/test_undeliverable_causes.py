@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 
 import pytest
 from autogen_core.exceptions import UndeliverableException
@@ -54,6 +55,12 @@ async def test_other_key_is_named(cluster: Cluster) -> None:
     assert "another cluster key" in await cause(caller, "another cluster key")
 
 
+async def test_other_key_is_not_blamed_on_a_firewall(cluster: Cluster) -> None:
+    settings = {"discovery": "mdns", "interfaces": "loopback", "join_timeout_s": 0.5, "discovery_timeout_s": 0.3}
+    *_, caller = [await cluster.host(cluster_key=make_key(), **settings) for _ in range(3)]
+    assert "firewall" not in await cause(caller, "another cluster key")
+
+
 async def test_long_wait_for_a_host_is_logged_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -75,9 +82,15 @@ async def test_long_wait_for_a_host_is_logged_once(
 
 
 async def test_seed_that_refuses_is_named(cluster: Cluster) -> None:
-    caller = await cluster.host(seeds=[NOBODY], discovery_timeout_s=0.1)
-    silent = f"no response from the seed {NOBODY}"
-    assert silent in await cause(caller, silent)
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        seed = f"tcp://127.0.0.1:{reserved.getsockname()[1]}"
+        caller = await cluster.host(seeds=[seed], discovery_timeout_s=0.1)
+        silent = f"no response from the seed {seed}"
+        text = await cause(caller, silent)
+        await within(caller.stop())
+    assert silent in text
+    assert "on a VPN also ZMQAGENTS_LISTEN" in text
 
 
 async def test_seed_that_is_another_program_is_reported_as_such(cluster: Cluster) -> None:
