@@ -1,4 +1,4 @@
-"""The commands of the quick start and of docs/networking.md connect machines, as printed."""
+"""The commands of the quick start, docs/networking.md and docs/lan.md connect machines, as printed."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ class Machine:
     folder: Path
     shells: contextlib.ExitStack
 
-    def save_programs(self) -> None:
-        for name, code in re.findall(r"`(\w+\.py)`:\n\n```python\n(.*?)```", QUICK_START, re.DOTALL):
+    def save_programs(self, page: str = QUICK_START) -> None:
+        for name, code in re.findall(r"`(\w+\.py)`:\n\n```python\n(.*?)```", page, re.DOTALL):
             (self.folder / name).write_text(code)
 
     def serve(self, script: str) -> None:
@@ -119,3 +119,35 @@ def test_forwarder_connects_the_quick_start_across_two_routers(tmp_path: Path) -
         outside.serve(forwarder)
         left.serve(worker)
         assert ANSWER in right.output_of(coordinator)
+
+
+def test_error_and_doctor_name_the_address_behind_two_firewalls(tmp_path: Path) -> None:
+    rules = (
+        "add table inet wall; add chain inet wall input {type filter hook input priority 0;};"
+        " add rule inet wall input iifname eth0 tcp flags == syn drop"
+    )
+    settings = f"export ZMQAGENTS_CLUSTER_KEY={make_key()}; "
+    with machines(flat(("a", "b")), tmp_path, "a", "b") as (first, second):
+        for machine in (first, second):
+            machine.save_programs()
+            run(*machine.net.inside(machine.name), "nft", rules)
+        first.serve(settings + "python worker.py")
+        clue = rf"mDNS has shown a process at tcp://{first.net.address('a')}:\d+, which accepts no connection"
+        error = second.output_of(settings + "! python coordinator.py")
+        findings = second.output_of(settings + "zmqagents doctor --cluster quickstart")
+    assert re.search(f"AgentNotFound: .*{clue}: .* firewall", error)
+    assert re.search(f"warn +firewalls: {clue}", findings)
+
+
+def test_lan_example_prefers_the_fast_box_and_asks_each_box_once(tmp_path: Path) -> None:
+    page = (ROOT / "docs/lan.md").read_text()
+    [script] = commands(page, "Run the example")
+    with machines(flat(), tmp_path, "c") as [laptop]:
+        laptop.save_programs(page)
+        # This test has its own network, since a user's may exist under the name "flat".
+        script = re.sub(r"tools/netlab (up|down) flat", "", script)
+        script = re.sub(r"tools/netlab exec flat (\w)", lambda found: " ".join(laptop.net.inside(found[1])), script)
+        printed = laptop.output_of(script)
+    gpu, garage = map(int, re.search(r"Counter\({'gpu': (\d+), 'garage': (\d+)}\)", printed).groups())
+    assert gpu > garage == 20 - gpu
+    assert sorted(re.findall(r"(\w+) has \d+ cores", printed)) == ["garage", "gpu"]
