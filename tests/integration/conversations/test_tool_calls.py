@@ -6,6 +6,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
+from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.integration.conversations import shops
 from tests.integration.conversations.conformance import script
@@ -20,6 +21,7 @@ from zmqagents.conversations import (
     ask,
     at_most_once,
     host,
+    recorded,
     tool_call_key,
 )
 from zmqagents.conversations.tool_calls import UNKNOWN_OUTCOME
@@ -245,6 +247,55 @@ async def test_key_survives_a_failure_beside_its_call(there):
     assert keys == [keys[0]] * 2
 
 
+async def run_unhosted(build, tools, text):
+    agent = build(tools)
+    if build is shops.openai_agents:
+        await pytest.importorskip("agents").Runner.run(agent, text)
+    elif build is shops.langgraph:
+        await agent.ainvoke({"messages": [text]})
+    elif build is shops.pydantic_ai:
+        async with agent.run_stream(text) as stream:
+            await stream.get_output()
+    else:
+        await (agent.run(task=text) if build is shops.agentchat else agent.run(text))
+
+
+@pytest.mark.parametrize(
+    ("build", "inner"), [*zip(FRAMEWORKS, FRAMEWORKS, strict=True), (shops.langgraph, shops.agentchat)]
+)
+async def test_each_call_of_a_subagent_has_its_own_key(there, build, inner):
+    keys = set()
+
+    async def pay() -> str:
+        """Pays."""
+        keys.add(tool_call_key())
+        return "paid"
+
+    async def delegate() -> str:
+        """Runs a subagent."""
+        run = partial(run_unhosted, inner, [pay], plan("inner", [call("pay")] * 2))
+        await (run() if inner is build else recorded("inner", run))
+        return await pay()
+
+    await as_job(await chat_with(there, build, delegate), plan("outer", [call("delegate")]))
+    assert len(keys) == 3
+
+
+@pytest.mark.usefixtures("equal_ids")
+async def test_key_in_a_recorded_function_is_that_of_earlier_releases(there, results):
+    async def pay() -> str:
+        return tool_call_key()
+
+    class Shop(RoutedAgent):
+        @rpc
+        async def on_order(self, message: str, ctx: MessageContext) -> None:
+            await recorded("act", run_unhosted, shops.agentchat, [pay], message)
+
+    await Shop.register(there, "shop", lambda: Shop("Pays"))
+    await (await there.submit(plan("pay", [call("pay")]), AgentId("shop", "ann"), job_id="j1")).result()
+    assert results == ["518256b4d171dd5b19b6e613a0ce2e1e"]
+
+
 def test_key_needs_a_tool_call():
     with pytest.raises(RuntimeError, match="only in a recorded tool call"):
         tool_call_key()
@@ -313,6 +364,18 @@ async def test_marked_tool_runs_again_for_its_answer_but_not_after_its_error(the
         await chat.send(answers={request.id: False})
     await second(chat, answers={request.id: True})
     assert (log.lines().count("mailed"), results) == (1, [UNKNOWN_OUTCOME])
+
+
+@pytest.mark.parametrize("build", [shops.pydantic_ai, shops.langgraph])
+async def test_turn_is_kept_once_a_marked_tool_has_begun(there, build):
+    @at_most_once
+    async def mail() -> str:
+        """Sends a mail."""
+        raise ValueError("the server is down")
+
+    chat = await chat_with(there, build, mail, keep_failed=True)
+    await failed(chat, plan("mail", [call("mail")]))
+    assert (await as_job(chat, plan("next"))).text == "Heard mail next"
 
 
 async def test_marked_helper_serves_a_whole_call_and_is_not_repeated_for_a_later_ask(there, caplog):

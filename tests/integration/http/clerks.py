@@ -35,6 +35,17 @@ async def refund() -> str:
     return "Receipt-refund"
 
 
+def charge_with(error_class):
+    async def charge() -> str:
+        """Pays, and then raises or hangs. The framework shows that to the model."""
+        Log().add("did charge")
+        if error_class is None:
+            await asyncio.Event().wait()
+        raise error_class("Receipt-charge")
+
+    return charge
+
+
 async def respond(messages):
     """Returns a call or a text."""
     prompt = repr(messages)
@@ -44,7 +55,7 @@ async def respond(messages):
     *_, (name, wishes) = re.findall(r"<(m\d)((?: \w+)*)>", prompt)
     for tool in wishes.split():
         is_known = f"Receipt-{tool}" in prompt or f"{tool} (1 call)" in prompt or f"call-{tool}-{name}" in prompt
-        if tool in ("mail", "export", "refund") and not is_known:
+        if tool in ("mail", "export", "refund", "charge") and not is_known:
             return Call(f"call-{tool}-{name}-{uuid.uuid4().hex[:8]}", tool, {})
     if "fail" in wishes and "repaired" not in Log().lines():
         raise ConnectionError("the provider is overloaded")
@@ -55,14 +66,15 @@ async def respond(messages):
 
 
 def pydantic_ai():
-    from pydantic_ai import Agent, Tool
+    from pydantic_ai import Agent, ModelRetry, Tool
     from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
     async def stream(messages, info):
         said = await respond(messages)
         yield said if isinstance(said, str) else {0: DeltaToolCall(said.name, "{}", tool_call_id=said.id)}
 
-    return Agent(FunctionModel(stream_function=stream), tools=[mail, export, Tool(refund, requires_approval=True)])
+    tools = [mail, export, Tool(refund, requires_approval=True), charge_with(ModelRetry)]
+    return Agent(FunctionModel(stream_function=stream), tools=tools)
 
 
 def langgraph():
@@ -71,6 +83,7 @@ def langgraph():
     from langchain_core.language_models import BaseChatModel
     from langchain_core.messages import AIMessage
     from langchain_core.outputs import ChatGeneration, ChatResult
+    from langchain_core.tools import StructuredTool, ToolException
 
     class Model(BaseChatModel):
         _llm_type = "scripted"
@@ -86,7 +99,10 @@ def langgraph():
             message = AIMessage("" if calls else said, tool_calls=calls, usage_metadata=usage)
             return ChatResult(generations=[ChatGeneration(message=message)])
 
-    return create_agent(Model(), [mail, export, refund], middleware=[HumanInTheLoopMiddleware({"refund": True})])
+    charge = StructuredTool.from_function(coroutine=charge_with(ToolException), handle_tool_error=True)
+    return create_agent(
+        Model(), [mail, export, refund, charge], middleware=[HumanInTheLoopMiddleware({"refund": True})]
+    )
 
 
 def openai_agents():
@@ -109,7 +125,8 @@ def openai_agents():
 
     agents.set_tracing_disabled(disabled=True)
     tools = [*map(agents.function_tool, (mail, export)), agents.function_tool(refund, needs_approval=True)]
-    return agents.Agent("clerk", model=Model(), tools=tools)
+    charge = agents.function_tool(charge_with(None), timeout=0.2, timeout_error_function=lambda *_: "Receipt-charge")
+    return agents.Agent("clerk", model=Model(), tools=[*tools, charge])
 
 
 def agentchat():
@@ -129,7 +146,7 @@ def agentchat():
         return await refund() if await ask("Refund?", kind="approval", tool="refund", arguments={}) else "denied"
 
     model = Model([], model_info={**Model([]).model_info, "function_calling": True})
-    tools = [mail, export, FunctionTool(refund_if_approved, "Refunds", name="refund")]
+    tools = [mail, export, FunctionTool(refund_if_approved, "Refunds", name="refund"), charge_with(TimeoutError)]
     return AssistantAgent("clerk", model, tools=tools, max_tool_iterations=10)
 
 
@@ -149,7 +166,8 @@ def agent_framework():
             yield framework.ChatResponseUpdate(role="assistant", contents=[content])
 
     tools = [*map(framework.tool, (mail, export)), framework.tool(refund, approval_mode="always_require")]
-    return framework.Agent(Client(), tools=tools)
+    client = Client(function_invocation_configuration={"include_detailed_errors": True})
+    return framework.Agent(client, tools=[*tools, framework.tool(charge_with(TimeoutError))])
 
 
 CLERKS = {make.__name__: make for make in (pydantic_ai, langgraph, openai_agents, agentchat, agent_framework)}

@@ -58,7 +58,15 @@ async def overflow(door, log):
     return ["mail", "export"]
 
 
-STORIES = {story.__name__: story for story in (failure, stop, declined, dismissed, expired, failed_approval, overflow)}
+async def seen_error(door, log):
+    await door.send("<m1 charge fail>")
+    return ["charge"]
+
+
+STORIES = {
+    story.__name__: story
+    for story in (failure, stop, declined, dismissed, expired, failed_approval, overflow, seen_error)
+}
 
 
 async def check_story(name, door, log):
@@ -71,7 +79,7 @@ async def check_story(name, door, log):
     receipts = [f"Receipt-{tool}" for tool in done]
     remembered = [f"{tool} (1 call)" for tool in done] if name == "overflow" else receipts
     assert facts_in(prompt, r"\w+ \(1 call\)") == ["<m1", *remembered, "<m2"]
-    shown = ["<m1", *receipts, "<m2", "Answer-m2"]
+    shown = ["<m1", *([] if name == "seen_error" else receipts), "<m2", "Answer-m2"]  # clients get no error's text
     assert facts_in(await door.page(), "Answer-m2") == shown
     assert facts_in(await door.reload(), "Answer-m2") == shown
     assert "This turn" not in await door.page()  # the closing message is only for the model

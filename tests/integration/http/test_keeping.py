@@ -45,7 +45,7 @@ async def test_next_message_repeats_no_effect_and_all_agree_on_what_happened(
         await check_story(story, door, log)
         history = (await door.document())["history"]
     kept = [(entry["stopped"], entry.get("failed", False)) for entry in history[1::2] if entry["stopped"]]
-    has_failed = story in ("failure", "failed_approval", "overflow")
+    has_failed = story in ("failure", "failed_approval", "overflow", "seen_error")
     assert kept == ([] if story in ("declined", "expired") else [(True, has_failed)])
 
 

@@ -13,7 +13,7 @@ from tests.integration.conversations.functions.replays import signal_when_suspen
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
 from tests.support.clusters import eventually, within
 from zmqagents import Retry, durable_sleep, is_replaying, step, wait_for_signal
-from zmqagents.conversations import Conversation, ask, current_turn, host, recorded
+from zmqagents.conversations import Conversation, ask, current_turn, host, recorded, tool_call_key
 from zmqagents.conversations.functions import frameworks
 
 pytestmark = pytest.mark.integration
@@ -355,6 +355,21 @@ async def test_idempotency_key_is_the_same_in_a_retry_and_differs_between_calls_
     await run(handle)
     assert keys[0] == keys[1]
     assert len(set(keys[1:])) == 4
+
+
+async def test_call_key_is_the_same_in_a_retry_and_differs_between_steps_of_one_name(run, clerk):
+    keys, fail = [], failing_once()
+
+    async def note_key():
+        keys.append(tool_call_key())
+        fail()
+
+    async def act():
+        for _ in range(2):
+            await step("mail", clerk.run, "mail", before_mail=note_key)
+
+    await run(lambda: recorded("act", act))
+    assert [keys.index(key) for key in keys] == [0, 0, 2]
 
 
 async def test_function_is_replaying_until_its_first_new_call(run, clerk):
