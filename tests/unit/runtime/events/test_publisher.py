@@ -247,17 +247,20 @@ async def test_publisher_that_never_pauses_yields_to_other_tasks(wired: WiredClu
     assert turns >= 4
 
 
-@pytest.mark.parametrize(("count", "at_once"), [(1, 1), (3, 3), (50, UNBATCHED)])
-async def test_first_events_after_a_pause_leave_before_the_script_blocks(wired, count, at_once):
+@pytest.mark.parametrize(
+    ("pause_s", "counts", "at_once"),
+    [(0.002, [1, 10, 10], [1, 10, 10]), (0.002, [50, 50, 1, 1], [UNBATCHED, 0, 0, 1]), (1, [50, 1], [UNBATCHED, 1])],
+)
+async def test_first_events_after_a_pause_leave_before_the_script_blocks(wired, pause_s, counts, at_once):
     host, publisher = await wired.pair(Noting)
     await subscribed(host, publisher, "noting")
     await publisher.publish_message(Text("the first also announces its class"), NEWS)
     await asyncio.sleep(1)
     transport = lifecycle_of(publisher).running.driver._transport
-    for _ in range(3):
+    for count, expected in zip(counts, at_once, strict=True):
         with mock.patch.object(transport, "send", wraps=transport.send) as send:
             for _ in range(count):
                 await publisher.publish_message(Text("hi"), NEWS)
-        assert send.call_count == at_once
-        block_loop(0.01)
-    await eventually(lambda: len(registry_of(host).catalog.instances["noting/default"].ids) == 1 + 3 * count)
+        assert send.call_count == expected
+        block_loop(pause_s)
+    await eventually(lambda: len(registry_of(host).catalog.instances["noting/default"].ids) == 1 + sum(counts))
