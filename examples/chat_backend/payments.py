@@ -5,7 +5,8 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-LEDGER = Path(os.environ.get("CHAT_LEDGER", "~/.local/state/zmqagents/chat-backend-refunds.db")).expanduser()
+STATE_HOME = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
+LEDGER = Path(os.environ.get("CHAT_LEDGER", f"{STATE_HOME}/zmqagents/chat-backend-refunds.db")).expanduser()
 
 
 def price_of(order: int) -> int:

@@ -325,7 +325,7 @@ async def test_open_approval_leaves_the_session_and_can_be_asked_again(shop, the
     assert shop.results.count("Refund 815") == 1 + is_approved
 
 
-async def test_agent_whose_history_is_out_of_reach_cannot_keep(shop):
+async def test_agent_whose_history_is_out_of_reach_cannot_keep(shop, there, caplog):
     framework, contexts = need("agent_framework"), need("autogen_core.model_context")
 
     class Trimming(contexts.UnboundedChatCompletionContext):
@@ -345,6 +345,10 @@ async def test_agent_whose_history_is_out_of_reach_cannot_keep(shop):
         agent_of(real_clients.agent_framework, shop, context_providers=[forgetful]),
     ]
     assert [(await source_of(agent, None)).first.can_keep for agent in agents] == [False] * len(agents)
+    causes = ["Trimming.add_message", "Guarded.on_messages_stream", "RoundRobinGroupChat", '"store"', "HistoryProvider"]
+    for number, (agent, cause) in enumerate(zip(agents, causes, strict=True)):
+        await host(there, agent, name=f"agent{number}", keep_failed=True)
+        assert any(f"no effect on 'agent{number}'" in line and cause in line for line in caplog.messages)
 
 
 @pytest.mark.parametrize("framework", BOTH)
