@@ -93,7 +93,23 @@ _BURSTS = {
     "joining-host": ("on two hosts and one that joins", Burst([Host(), Host(), Host(joins_at_tick=10)], [3] * 56)),
 }
 
-BALANCING_ROWS = tuple(
+
+async def growth_of_requests(stage: Stage, seconds: float) -> Sample:
+    """Return the requests for each moved call at 16 unequal hosts, over those at 4."""
+    details = {}
+    for copies in (1, 4):
+        burst = Burst(_UNEQUAL * copies, _TASKS * copies)
+        hosts = len(burst.hosts)
+        took = await time_over_ideal(burst, stage, max(seconds, 1))  # calls that wait too briefly don't move
+        requests = sum([await server.ask("count", name="requests") for server in stage.servers[:hosts]])
+        moves = sum([await server.ask("count", name="moves") for server in stage.servers[:hosts]])
+        if not moves:
+            raise BenchError(f"no call has moved between {hosts} hosts")
+        details |= {f"at {hosts}": requests / moves, f"x ideal time at {hosts}": took.value}
+    return Sample(details["at 16"] / details["at 4"], details)
+
+
+_TIME_ROWS = tuple(
     Row(
         name,
         f"a burst of {len(burst.durations_ticks)} tasks {title}",
@@ -105,4 +121,18 @@ BALANCING_ROWS = tuple(
         needs_warming=False,
     )
     for name, (title, burst) in _BURSTS.items()
+)
+
+BALANCING_ROWS = (
+    *_TIME_ROWS,
+    Row(
+        "move-requests",
+        "requests between 16 unequal hosts for each call that moves",
+        "x those of 4",
+        Better.LESS,
+        ("burst-calls",),
+        growth_of_requests,
+        goals=(Goal("burst-calls", "", must=2, aim=1),),
+        needs_warming=False,
+    ),
 )

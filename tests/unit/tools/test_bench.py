@@ -17,6 +17,7 @@ import pytest
 from rich.console import Console
 
 from benchmarks import chart, load, main, processes, profile, scale
+from benchmarks.balancing import Burst, Host
 from benchmarks.conductor import Conductor
 from benchmarks.contenders import CONTENDERS, INSTALL_EXTRA, NO_CLUSTER_KEYS, Contender
 from benchmarks.measures import QUICK, Bench, Sample, Settings
@@ -146,6 +147,12 @@ def test_every_row_names_contenders_that_exist_and_can_be_measured() -> None:
         assert all((goal.must, goal.aim) != (None, None) for goal in each.goals)
         with_both = [goal for goal in each.goals if None not in (goal.must, goal.aim)]
         assert all((goal.aim > goal.must) == (each.better is Better.MORE) for goal in with_both)
+
+
+def test_ideal_burst_gives_each_task_to_the_host_that_is_free_first():
+    assert Burst([Host(), Host(10)], [1] * 12).ideal_ticks() == 11
+    assert Burst([Host(), Host(10)], [1] * 13).ideal_ticks() == 20
+    assert Burst([Host(), Host(joins_at_tick=2)], [2] * 5).ideal_ticks() == 6
 
 
 def test_every_contender_is_in_a_row() -> None:
