@@ -378,6 +378,34 @@ async def test_turn_is_kept_once_a_marked_tool_has_begun(there, build):
     assert (await as_job(chat, plan("next"))).text == "Heard mail next"
 
 
+@each_framework
+async def test_marked_tool_that_has_finished_in_a_subagent_is_replayed_with_its_result(there, log, results, build):
+    seen = []
+
+    @at_most_once
+    async def mail() -> str:
+        """Sends a mail."""
+        log.add("mailed")
+        return "sent"
+
+    async def delegate() -> str:
+        """Runs a subagent."""
+        await run_unhosted(build, [mail], plan("inner", [call("mail")], fail=True))
+        seen.extend(results)
+        return "done"
+
+    def build_caller(tools):
+        agent = build(tools)
+        if build is shops.openai_agents:  # which would make the subagent's failure the tool's result
+            agent.tools = [pytest.importorskip("agents").function_tool(delegate, failure_error_function=None)]
+        return agent
+
+    turn = await failed(await chat_with(there, build_caller, delegate), plan("outer", [call("delegate")], fail=True))
+    log.add("repaired")
+    await retried(turn)
+    assert (log.lines().count("mailed"), seen) == (1, ["sent"])
+
+
 async def test_marked_helper_serves_a_whole_call_and_is_not_repeated_for_a_later_ask(there, caplog):
     mails = []
 

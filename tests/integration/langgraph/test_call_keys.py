@@ -6,7 +6,7 @@ from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
-from langgraph.types import RetryPolicy
+from langgraph.types import Command, RetryPolicy
 
 from zmqagents import Retry
 from zmqagents.conversations import Conversation, InvalidAnswerError, ask, at_most_once, host, tool_call_key, tool_calls
@@ -92,7 +92,8 @@ async def test_marked_tool_warns_if_its_node_blocks_the_event_loop(there, caplog
     assert "the event loop is blocked" in caplog.text
 
 
-async def test_error_that_a_fallback_has_handled_rules_out_a_decline(there):
+@pytest.mark.parametrize("handler", ["fallback", "node"])
+async def test_error_that_the_graph_has_handled_rules_out_a_decline(there, handler):
     async def pay() -> None:
         """Pays."""
         await ask("Pay?", kind="approval")
@@ -101,8 +102,12 @@ async def test_error_that_a_fallback_has_handled_rules_out_a_decline(there):
     def answer(state):
         raise ConnectionError
 
-    tools = ToolNode([pay]).with_fallbacks([RunnableLambda(lambda state: {})])
-    graph = StateGraph(MessagesState).add_sequence([("plan", lambda state: calls(1)), ("tools", tools), answer])
+    graph = StateGraph(MessagesState).add_node("plan", lambda state: calls(1)).add_node(answer)
+    if handler == "fallback":
+        graph.add_node("tools", ToolNode([pay]).with_fallbacks([RunnableLambda(lambda state: {})]))
+    else:
+        graph.add_node("tools", ToolNode([pay]), error_handler=lambda state: Command(goto="answer"))
+    graph.add_edge("plan", "tools").add_edge("tools", "answer")
     await host(there, graph.add_edge(START, "plan").compile(), name="shop")
     chat = Conversation(there, "shop", "ann")
     [request] = (await chat.send("Pay")).requests
