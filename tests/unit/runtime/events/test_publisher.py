@@ -20,6 +20,7 @@ from zmqagents import DeadLetter, MsgpackSerializer, ZmqAgentRuntime
 from zmqagents.errors import StateError
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.bounds import MAX_EVENT_HOPS
+from zmqagents.protocol.wire.codec import decode_envelope
 from zmqagents.runtime.events.publisher import BURST, UNBATCHED
 
 NEWS = TopicId("news", "default")
@@ -261,6 +262,7 @@ async def test_first_events_after_a_pause_leave_before_the_script_blocks(wired, 
         with mock.patch.object(transport, "send", wraps=transport.send) as send:
             for _ in range(count):
                 await publisher.publish_message(Text("hi"), NEWS)
-        assert send.call_count == expected
+        batches = [decode_envelope(call.args[1]).frames for call in send.call_args_list]
+        assert sum(isinstance(frames[-1], f.Event) for frames in batches) == expected
         block_loop(pause_s)
     await eventually(lambda: len(registry_of(host).catalog.instances["noting/default"].ids) == 1 + sum(counts))
