@@ -100,8 +100,9 @@ def _result_of(turn: TurnContext, call: Content) -> Content:
     result: Content | None = results_of(turn).get(key_of(call))
     if result is None:
         return Content.from_function_result(call.call_id or "", result=NO_RESULT)
-    if result.exception is None and call.call_id not in turn.messages.results():  # Stop has met its step's commit
-        turn.messages.add(ToolResult(call.call_id or "", call.name or "", result.result))
+    named = call.call_id or "", call.name or ""
+    if result.exception is None and not turn.messages.results([named]):  # Stop has met its step's commit
+        turn.messages.add(ToolResult(*named, result.result))
     return result
 
 

@@ -50,7 +50,9 @@ async def log_call(turn: TurnContext, call: ToolCallPart, result: ToolResult) ->
 
 def lost_calls(log: list[Any], before: list[ModelMessage], after: list[ModelMessage]) -> list[ModelMessage]:
     """Return the logged calls whose enclosing tools have not returned between these two histories."""
-    returned = _returns_in(after) - _returns_in(before)
+    succeeded = _returns_in(after, "success") - _returns_in(before, "success")
+    interrupted = _returns_in(after, "interrupted") - _returns_in(before, "interrupted")
+    returned = succeeded.keys() - interrupted.keys()  # some providers repeat ids
     messages: list[ModelMessage] = []
     for entry in log:
         if "delegated" in entry and entry["within"] not in returned:
@@ -59,8 +61,6 @@ def lost_calls(log: list[Any], before: list[ModelMessage], after: list[ModelMess
     return messages
 
 
-def _returns_in(messages: list[ModelMessage]) -> Counter[str]:
+def _returns_in(messages: list[ModelMessage], outcome: str) -> Counter[str]:
     parts = (part for message in messages for part in message.parts)
-    return Counter(
-        part.tool_call_id for part in parts if isinstance(part, ToolReturnPart) and part.outcome == "success"
-    )
+    return Counter(part.tool_call_id for part in parts if isinstance(part, ToolReturnPart) and part.outcome == outcome)
