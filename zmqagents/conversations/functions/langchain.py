@@ -23,7 +23,7 @@ class _Refusal(BaseCallbackHandler):  # type: ignore[misc, unused-ignore]
         if isinstance(body, FunctionBody) and body.is_calling and not body.is_step:
             raise TypeError(
                 "the models and tools of LangChain can't be recorded in a function: host() the graph and call"
-                " Conversation.submit, or run it in a step()"
+                " Conversation.submit, or run it in a step(), whose retry repeats all tools of a failed run"
             )
 
     on_chat_model_start = on_llm_start = on_tool_start = _refuse
