@@ -18,6 +18,8 @@ HOLD, DOWN = "hold", "down"
 """Replies: none until the connection is closed, and an error that no client retries."""
 SEARCH = "web_search"
 """Anthropic's own tool. Its result comes only with the next response."""
+CUT = '{"order":'
+"""Arguments that a token limit has cut off, for OpenAI's APIs."""
 ANSWER, PREAMBLE, THOUGHT = "Gladly.", "One moment.", "Hmm."
 
 
@@ -121,7 +123,10 @@ def check_contents(request):
 
 
 def _openai_items(whole, calls, first=()):
-    made = [call(name, **arguments) | {"call_id": call_id} for call_id, name, arguments in calls]
+    made = [
+        call(name) | {"call_id": call_id, "arguments": CUT if arguments == CUT else json.dumps(arguments)}
+        for call_id, name, arguments in calls
+    ]
     return _items(whole["id"], [*first, PREAMBLE if calls else ANSWER, *made])
 
 
@@ -195,6 +200,8 @@ class StrictProvider:
         self.url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         self.replies = []
         self.arguments = {}
+        self.call_id = None
+        """The id of every call; by default each has its own."""
         self.prompts = []
         """The body of each request, as text."""
         self.refusals = []
@@ -236,7 +243,7 @@ class StrictProvider:
         if reply == HOLD:
             self.is_holding.set()
             await asyncio.Event().wait()
-        calls = [(f"call{next(self._numbers):05}", name, self.arguments) for name in reply]
+        calls = [(self.call_id or f"call{next(self._numbers):05}", name, self.arguments) for name in reply]
         whole = {"id": f"r{next(self._numbers)}", "model": request.get("model", "gemini")}
         events = [_framed(event) async for event in events_of(request, whole, calls)]
         if request.get("stream") or "stream" in path:

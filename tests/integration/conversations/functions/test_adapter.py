@@ -1,12 +1,14 @@
 """``FunctionAdapter``, and ``recorded`` in a conversation's turn."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
 
 from tests.integration.conversations.functions.clerks import Clerk, failing_once
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.integration.conversations.test_late_answers import expire
 from tests.support.clusters import eventually, within
 from zmqagents import Retry, step
 from zmqagents.conversations import (
@@ -212,7 +214,47 @@ async def test_kept_failure_shows_once_what_a_finished_tool_has_emitted(hosted):
     with pytest.raises(ConnectionError):
         await within(turn.result())
     await turn.cancel(keep=True)
-    assert [message.text for message in (await chat.history())[1].messages] == ["Mailed."]
+    assert await texts_in(chat) == [["Mailed.", "[The step mail has run.]", "[The step delegate has run.]"]]
+
+
+async def texts_in(chat):
+    return [[message.text for message in entry.messages] for entry in (await chat.history())[1::2]]
+
+
+async def test_paused_turn_names_the_steps_that_have_ended(hosted, clerk):
+    async def research(text):
+        with suppress(ValueError):
+            await step("book", failing_once())
+        return await clerk.run(text, before_mail=lambda: ask("Mail it?"))
+
+    chat = await hosted(research)
+    [request] = (await chat.send("mail")).requests
+    await chat.send(answers={request.id: "Yes"})
+    assert await texts_in(chat) == [["[The step book has run and failed.]"], ["mail 2"]]
+
+
+async def test_retry_that_succeeds_names_no_call_and_splits_no_text(hosted, clerk):
+    async def research(text):
+        await current_context().emit(TextDelta("Sen"))
+        await clerk.run(text)
+        await current_context().emit(TextDelta("t."))
+        return "Sent."
+
+    chat = await hosted(research)
+    clerk.outages["mail"] = 1
+    await within((await chat.submit("mail", retry=RETRY)).result())
+    assert await texts_in(chat) == [["Sent."]]
+
+
+async def test_failure_whose_job_has_expired_still_names_its_tool(runtime, hosted, clerk):
+    chat = await hosted(clerk.run, keep_failed=True)
+    clerk.outages["mail"] = 1
+    turn = await chat.submit("mail")
+    with pytest.raises(ConnectionError):
+        await within(turn.result())
+    await expire(runtime, turn)
+    await chat.send("next")
+    assert await texts_in(chat) == [["[The tool mail has run.]"], ["next 1"]]
 
 
 async def test_message_after_a_kept_failure_runs_only_once(hosted, clerk):

@@ -168,12 +168,14 @@ def test_text_of_json_stays_json():
     stored, other = (message["result"] for message in log.within())
     assert json.loads(stored) == abridged(rows) != rows
     assert other.endswith("[abridged from 100,000 characters]")
-    assert log.results() == {"rows": f"{stored} [abridged]", "other": other}
+    expected = {("rows", "search"): f"{stored} [abridged]", ("other", "search"): other}
+    assert log.results(list(expected)) == expected
 
 
 def test_model_is_told_that_a_list_is_abridged():
-    results = logged(ToolResult("1", "find", [1]), ToolResult("2", "find", [1] * 5_000)).results()
-    assert (results["1"], results["2"][-16:]) == ([1], "1, 1] [abridged]")
+    short, long = ("1", "find"), ("2", "find")
+    results = logged(ToolResult("1", "find", [1]), ToolResult("2", "find", [1] * 5_000)).results([short, long])
+    assert (results[short], results[long][-16:]) == ([1], "1, 1] [abridged]")
 
 
 # -- the response ------------------------------------------------------------------------------------------------------
