@@ -8,16 +8,14 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any
 
-from autogen_core import FunctionCall
 from autogen_core.tools import BaseTool, FunctionTool, TextResultContent, ToolResult, Workbench
 
 from zmqagents._tasks import iterate_with, setting
 from zmqagents.conversations import model_clients
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.replay.values import pack, unpack
-from zmqagents.conversations.subclasses import wrap_method, wrap_subclasses
+from zmqagents.conversations.subclasses import wrap_subclasses
 from zmqagents.conversations.threads import with_context
-from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.replay import current_step
 
 is_in_tool_step = ContextVar("zmqagents_in_tool_step", default=False)
@@ -29,7 +27,6 @@ def record_function(_turn: TurnContext) -> None:
     model_clients.install_patches()
     wrap_subclasses(Workbench, {"call_tool": _recorded_workbench})
     wrap_subclasses(BaseTool, {"run_json": _recorded_tool, "run_json_stream": _checked_stream})
-    wrap_method(ZmqAgentRuntime, "send_message", _recorded_tool_agent)
 
 
 def _recording_turn() -> TurnContext | None:
@@ -81,36 +78,6 @@ def _recorded_tool(original: Callable[..., Any]) -> Callable[..., Any]:
         return await turn.step(f"tool {self.name}", call, dump=pack, load=unpack, key=dict(given), tool_name=self.name)
 
     return run_json
-
-
-def _recorded_tool_agent(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Record the message by which ``tool_agent_caller_loop`` calls a tool. That runs in the ``ToolAgent``'s handler."""
-
-    @wraps(original)
-    async def send_message(self: ZmqAgentRuntime, message: Any, *arguments: Any, **options: Any) -> Any:
-        turn = _recording_turn() if isinstance(message, FunctionCall) else None
-        if turn is None:
-            return await original(self, message, *arguments, **options)
-        from autogen_core.tool_agent import ToolException  # noqa: PLC0415 - slow to import
-
-        async def call() -> Any:
-            try:
-                return await original(self, message, *arguments, **options)
-            except ToolException as error:  # it is no Exception, so a step would not store it
-                return error
-
-        def is_failure(result: Any) -> bool:
-            return isinstance(result, ToolException)
-
-        name = f"tool {message.name}"
-        result = await turn.step(
-            name, call, dump=pack, load=unpack, key=message.arguments, is_failure=is_failure, tool_name=message.name
-        )
-        if is_failure(result):
-            raise result
-        return result
-
-    return send_message
 
 
 def _checked_stream(original: Callable[..., Any]) -> Callable[..., Any]:
