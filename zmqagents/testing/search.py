@@ -128,7 +128,7 @@ class Search:
                     " correct, pass check= with your own assertions.",
                 )
         if found := self._comparison.differences(run.snapshot):
-            raise run.failure(describe(found), advice_for(found[0]))
+            raise run.failure(describe(found), advice_for(found))
 
     async def _play(self, run: CrashRun) -> CrashRun:
         __tracebackhide__ = True

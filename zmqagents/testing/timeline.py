@@ -13,9 +13,13 @@ from types import FrameType
 
 from zmqagents.runtime.api.monitoring import is_library_file
 from zmqagents.state.clock import SkippedTime
-from zmqagents.testing.outcomes import Difference
+from zmqagents.testing.outcomes import Difference, masked
 
 MAX_DIFFERENCES = 5
+_SAMPLING = (
+    "Only the wording differs. A model's sampling does that even without a crash: pass check= to assert on effects"
+    " instead of words, or use a scripted model. If no model has written this text, read on."
+)
 KEPT_LOCKS = (
     "A killed worker keeps its locks, also in an SQL database. In setup, close the previous worker's connections, and"
     " create new locks and connection pools."
@@ -82,9 +86,16 @@ def _contrast(*values: object) -> list[str]:
     return [f"  undisturbed: {expected}", f"  this run:    {actual}"]
 
 
-def advice_for(difference: Difference) -> str:
-    """Return a list of the usual causes of such a difference."""
+def _is_wording(difference: Difference) -> bool:
+    """Return whether a model's choice of words could explain a difference in the result or a state."""
     path, expected, actual = difference
+    is_text = isinstance(expected, str) and isinstance(actual, str) and masked(expected) != masked(actual)
+    return path.startswith(("result", "states")) and (is_text or path.endswith("_tokens']"))
+
+
+def advice_for(differences: Sequence[Difference]) -> str:
+    """Return a list of the usual causes of the first difference."""
+    path, expected, actual = differences[0]
     if _EFFECT_PATH.fullmatch(path) and len(actual) > len(expected) > 0:
         causes = [
             (
@@ -108,6 +119,8 @@ def advice_for(difference: Difference) -> str:
         ]
         causes += [KEPT_LOCKS] if path.startswith("failures") else []
     lines = ["Common causes:", *(f"- {cause}" for cause in causes)]
+    if all(map(_is_wording, differences)):
+        return "\n".join([_SAMPLING, *lines])
     return "\n".join([*lines, "If both outcomes are correct, pass check= or ignore=."])
 
 

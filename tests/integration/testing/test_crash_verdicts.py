@@ -154,6 +154,26 @@ async def test_effect_that_only_a_crash_causes_fails_a_scenario_without_effects(
         await crash_test(setup, refund_if_lost, ignore=["no_effects", "states"])
 
 
+@pytest.mark.parametrize(
+    ("answer", "is_wording"),
+    [
+        ({"text": "It is paid.", "output_tokens": 4, "total": 5}, True),
+        ({"text": "It is paid.", "output_tokens": 4, "total": 10}, False),
+    ],
+)
+async def test_advice_begins_with_sampling_if_only_the_wording_differs(answer, is_wording):
+    async def reword_if_lost(runtime, cluster):
+        try:
+            await runtime.send_message("debit", LEDGER)
+        except PeerLost:
+            return answer
+        return {"text": "Paid.", "output_tokens": 2, "total": 5}
+
+    with pytest.raises(AssertionError, match="Common causes") as failure:
+        await crash_test(setup, reword_if_lost, ignore=["no_effects", "states"])
+    assert bool(re.search(r"(?s)sampling.*check=.*Common causes", str(failure.value))) == is_wording
+
+
 async def test_mock_that_is_not_reset_is_not_blamed_on_the_crash(monkeypatch):
     service = AsyncMock(side_effect=lambda name, *_, key: effect(name) if service.call_count == 1 else None)
     monkeypatch.setattr(zoo, "service", service)
