@@ -63,12 +63,12 @@ async def test_concurrent_members_of_a_team_are_not_mixed(there):
 async def test_message_that_a_question_cuts_off_is_not_recorded(there):
     class Slow(AssistantAgent):
         async def on_messages_stream(self, *_):
-            yield ModelClientStreamingChunkEvent(content="<think>Hmm", source=self.name)
+            yield ModelClientStreamingChunkEvent(content="Hmm", source=self.name)
             await asyncio.Event().wait()
 
     slow, clerk = Slow("slow", ReplayChatCompletionClient([])), shops.agentchat([confirm])
     chat = await chat_with(there, GraphFlow([slow, clerk], DiGraphBuilder().add_node(slow).add_node(clerk).build()))
-    assert "<think>Hmm" not in await recorded(chat, plan("one", [call("confirm")]))
+    assert "Hmm" not in await recorded(chat, plan("one", [call("confirm")]))
 
 
 # -- Pydantic AI -------------------------------------------------------------------------------------------------------
