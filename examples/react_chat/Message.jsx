@@ -23,6 +23,7 @@ export function Message({message, isEdited, isLast, answers, children}) {
     })}
     <div className="row actions">
       {metadata?.stopped && <small>{metadata.failed ? "Not finished" : "Stopped"}</small>}
+      {metadata?.cutOff && <small>Cut off at the length limit</small>}
       {children}
     </div>
   </article>;

@@ -396,3 +396,17 @@ async def test_refusal_is_shown_without_its_guardrail_also_after_a_reload(worker
     await expect(page.locator(".refusal")).to_have_text("The agent has refused this request.")
     await page.reload()
     await expect(page.locator(".refusal")).to_have_text("The agent has refused this request.")
+
+
+async def test_answer_that_is_cut_off_says_so_also_after_a_reload(worker, visit):
+    async def respond(turn):
+        return TurnResponse("You can take both, unless", cut_off=turn.input.text == "at length")
+
+    await host(worker, PlainAgent(respond, "cashier"), adapter=PlainAdapter)
+    page = await visit()
+    await say(page, "at length")
+    await expect(page.locator(".cut-off")).to_contain_text("token limit")
+    await say(page, "briefly")
+    await expect(page.get_by_text("You can take both")).to_have_count(2)
+    await page.reload()
+    await expect(page.locator(".cut-off")).to_have_count(1)

@@ -37,6 +37,7 @@ function turnView(chat, turn, asked) {
     ${input.answers ? answersView(input, asked) : input.notice ? noticeView(input, key) : sentView(chat, turn, key)}
     ${partsView(chat, turn, key)}
     ${typeof response?.refusal === "string" ? refusalView(response.refusal) : null}
+    ${response?.cut_off ? html`<p class="warning cut-off">This answer was cut off at the model's token limit.</p>` : null}
     ${dataView("shared state", chat.sharedStateOf(turn), key)}
     ${response ? [filesView(response.files), dataView("output", response.data, key, !response.text)] : null}
     ${response || isActive ? null : failureView(chat, turn, steps)}
