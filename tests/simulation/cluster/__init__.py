@@ -15,13 +15,14 @@ without. Both runs must satisfy the oracle, finish all their work, and show the 
 ``days``         Skips idle days, and checks the retention of every record.
 ``agents``       The application, in two releases. ``stories/`` has its users. Both use only the public API.
 ``office``       More of it: the examples of docs/steps.md, and the textbook workflows.
+``keyless``      Stateless agents on unequal workers, and the rules on where their messages wait.
 ``research``     A recorded function, with a model client and a tool of AutoGen Core.
 ``oracle``       The rules, and the sentences of the manual that waive them.
 ``world``        One run.
 ``scenarios/``   Scripted runs, for what plans leave out: poison messages, bursts, rate limits and rollbacks.
 ``runner``       Runs plans and scenarios in forks of an interpreter with a fixed hash seed, and shrinks plans.
 ``comparison``   Tells a changed behaviour from a changed timing, for ``--compare``.
-``internals``    The private names of the durable layer that a run reads or overrides.
+``internals``    The private names of the durable layer and the limiter that a run reads or overrides.
 ``mutants``      Planted bugs, which the simulation must find.
 ===============  ====================================================================================================
 

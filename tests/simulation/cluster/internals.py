@@ -1,4 +1,4 @@
-"""The private names of the durable layer that a run needs.
+"""The private names of the durable layer and the limiter that a run needs.
 
 They are looked up by name and not by path, so that ``--compare`` can run today's stories on a commit with another
 layout. A name that is missing or ambiguous raises LookupError.
@@ -11,6 +11,7 @@ from dataclasses import replace
 from importlib import import_module
 
 from zmqagents.runtime import durable
+from zmqagents.runtime.limits.limiter import Limiter
 
 _MODULES = [import_module(one.name) for one in pkgutil.walk_packages(durable.__path__, f"{durable.__name__}.")]
 
@@ -44,11 +45,22 @@ message_of = find("message_of")
 
 _DEFAULT_LIMITS = find("LIMITS")
 _DEFAULT_DORMANCY = {name: find(name) for name in ("MIN_ENTRIES", "STAY_S")}
+_take_slot = Limiter.take
 
 
 def limit_scheduler(**limits):
     """Set these ``SchedulerLimits``, and reset the others."""
     override(LIMITS=replace(_DEFAULT_LIMITS, **limits))
+
+
+def watch_queues(waiting):
+    """Enclose each wait for a slot in the context manager ``waiting(agent, message)``."""
+
+    async def take(limiter, handler, message, *arguments, **options):
+        with waiting(handler.key, message):
+            return await _take_slot(limiter, handler, message, *arguments, **options)
+
+    Limiter.take = take
 
 
 def set_dormancy(*, is_eager):

@@ -1,4 +1,4 @@
-"""Planted bugs in the durable layer, each of which the simulation has to find.
+"""Planted bugs in the durable layer and the passing on of work, each of which the simulation has to find.
 
 A mutant replaces one function, and imitates a plausible mistake. One that no seed catches shows a gap in the stories,
 the faults or the oracle. ``tools/simulate --mutant NAME`` plants one.
@@ -17,6 +17,7 @@ from tests.simulation.cluster.plan import SAVED, WORKFLOWS, Fault, Plan, Story, 
 from zmqagents import Job
 from zmqagents.runtime.activations.rollback import Rollbacks
 from zmqagents.runtime.activations.state_manager import StateManager
+from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.inbox import Receipts
 from zmqagents.runtime.durable.attempt import attempt
 from zmqagents.runtime.durable.attempt.executor import Executor
@@ -32,6 +33,9 @@ from zmqagents.runtime.durable.replay.scopes import Scope
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store import storage
+from zmqagents.runtime.identities import agent_id
+from zmqagents.runtime.limits.pool import RedirectedError
+from zmqagents.runtime.limits.sharing import WorkSharing
 from zmqagents.state import recovery
 from zmqagents.state.records import Transaction
 
@@ -47,6 +51,8 @@ class Mutant:
     wrap: Callable
     plans: Sequence[Plan] = ()
     """Those in which it is hunted."""
+    rule: str = ""
+    """One that it must break, if not any will do."""
 
     def plant(self):
         setattr(self.owner, self.function, self.wrap(getattr(self.owner, self.function)))
@@ -187,6 +193,18 @@ def requeue_at_the_end(original):
     return lambda event, job, now_ms, jitter: original(event, replace(job, due_ms=now_ms), now_ms, jitter)
 
 
+def run_before_moving(original):
+    async def admit(self, handler, delivery, **options):
+        try:
+            await original(self, handler, delivery, **options)
+        except RedirectedError as moved:
+            if moved.to and not delivery.is_stored:
+                await self._activate_and_invoke(agent_id(handler.key), handler, delivery)
+            raise
+
+    return admit
+
+
 def add_task_hop(original):
     async def awaited(future):
         return await future
@@ -223,6 +241,8 @@ MUTANTS = {
     "interrupted_job_loses_place": Mutant(Interrupted, "happen", requeue_at_the_end, saved("interrupted_job")),
     "replaced_step_runs": Mutant(patches, "decide_patch", replace_nothing, seeds("revisions", "rollback", 2)),
     "redo_keeps_later_steps": Mutant(redo, "seen_by", returning(-1), seeds("revisions", "kill")),
+    "moved_call_runs_twice": Mutant(Dispatcher, "_admit", run_before_moving, seeds("burst", "kill"), "call runs twice"),
+    "queued_work_stays": Mutant(WorkSharing, "_wake", returning(None), seeds("burst", "kill"), "host idles"),
 }
 
 CHANGES = {

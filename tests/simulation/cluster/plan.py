@@ -16,9 +16,12 @@ from msgspec.structs import fields, replace
 SAVED = Path(__file__).with_name("plans")
 ACTIVE_S = 8  # stories begin within this time, and faults within two seconds more
 
+BURST = "burst"
+"""The story of the keyless policies. It is drawn apart from the others, since it needs several workers."""
+BURST_SHARE = 0.4  # of the plans
 STORIES = (
     *("calls", "jobs", "events", "reminders", "schedule", "letters"),
-    *("saga", "repair", "month", "turns", "guide", "textbook", "revisions"),
+    *("saga", "repair", "month", "turns", "guide", "textbook", "revisions", BURST),
 )
 WORKFLOWS = {
     "guide": ("order", "billing", "call", "audit", "batch", "seat", "payroll"),
@@ -49,6 +52,11 @@ SAGA_MOVES = (
     *("child", "await", "fanout", "fanout", "call", "call", "publish", "announce", "remind"),
 )
 TURN_MOVES = ("submit", "submit", "submit", "send", "ask", "approve", "decline", "stop", "cancel", "replace")
+BURST_MOVES = (
+    *("call", "call", "idempotent call", "worker's call", "later call", "delegation"),
+    *("job", "job", "workflow", "reminder", "event", "event", "durable event"),
+)
+POLICIES = (*["least_loaded"] * 7, "round_robin", "round_robin", "random", "local_first")
 
 CRASHES = ("kill", "kill_all", "power_off", "freeze", "stop_then_kill")
 """A plan has at most two, counting that of a publisher, since docs/jobs.md makes a dead letter of a message that "has
@@ -103,6 +111,10 @@ class Settings(_Data):
     """Whether a few jobs suffice for several pages and a backlog."""
     dormancy: bool = False
     """Whether a short journal suffices for a waiting job's handler to stay in memory."""
+    slots: int = 1
+    """``per_process`` of the keyless types."""
+    weighted: bool = False
+    """Whether the slowest workers have a lower weight."""
 
 
 class Story(_Data):
@@ -179,14 +191,40 @@ class Report(Struct):
 def plan_of(seed, stories=STORIES, faults=FAULTS):
     """The seed's plan, with some of these kinds."""
     draw = random.Random(seed)
-    story_kinds = draw.sample(stories, min(draw.randint(1, 3), len(stories)))
+    keyed = [kind for kind in stories if kind != BURST]
+    story_kinds = draw.sample(keyed, min(draw.randint(1, 3), len(keyed)))
     fault_kinds = draw.sample(faults, min(draw.randint(1, 4), len(faults)))
     settings = _settings(draw)
     if "failover" in fault_kinds:
         settings = replace(settings, engine="server")
-    drawn = tuple(_story(draw, draw.choice(story_kinds), number) for number in range(draw.randint(4, 9)))
+    drawn = tuple(_story(draw, draw.choice(story_kinds), number) for number in range(draw.randint(4, 9)) if keyed)
     drawn_faults = _faults(draw, fault_kinds, drawn)
-    return Plan(seed, drawn, drawn_faults, replace(settings, dormancy=draw.random() < 0.5))
+    plan = Plan(seed, drawn, drawn_faults, replace(settings, dormancy=draw.random() < 0.5))
+    has_bursts = BURST in stories and (not keyed or draw.random() < BURST_SHARE)
+    return _with_bursts(draw, plan) if has_bursts else plan
+
+
+def _with_bursts(draw, plan):
+    """Two bursts take the place of two stories. Each begins shortly before a fault, which then finds queues."""
+
+    def burst(number):
+        story = _story(draw, BURST, number)
+        fault_s = draw.choice(plan.faults).at_s if plan.faults else story.at_s
+        return replace(
+            story,
+            at_s=round(max(0, fault_s - draw.uniform(0, 2)), 2),
+            key=draw.choice(["a", "ab", "abcdefg"]),
+            count=draw.choice([6, 10, 14]),
+            gap_s=draw.choice([0, 0, 0.05]),
+            work_s=draw.choice([0.1, 0.5, 1, 2]),
+            shared=draw.random() < 0.7,
+            variant=draw.choice(POLICIES),
+            moves=tuple(draw.choices(BURST_MOVES, k=draw.randint(1, 4))),
+        )
+
+    workers = max(plan.settings.workers, draw.choice([2, 2, 2, 2, 3, 4]))
+    settings = replace(plan.settings, workers=workers, slots=draw.choice([1, 1, 2]), weighted=draw.random() < 0.25)
+    return replace(plan, stories=(*plan.stories[:-2], burst(0), burst(1)), settings=settings)
 
 
 def _settings(draw):

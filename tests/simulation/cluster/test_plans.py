@@ -8,12 +8,23 @@ from msgspec.structs import replace
 
 from tests.simulation.cluster.mutants import MUTANTS
 from tests.simulation.cluster.oracle import Waiver
-from tests.simulation.cluster.plan import FAULTS, SAGA_MOVES, SAVED, STORIES, TURN_MOVES, WORKFLOWS, Plan, plan_of
+from tests.simulation.cluster.plan import (
+    BURST_MOVES,
+    FAULTS,
+    POLICIES,
+    SAGA_MOVES,
+    SAVED,
+    STORIES,
+    TURN_MOVES,
+    WORKFLOWS,
+    Plan,
+    plan_of,
+)
 from tests.simulation.cluster.runner import ROOT, Simulator
 from tests.support.effort import soak
 
-FIXED_SEEDS = (*range(14), 16, 17, 18, 20, 21, 22, 26, 27, 28, 31, 41, 48, 49, 52, 58, 62, 87, 90, 102)
-"""Each adds a story, a move or a fault to those before it."""
+FIXED_SEEDS = (*range(19), 20, 21, 22, 26, 27, 28, 31, 41, 48, 49, 52, 58, 62, 87, 90, 102)
+"""Together they have every story, move, policy and fault."""
 FRESH_SEEDS = 100  # in each test of ``--all``
 
 
@@ -64,8 +75,9 @@ def test_saved_plan(simulator, path):
 def test_fixed_seeds_have_every_story_and_fault():
     plans = [plan_of(seed) for seed in FIXED_SEEDS]
     assert {story.kind for plan in plans for story in plan.stories} == set(STORIES)
-    assert {story.variant for plan in plans for story in plan.stories} >= set().union(*WORKFLOWS.values())
-    assert {move for plan in plans for story in plan.stories for move in story.moves} == {*SAGA_MOVES, *TURN_MOVES}
+    assert {story.variant for plan in plans for story in plan.stories} >= set().union(POLICIES, *WORKFLOWS.values())
+    moves = {move for plan in plans for story in plan.stories for move in story.moves}
+    assert moves == {*SAGA_MOVES, *TURN_MOVES, *BURST_MOVES}
     assert {fault.kind for plan in plans for fault in plan.faults} == set(FAULTS)
 
 
@@ -86,6 +98,7 @@ def test_mutant_is_caught(simulator, name):
         if violations := simulator.run(plan, name).violations:
             break
     assert violations, "no plan notices it"
+    assert MUTANTS[name].rule in ("", *violations)
     assert "the simulation crashes or spins" not in violations
     assert simulator.run(plan).violations == {}
 

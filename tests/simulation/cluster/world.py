@@ -14,8 +14,9 @@ from tests.simulation.cluster.failovers import Failovers
 from tests.simulation.cluster.faults import AIM_S, Injector
 from tests.simulation.cluster.fleet import Fleet
 from tests.simulation.cluster.incidents import Harm, Incidents
-from tests.simulation.cluster.internals import Kind, limit_scheduler, set_dormancy
+from tests.simulation.cluster.internals import Kind, limit_scheduler, set_dormancy, watch_queues
 from tests.simulation.cluster.kernel import Kernel
+from tests.simulation.cluster.keyless import Queues
 from tests.simulation.cluster.network import Network
 from tests.simulation.cluster.oracle import Oracle, Waiver
 from tests.simulation.cluster.plan import Report
@@ -62,6 +63,7 @@ class World:
         self.oracle.may_withdraw = self.incidents.may_withdraw
         self.fleet = Fleet(self)
         self.calendar = Calendar(self)
+        self.queues = Queues(self)
         self.users = []
         self.unfinished = dict.fromkeys(story.id for story in plan.stories)
         """The stories and graceful stops that have yet to end."""
@@ -86,6 +88,7 @@ class World:
         logging.getLogger("zmqagents").setLevel(logging.INFO)
         limit_scheduler(**(SMALL_QUEUES if settings.small_queues else {}))
         set_dormancy(is_eager=settings.dormancy)
+        watch_queues(self.queues.waiting)
         ids = self.kernel.random("ids of subscriptions")  # AutoGen draws them from the operating system
         uuid.uuid4 = lambda: uuid.UUID(int=ids.getrandbits(128), version=4)
 

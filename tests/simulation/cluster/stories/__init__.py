@@ -1,5 +1,6 @@
 """What users do, and what they expect. Each function plays the kind of story that it is named after."""
 
+from tests.simulation.cluster.stories.bursts import burst
 from tests.simulation.cluster.stories.conversations import turns
 from tests.simulation.cluster.stories.messages import calls, events, jobs, reminders, schedule
 from tests.simulation.cluster.stories.office import guide, revisions, textbook
@@ -10,6 +11,6 @@ PLAYS = {
     play.__name__: play
     for play in (
         *(calls, jobs, events, reminders, schedule, letters),
-        *(saga, repair, month, turns, guide, textbook, revisions),
+        *(saga, repair, month, turns, guide, textbook, revisions, burst),
     )
 }
