@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from autogen_core import MessageContext, RoutedAgent
+from autogen_core import AgentRuntime, MessageContext, RoutedAgent
 from autogen_core.exceptions import CantHandleException
 
 from zmqagents.conversations.hosting.options import HostOptions
@@ -13,6 +13,7 @@ from zmqagents.conversations.messages import REFUSAL_TEXT
 from zmqagents.conversations.persisted_fields import PersistedFields
 from zmqagents.errors import JobFinishedError
 from zmqagents.runtime.api.agents import running_handler
+from zmqagents.runtime.api.client import ZmqAgentRuntime
 
 
 class Hosting:
@@ -68,6 +69,11 @@ class HostedAgent(RoutedAgent):
                 " or RemoteAgent"
             )
         await super().on_unhandled_message(message, ctx)
+
+
+def is_cluster(runtime: AgentRuntime) -> bool:
+    """Return whether this is our runtime. AutoGen's own can also host an agent, for ``RemoteAgent``."""
+    return isinstance(runtime, ZmqAgentRuntime)
 
 
 def is_job(ctx: MessageContext) -> bool:
