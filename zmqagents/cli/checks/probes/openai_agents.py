@@ -56,7 +56,7 @@ def _with_local_tools(kind: str, shop: Shop) -> Agent:
         if len(call.input) > 1:
             return [assistant_message(shop.reply())]
         item = {"type": kind, "id": "1", "call_id": shop.plan(), "status": "completed", **_LOCAL_CALLS[kind]}
-        return Response.construct(output=[item]).output
+        return list(Response.construct(output=[item]).output)
 
     def pay(*_arguments: object) -> Any:
         return shop.pay()
