@@ -6,12 +6,14 @@ import asyncio
 from dataclasses import dataclass
 
 import pytest
+from autogen_core import AgentId
 from autogen_core import MessageContext, RoutedAgent, message_handler
 
 from tests.dotnet.programs import MARKS, RUNTIMES, StartActor
 from tests.support.agents import Echo, Patient, agent
-from tests.support.clusters import Cluster, endpoint_of, instance_of, within
+from tests.support.clusters import Cluster, endpoint_of, eventually, instance_of, within
 from tests.support.effort import soak
+from tests.support.internals import lifecycle_of, registry_of
 from tests.support.messages import Number, Text
 from zmqagents.errors import CallTimeoutError, PeerLost, RemoteCallError, SerializationError
 
@@ -42,6 +44,29 @@ async def test_python_and_dotnet_call_each_other(cluster: Cluster, start_actor: 
 
     assert await within(python.send_message(Text("né"), agent("sharp"))) == Text("né")
     assert await actor.ask("call", agent="echo/a", content="hé") == {"content": "hé"}
+
+
+async def test_dotnet_call_runs_where_it_is_queued(cluster: Cluster, start_actor: StartActor) -> None:
+    shared = {
+        "drain_timeout_s": 0.1,
+        "placements": {"patient": "least_loaded"},
+        "concurrency": {"patient": {"per_process": 1}},
+    }
+    busy = await cluster.host(Patient, **shared)
+    actor = await start_actor(cluster=cluster.name, seeds=endpoint_of(busy), type="sharp")
+    pool = lifecycle_of(busy).running.limiter.pool_with_slots("patient")
+    first = asyncio.create_task(busy.send_message(Text("?"), AgentId("patient", "first")))
+    await eventually(lambda: pool.running)
+    await actor.tell("call", agent="patient/a", content="?")
+    await eventually(lambda: pool.queued)
+    later = asyncio.create_task(busy.send_message(Text("?"), AgentId("patient", "later")))
+    await eventually(lambda: len(pool.queued) == 2)
+
+    free = await cluster.host(Patient, **shared)
+    await eventually(lambda: "patient/later" in registry_of(free).catalog.instances)
+    first.cancel()
+    await eventually(lambda: "patient/a" in registry_of(busy).catalog.instances)
+    later.cancel()
 
 
 async def test_process_that_starts_later_finds_the_first(cluster: Cluster, start_actor: StartActor) -> None:
