@@ -6,8 +6,7 @@ import asyncio
 from dataclasses import dataclass
 
 import pytest
-from autogen_core import AgentId
-from autogen_core import MessageContext, RoutedAgent, message_handler
+from autogen_core import AgentId, MessageContext, RoutedAgent, message_handler
 
 from tests.dotnet.programs import MARKS, RUNTIMES, StartActor
 from tests.support.agents import Echo, Patient, agent
