@@ -23,9 +23,10 @@ async def test_a_kill_of_the_host_that_has_moved_work_repeats_no_call_and_loses_
 
     doomed = await start(hosted=["doomed", NEVER_S, str(log)])
     await eventually(lambda: len(runs_in(log)) == 2)
-    submitted = asyncio.ensure_future(burst(caller, jobs))
     await start(hosted=["fast", 0.05, str(log)])
-    await eventually(lambda: len(runs_in(log)) > 4)
+    await eventually(lambda: set(calls) <= set(runs_in(log)))
+    submitted = asyncio.ensure_future(burst(caller, jobs))
+    await eventually(lambda: set(jobs) & set(runs_in(log)))
     doomed.kill()
 
     assert sorted(await within(called)) == ["fast"] * 7 + ["lost"]
