@@ -16,11 +16,21 @@ from tests.support.openai_provider import _completion, _items, _response, call, 
 
 HOLD, DOWN = "hold", "down"
 """Replies: none until the connection is closed, and an error that no client retries."""
+AT_LIMIT, HALFWAY = "at limit", "halfway"
+"""Replies: ``ANSWER`` ends at the token limit, or its stream stalls after that text."""
 SEARCH = "web_search"
 """Anthropic's own tool. Its result comes only with the next response."""
 CUT = '{"order":'
 """Arguments that a token limit has cut off, for OpenAI's APIs."""
 ANSWER, PREAMBLE, THOUGHT = "Gladly.", "One moment.", "Hmm."
+_STALL = "\0"
+_ENDINGS = {
+    '"stop"': '"length"',
+    '"end_turn"': '"max_tokens"',
+    '"STOP"': '"MAX_TOKENS"',
+    "response.completed": "response.incomplete",
+    '"completed", "usage"': '"incomplete", "incomplete_details": {"reason": "max_output_tokens"}, "usage"',
+}
 
 
 class RefusalError(Exception):
@@ -75,6 +85,12 @@ def check_responses(request):
             require(after.get("role") == "assistant" or after.get("type") == "function_call", "a reasoning ends early")
         elif issued := re.fullmatch(r"(r\d+)_\d+", item_id):  # VRSEN/agency-swarm#367
             require(f"{issued[1]}_0" in ids[:index], "an item lacks its reasoning")
+
+
+def check_llama_cpp(request):
+    """OpenAI infers this type. Pydantic AI omits it even unhosted, so the rule is optional."""
+    for item in request["input"] if isinstance(request.get("input"), list) else ():  # ggml-org/llama.cpp#26394
+        require(item.get("role") != "assistant" or item.get("type") == "message", "Cannot determine type of 'item'")
 
 
 def check_messages(request):
@@ -192,7 +208,7 @@ APIS = {
 
 
 class StrictProvider:
-    """Gives the ``replies`` in order, and then ``ANSWER``. A reply is ``HOLD``, ``DOWN``, or the tools to call."""
+    """Gives the ``replies`` in order, and then ``ANSWER``. A reply is a constant above, or the tools to call."""
 
     def __init__(self):
         listener = socket.create_server(("127.0.0.1", 0))
@@ -206,6 +222,7 @@ class StrictProvider:
         """The body of each request, as text."""
         self.refusals = []
         self.max_chars = 100_000
+        self.is_llama_cpp = False
         self.is_holding = asyncio.Event()
         self._numbers = count()
         self._connections = set()
@@ -223,9 +240,12 @@ class StrictProvider:
             head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
             body = await reader.readexactly(int(re.search(r"content-length: (\d+)", head)[1]))
             status, media_type, text = await self._answer(head.split()[1], body.decode())
-            headers = f"Content-Type: {media_type}\r\nContent-Length: {len(text)}\r\nConnection: close"
+            text, stall, _ = text.partition(_STALL)
+            headers = f"Content-Type: {media_type}\r\nContent-Length: {len(text + stall)}\r\nConnection: close"
             writer.write(f"HTTP/1.1 {status} X\r\n{headers}\r\n\r\n{text}".encode())
             await writer.drain()
+            if stall:
+                await reader.read()
 
     async def _answer(self, path, body):
         check, events_of = next(api for mark, api in APIS.items() if mark in path)
@@ -233,6 +253,8 @@ class StrictProvider:
         self.prompts.append(body)
         try:
             check(request)
+            if self.is_llama_cpp:
+                check_llama_cpp(request)
             require(len(body) <= self.max_chars, "the prompt is too long")  # open-webui/open-webui#27599
         except RefusalError as refusal:
             self.refusals.append(str(refusal))
@@ -243,12 +265,24 @@ class StrictProvider:
         if reply == HOLD:
             self.is_holding.set()
             await asyncio.Event().wait()
-        calls = [(self.call_id or f"call{next(self._numbers):05}", name, self.arguments) for name in reply]
+        names = [] if isinstance(reply, str) else reply
+        calls = [(self.call_id or f"call{next(self._numbers):05}", name, self.arguments) for name in names]
         whole = {"id": f"r{next(self._numbers)}", "model": request.get("model", "gemini")}
         events = [_framed(event) async for event in events_of(request, whole, calls)]
+        if reply == HALFWAY:
+            said = next(index for index, event in enumerate(events) if ANSWER in event and "output_item" not in event)
+            events.insert(said + 1, _STALL)
+        if reply == AT_LIMIT:
+            events, whole = list(map(_at_limit, events)), json.loads(_at_limit(json.dumps(whole)))
         if request.get("stream") or "stream" in path:
             return 200, "text/event-stream", "".join(events)
         return 200, "application/json", json.dumps(whole)
+
+
+def _at_limit(text):
+    for ordinary, cut_off in _ENDINGS.items():
+        text = text.replace(ordinary, cut_off)
+    return text
 
 
 def _framed(event):

@@ -28,6 +28,7 @@ from agent_framework import (
 
 from zmqagents.agent_framework import guardrails
 from zmqagents.agent_framework.compat import PENDING_APPROVALS, RUN_BUDGET, intercept, named_arguments
+from zmqagents.conversations.closing import closing_text
 from zmqagents.conversations.context import TurnContext, current_call_id
 from zmqagents.conversations.finished_calls import CallKey, lost_calls, results_of
 from zmqagents.conversations.messages import ToolResult
@@ -72,13 +73,14 @@ class Progress:
     def kept(self, turn: TurnContext) -> AgentSession:
         """Return the session, with a result for each call, the closing message, and no pending approval."""
         messages, waiting = _settled(self.messages)
+        closing = closing_text(turn, [last.text for last in messages[-1:] if last.role == "assistant"])
         if waiting:
             messages.append(Message("tool", [_result_of(turn, call) for call in waiting]))
         for call_id, name, arguments in lost_calls(turn):
             messages.append(Message("assistant", [Content.from_function_call(call_id, name, arguments=arguments)]))
             messages.append(Message("tool", [Content.from_function_result(call_id, result=LOST_RESULT)]))
         if messages and not (messages[-1].role == "assistant" and messages[-1].text):
-            messages.append(Message("assistant", [turn.closing]))
+            messages.append(Message("assistant", [closing]))
         state = self.session.state
         state.setdefault(self.key, {})["messages"] = messages
         state.pop(RUN_BUDGET, None)

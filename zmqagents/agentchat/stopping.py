@@ -15,6 +15,7 @@ from autogen_core import FunctionCall
 from autogen_core.model_context import ChatCompletionContext
 from autogen_core.models import AssistantMessage, FunctionExecutionResult, FunctionExecutionResultMessage, LLMMessage
 
+from zmqagents.conversations.closing import closing_text
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.finished_calls import lost_calls, results_of
 from zmqagents.conversations.messages import ToolResult
@@ -53,6 +54,7 @@ def messages_of(agent: Any) -> list[LLMMessage]:
 
 def ending(turn: TurnContext, last: LLMMessage, name: str) -> Iterator[LLMMessage]:
     """Yield the messages that must follow the last one. The turn's history gets the results that it lacks."""
+    closing = closing_text(turn, [getattr(last, "thought", None) or ""])  # the text before a call is its thought
     if isinstance(last, AssistantMessage):
         if isinstance(last.content, str):
             return
@@ -61,7 +63,7 @@ def ending(turn: TurnContext, last: LLMMessage, name: str) -> Iterator[LLMMessag
         result = FunctionExecutionResult(content=LOST_RESULT, name=tool, call_id=call_id, is_error=False)
         yield AssistantMessage(content=[FunctionCall(call_id, arguments, tool)], source=name)
         yield FunctionExecutionResultMessage(content=[result])
-    yield AssistantMessage(content=turn.closing, source=name)
+    yield AssistantMessage(content=closing, source=name)
 
 
 def _result_of(turn: TurnContext, call: FunctionCall) -> FunctionExecutionResult:

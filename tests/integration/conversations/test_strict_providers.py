@@ -106,6 +106,7 @@ async def provider():
 async def test_next_prompt_is_valid_and_has_each_result(provider, there, framework, api, story, stream):
     shop = Shop(Conversation(there, "shop", "ann"), provider)
     await host(there, framework(api, provider.url, *shop.tools()), name="shop", stream=stream, keep_failed=True)
+    provider.is_llama_cpp = framework is not real_clients.pydantic_ai
     await within(story(shop))
     (reply,) = await within(asyncio.gather(shop.chat.send("And now?"), return_exceptions=True))
     assert provider.refusals == []
@@ -294,3 +295,14 @@ async def test_kept_turn_of_a_function_names_its_tool(there, shop, agent_with, f
     kept, succeeded = (entry.messages for entry in (await shop.chat.history())[1::2])
     assert [(message.text, message.internal) for message in kept] == [("[The tool pay has run.]", True)]
     assert not succeeded
+
+
+async def test_conversation_whose_closing_message_has_no_type_goes_on(provider, there, monkeypatch):
+    shop = Shop(Conversation(there, "shop", "ann"), provider)
+    await host(there, real_clients.openai_agents("responses", provider.url, *shop.tools()), name="shop")
+    closing = {"role": "assistant", "content": "[This turn was stopped.]"}  # as release 0.8.0 has stored it
+    monkeypatch.setattr("zmqagents.openai_agents.adapter.closed", lambda items, *_: [*items, closing])
+    provider.is_llama_cpp = True
+    await within(shop.stop_in_model())
+    assert (await shop.chat.send("And now?")).text == ANSWER
+    assert json.loads(provider.prompts[-1])["input"][1] == {"type": "message", **closing}

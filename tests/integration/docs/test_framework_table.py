@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 from pydantic import create_model
 
-from tests.integration.conversations import shops
+from tests.integration.conversations import real_clients, shops
 from tests.integration.conversations.conformance.script import Log, call, plan, work
 from tests.integration.conversations.shops import as_job
 from tests.support.clusters import within
+from tests.support.strict_provider import AT_LIMIT, StrictProvider
 from zmqagents import ConfigError
 from zmqagents.conversations import Conversation, FunctionAdapter, ask, host, recorded
 from zmqagents.errors import InvalidAnswerError, UnsupportedError
@@ -41,6 +42,10 @@ class Subject:
     def build(self, tools=None):
         """By default it has the tools ``work`` and ``refund``, which needs an approval."""
         agent = getattr(shops, self.framework)(tools) if tools else shops.scripted(self.framework).plain()
+        return self.around(agent)
+
+    def around(self, agent):
+        """Return the agent, or a team or workflow of it."""
         if self.kind == "teams":
             return import_module("autogen_agentchat.teams").RoundRobinGroupChat([agent], max_turns=1)
         if self.kind == "workflows":
@@ -145,6 +150,17 @@ async def record_a_run(subject):
     assert await answer(chat, plan("hi", [WORK]), "yes") == "model hi 0, start tea, end tea, model hi 1"
 
 
+async def meet_the_token_limit(subject):
+    provider = StrictProvider()
+    provider.replies.append(AT_LIMIT)
+    build, tools = getattr(real_clients, subject.framework), real_clients.Shop(None, provider).tools()
+    try:
+        chat = await subject.host(lambda: subject.around(build("completions", provider.url, *tools)))
+        assert (await as_job(chat, "Hi")).cut_off, "it looks complete"
+    finally:
+        await provider.close()
+
+
 # For each row: what uses the feature, and the error with which the product refuses it.
 FEATURES = {
     "Keeping a turn": (keep_a_turn, UnsupportedError, "keep"),
@@ -154,6 +170,7 @@ FEATURES = {
     "persisted_fields": (persist_a_field, ConfigError, "persisted_fields=.*no key"),
     "shared_state": (share_state, ConfigError, "shared_state=.*no key"),
     "frontend_tools": (call_a_frontend_tool, ConfigError, "frontend_tools="),
+    "cut_off": (meet_the_token_limit, AssertionError, "it looks complete"),
     "recorded": (record_a_run, TypeError, "can't be recorded"),
 }
 
