@@ -7,7 +7,7 @@ the types that its stories need.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict
+from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -26,6 +26,7 @@ SLOWDOWNS = (2, 0.25, 1)  # of the handlers, by the number of their process
 MAX_MOVES = 3
 MAX_FAILURES = 3  # after which a host takes no work from others
 IDLE_S = 1.5  # for which a host may idle beside another's queue
+LOST = Harm.KILLED | Harm.STOPPED | Harm.DISCONNECTED
 EVENTS = ("event", "durable event")
 JOBS = ("job", "workflow")
 
@@ -76,8 +77,8 @@ class Queues:
         self._oracle = world.oracle
         self.hosts = {}
         """By type and process."""
-        self.visited = defaultdict(list)
-        """By id: the hosts that a message has reached, except for retries and replays."""
+        self._givers = {}
+        """By id: the hosts that have passed on a message that is now on its way."""
         self.handled = Counter()
         """By id: how often a handler has returned."""
 
@@ -89,33 +90,34 @@ class Queues:
             yield
             return
         self._kernel.show(f"queues {message.id}")
-        visited = self.visited[message.id]
+        givers = self._givers.pop(message.id, [])
+        is_stored = message.move in (*JOBS, "reminder")
         may_move = policy_of(host.story) == "least_loaded" and message.move not in EVENTS
-        if not self._oracle.runs[message.id]:
-            visited.append(host)
-        if len(visited) > 1 and not self._world.plan.faults:
+        if givers and not self._world.plan.faults:
             self._oracle.check(may_move, "message doesn't stay put", message.id)
-            self._oracle.check(visited[-1].weight >= visited[-2].weight, "work moves to a lighter host", message.id)
-            is_stored = message.move in (*JOBS, "reminder")
-            self._oracle.check(is_stored or len(visited) <= MAX_MOVES + 1, "call moves too often", message.id)
-        if may_move and len(visited) <= MAX_MOVES:
+            self._oracle.check(host.weight >= givers[-1].weight, "work moves to a lighter host", message.id)
+            self._oracle.check(is_stored or len(givers) <= MAX_MOVES, "call moves too often", message.id)
+        if may_move and len(givers) < MAX_MOVES:
             host.queued_s[message.id] = self._kernel.now_s
-            self._kernel.after(IDLE_S, self._check_nobody_idles, host, message.id)
+            self._kernel.after(IDLE_S, self._check_nobody_idles, host, message.id, is_stored)
         try:
             yield
         except RedirectedError as redirect:
             self._kernel.show(f"{'moves' if getattr(redirect, 'to', None) else 'hands back'} {message.id}")
+            self._givers[message.id] = [*givers, host]
             raise
         finally:
             host.queued_s.pop(message.id, None)
 
-    def _check_nobody_idles(self, host, message_id):
+    def _check_nobody_idles(self, host, message_id, is_stored):
         if message_id not in host.queued_s or not host.process.is_alive:
             return
-        self._kernel.after(IDLE_S / 3, self._check_nobody_idles, host, message_id)
-        since_s = self._kernel.now_s - IDLE_S
-        is_disturbed = self._world.plan.faults and self._world.incidents.between(~Harm(0), since_s)
-        if is_disturbed or host.queued_s[message_id] > since_s or self._world.plan.settings.limit == "per_cluster":
+        self._kernel.after(IDLE_S / 3, self._check_nobody_idles, host, message_id, is_stored)
+        plan, incidents = self._world.plan, self._world.incidents
+        queued_s, since_s = host.queued_s[message_id], self._kernel.now_s - IDLE_S
+        is_disturbed = plan.faults and incidents.between(~Harm(0), since_s)
+        may_lack_caller = not is_stored and incidents.between(LOST, queued_s)  # only that can send it elsewhere
+        if queued_s > since_s or is_disturbed or may_lack_caller or plan.settings.limit == "per_cluster":
             return
         for (agent_type, process), other in self.hosts.items():
             is_peer = agent_type == type_of(host.story) and process.is_alive

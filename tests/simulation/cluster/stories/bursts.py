@@ -12,7 +12,7 @@ from autogen_core import AgentId, CancellationToken, TopicId
 
 from tests.simulation.cluster.agents import ANN
 from tests.simulation.cluster.incidents import RECOVERY_S, Harm
-from tests.simulation.cluster.keyless import EVENTS, IDLE_S, JOBS, Announcement, IdempotentPrompt, Prompt, type_of
+from tests.simulation.cluster.keyless import EVENTS, IDLE_S, JOBS, LOST, Announcement, IdempotentPrompt, Prompt, type_of
 from tests.simulation.cluster.oracle import Waiver
 from tests.simulation.cluster.stories.messages import cancel_in_time
 from tests.simulation.cluster.stories.user import PAUSE_S, RETRY
@@ -125,8 +125,7 @@ async def _publish(user, prompt, agent, _number):
 def _may_have_lacked_hosts(world):
     """Whether no worker has been within reach throughout the run."""
     first_workers = world.kernel.processes[: world.plan.settings.workers]
-    harms = Harm.KILLED | Harm.STOPPED | Harm.DISCONNECTED
-    return all(world.incidents.between(harms, 0, process=one) for one in first_workers)
+    return all(world.incidents.between(LOST, 0, process=one) for one in first_workers)
 
 
 async def _until_handled(user, prompt, is_given_up=lambda: False):
