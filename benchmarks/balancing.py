@@ -96,7 +96,7 @@ _BURSTS = {
 
 async def growth_of_requests(stage: Stage, seconds: float) -> Sample:
     """Return the requests for each moved call at 16 unequal hosts, over those at 4."""
-    details = {}
+    details: dict[str, float] = {}
     for copies in (1, 4):
         burst = Burst(_UNEQUAL * copies, _TASKS * copies)
         hosts = len(burst.hosts)

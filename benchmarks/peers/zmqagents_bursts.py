@@ -98,16 +98,14 @@ class ModelCaller(BurstCaller):
 
     async def burst(self, durations_s: Sequence[float]) -> list[float]:
         """See BurstCaller."""
-        results = await asyncio.gather(*(self._run(Task(duration_s)) for duration_s in durations_s))
-        return [result.duration_s for result in results]
+        return await asyncio.gather(*(self._run(Task(duration_s)) for duration_s in durations_s))
 
-    async def _run(self, task: Task) -> Task:
-        result: Task
+    async def _run(self, task: Task) -> float:
         if self.options.get("jobs"):
             result = await (await self._runtime.submit(task, MODEL)).result()
         else:
             result = await self._runtime.send_message(task, MODEL)
-        return result
+        return float(result.duration_s)
 
 
 ADAPTER = Adapter(ModelCaller, ModelHost, Database)
