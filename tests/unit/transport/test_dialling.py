@@ -175,11 +175,11 @@ async def test_mismatch_seen_once_is_reported_though_the_peer_hangs_up_first_lat
     monkeypatch.setattr("zmqagents.transport.zeromq.dialling._QUICK_S", (0.0,))
     dialled = Dialled(OURS)
     mismatch = (PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH)
-    for failures in ((mismatch, (ENDED, 32)), ((ENDED, 32),)):
-        for failure in failures:
-            before = len(dialled.socket.calls)
-            dialled.hear(*turned_away(failure))
-            await dialled.calls(before + 1)
+    dialled.hear(*turned_away(mismatch))
+    await dialled.calls(2)  # until it has dialled again, it ignores the monitor
+    for calls in (3, 5):
+        dialled.hear(*turned_away((ENDED, 32)))
+        await dialled.calls(calls)
         dialled.connection._dial_again()
     mismatched, ended = dialled.said
     assert "has no cluster key" in mismatched
