@@ -9,7 +9,7 @@ import zipfile
 import pytest
 from readme_renderer.markdown import render
 
-from tests.support.cache import ROOT, cached, declared_requirements
+from tests.support.cache import ROOT, cached, declared_requirements, upper_bounds, uv
 from tests.support.requirements import require_tool
 from tools.lib import release
 from zmqagents import __version__
@@ -17,6 +17,7 @@ from zmqagents import __version__
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 WORKFLOWS = [ROOT / ".github/workflows" / name for name in ("test.yml", "release.yml")]
+PYTHONS = re.findall(r"Python :: (3\.\d+)", (ROOT / "setup.cfg").read_text())
 
 
 def assert_succeeds(*command):
@@ -67,6 +68,16 @@ def test_release_that_is_not_ready_is_refused(*, arguments, suffix, advice, tmp_
 def test_only_an_intel_mac_is_kept_on_the_cbor2_that_has_a_wheel_for_it():
     assert "cbor2<6" in declared_requirements((), sys_platform="darwin", platform_machine="x86_64")
     assert "cbor2<6" not in declared_requirements((), sys_platform="darwin", platform_machine="arm64")
+
+
+@pytest.mark.parametrize("python", PYTHONS)
+def test_dependencies_of_the_tests_resolve_for_each_supported_python(python, tmp_path):
+    requirements = declared_requirements(["test"], python_version=python, python_full_version=f"{python}.0")
+    (tmp_path / "requirements.txt").write_text("\n".join(requirements))
+    (tmp_path / "constraints.txt").write_text("\n".join(upper_bounds()))
+    options = ["--constraint=constraints.txt", "--no-build", "--python", sys.executable, "--python-version", python]
+    uv("pip", "compile", "requirements.txt", *options, "--output-file=resolved.txt", cwd=tmp_path)
+    assert "pytest==" in (tmp_path / "resolved.txt").read_text()
 
 
 def test_workflows_match_their_schema():
