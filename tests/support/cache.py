@@ -21,12 +21,16 @@ newest = False
 """Whether ``--newest`` was given. conftest.py sets it before tests are collected."""
 
 
+def is_cached(name):
+    return (CACHE / name / ".complete").exists()
+
+
 def cached(name, build):
     """The folder of that name, which ``build(folder)`` creates if it is missing."""
     folder = CACHE / name
     CACHE.mkdir(parents=True, exist_ok=True)
     with contextlib.closing(FileLock(CACHE / f"{name}.lock")) as lock, lock:
-        if not (folder / ".complete").exists():
+        if not is_cached(name):
             shutil.rmtree(folder, ignore_errors=True)  # left by an interrupted run
             build(folder)
             (folder / ".complete").touch()

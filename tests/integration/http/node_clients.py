@@ -8,26 +8,19 @@ import atexit
 import contextlib
 import os
 import subprocess
-from functools import partial
 from pathlib import Path
 
-from tests.support.cache import cached
+from tests.support.npm import node_modules
 from tests.support.processes import Program
 from tests.support.requirements import require_tool
 
 _servers = {}
 
 
-def install(packages, folder):
-    folder.mkdir()
-    options = ["--prefix", folder, "--no-package-lock", "--ignore-scripts", "--no-audit", "--no-fund", "--silent"]
-    subprocess.run([require_tool("npm"), "install", *options, *packages], check=True)
-
-
 def port_of(script, name, packages):
     """Starts the server with these packages, unless it is running. A client's uncaught error may have ended it."""
     if name not in _servers or _servers[name][0].poll() is not None:
-        node, modules = require_tool("node"), cached(name, partial(install, packages)) / "node_modules"
+        node, modules = require_tool("node"), node_modules(name, packages)
         command = node, Path(__file__).with_name("node_server.cjs"), Path(__file__).with_name(script)
         environment = {**os.environ, "NODE_PATH": str(modules)}
         server = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)

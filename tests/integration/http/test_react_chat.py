@@ -10,7 +10,6 @@ import re
 import secrets
 import shutil
 import subprocess
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -21,12 +20,12 @@ from starlette.staticfiles import StaticFiles
 
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.http import shop
-from tests.integration.http.node_clients import install
 from tests.integration.http.servers import running
 from tests.support.accessibility import contrast_violations
 from tests.support.browsers import launch_chromium
-from tests.support.cache import ROOT, cached
+from tests.support.cache import ROOT
 from tests.support.clusters import eventually, new_cluster, within
+from tests.support.npm import node_modules
 from tests.support.processes import programs
 from tests.support.requirements import require_tool
 from tests.support.timeouts import DEADLINE_S, NEVER_S
@@ -76,10 +75,10 @@ def recipe_with(text):
 def build_into(site, build):
     versions = json.loads((EXAMPLE / "package.json").read_text())["dependencies"] | OVERRIDES[build]
     packages = [f"{name}@{version}" for name, version in versions.items()]
-    installed = cached("-".join(["react-chat", *versions.values()]), partial(install, packages))
+    installed = node_modules("-".join(["react-chat", *versions.values()]), packages)
     folder = site / build
     shutil.copytree(EXAMPLE, folder, ignore=shutil.ignore_patterns("node_modules", "dist"))
-    (folder / "node_modules").symlink_to(installed / "node_modules")
+    (folder / "node_modules").symlink_to(installed)
     (folder / "settings.js").write_text(SETTINGS)
     if build in RECIPES:
         (folder / "Chat.jsx").write_text(recipe_with(RECIPES[build]))
