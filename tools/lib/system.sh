@@ -79,21 +79,31 @@ provide_dotnet() {
   PATH=$folder/lib/dotnet:$PATH
 }
 
-# choose_fast_python: exports PYTHON as conda-forge's Python 3.11, which micromamba installs once, unless the caller has
-# chosen one or python3 is an optimized build. The tests spend most of their time in the interpreter, and pyenv, for
-# example, builds it without profile-guided optimization. tests/installation uses the same folder.
-choose_fast_python() {
-  local folder=${XDG_CACHE_HOME:-~/.cache}/zmqagents/python-3.11
-  if [[ -n ${PYTHON:-} ]] || ! have micromamba || is_optimized python3; then
+# Where provide_fast_python installs. tests/installation uses the same folder.
+FAST_PYTHON_FOLDER=${XDG_CACHE_HOME:-~/.cache}/zmqagents/python-3.11
+
+# provide_fast_python: installs conda-forge's Python 3.11 with micromamba, once, unless the caller has chosen a Python or
+# python3 is an optimized build.
+provide_fast_python() {
+  local folder=$FAST_PYTHON_FOLDER
+  if [[ -n ${PYTHON:-} || -e $folder/.complete ]] || ! have micromamba || is_optimized python3; then
     return 0
   fi
-  if [[ ! -e $folder/.complete ]]; then
-    say "installing Python 3.11 from conda-forge into $folder"
-    rm -rf -- "$folder" # left by an interrupted run
-    run_quietly micromamba create --yes --prefix "$folder" --override-channels --channel conda-forge python=3.11 || return
-    touch -- "$folder/.complete"
+  say "installing Python 3.11 from conda-forge into $folder"
+  rm -rf -- "$folder" # left by an interrupted run
+  run_quietly micromamba create --yes --prefix "$folder" --override-channels --channel conda-forge python=3.11 || return
+  touch -- "$folder/.complete"
+}
+
+# preferred_python: prints $PYTHON; else python3, unless that is a slow build and provide_fast_python has installed
+# another. The tests spend most of their time in the interpreter, and pyenv, for example, builds it without
+# profile-guided optimization. Every tool must choose alike, or they would rebuild each other's environment.
+preferred_python() {
+  if [[ -z ${PYTHON:-} && -e $FAST_PYTHON_FOLDER/.complete ]] && ! is_optimized python3 2>/dev/null; then
+    say "$FAST_PYTHON_FOLDER/bin/python"
+  else
+    say "${PYTHON:-python3}"
   fi
-  export PYTHON=$folder/bin/python
 }
 
 # is_optimized PYTHON: whether it was configured with profile-guided optimization.

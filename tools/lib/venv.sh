@@ -8,9 +8,10 @@
 PYTHON_MINIMUM="3.10"
 CONSTRAINED=yes # empty: ignore tools/constraints.txt
 
-# find_python: prints the path of the Python to use: $PYTHON, else python3. Dies if it is missing or too old.
+# find_python: prints the path of the preferred Python. Dies if it is missing or too old.
 find_python() {
-  local python=${PYTHON:-python3} version
+  local python version
+  python=$(preferred_python)
   command -v "$python" >/dev/null 2>&1 ||
     die "No $python found. Install Python $PYTHON_MINIMUM or newer:" \
       "  sudo apt-get install ${BASE_PACKAGES[*]}" \
