@@ -5,11 +5,11 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 4 * * 1" # on Mondays, with the newest release of every dependency
+    - cron: "17 4 * * 1" # on Mondays, all tests with the newest release of every dependency
   workflow_dispatch:
     inputs:
       newest:
-        description: Run the full tests with the newest dependencies
+        description: Run all tests with the newest dependencies
         type: boolean
   workflow_call:
 
@@ -31,6 +31,7 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     env:
+      PYTHON: python3
       ZMQAGENTS_REQUIRE_ALL: "0" # the job "full" runs the tests that need root or a database
     steps:
       - uses: actions/checkout@v6
@@ -41,6 +42,14 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: ./tools/test
+      - name: Run the other fast tests, which no other job does on this platform
+        run: >-
+          ./tools/test --only-tests -m 'not slow'
+          tests/simulation tests/property tests/conformance tests/contract tests/unit
+          tests/integration/docs/test_quickstart.py tests/integration/runtime/faults/test_frozen.py
+          tests/integration/devserver/test_dev_app.py tests/integration/conversations/functions/test_recorded.py
+          tests/integration/http/a2a/test_client.py tests/integration/http/test_agents.py
+          tests/integration/testing/test_plugin.py
 
   windows:
     if: github.event_name != 'schedule'
@@ -72,6 +81,10 @@ jobs:
           tests/simulation tests/property tests/conformance tests/contract tests/unit/protocol
 
   full:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON((github.event_name == 'schedule' || inputs.newest) && '[1, 2, 3, 4, 5, 6, 7, 8]' || '[1]') }}
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
@@ -95,4 +108,6 @@ jobs:
         with:
           init-shell: none
           generate-run-shell: false
-      - run: .ci/run ${NEWEST:+--newest}
+      - run: .ci/run ${NEWEST:+--newest --all --part "$PART"}
+        env:
+          PART: ${{ matrix.part }}/${{ strategy.job-total }}
