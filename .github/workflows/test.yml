@@ -49,7 +49,8 @@ jobs:
           tests/integration/docs/test_quickstart.py tests/integration/runtime/faults/test_frozen.py
           tests/integration/devserver/test_dev_app.py tests/integration/conversations/functions/test_recorded.py
           tests/integration/http/a2a/test_client.py tests/integration/http/test_agents.py
-          tests/integration/testing/test_plugin.py
+          tests/integration/http/ai_sdk/test_routes.py tests/integration/conversations/test_host.py
+          tests/integration/pydantic_ai/test_hosting.py tests/integration/testing/test_plugin.py
 
   windows:
     if: github.event_name != 'schedule'

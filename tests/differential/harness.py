@@ -31,6 +31,7 @@ import pytest
 
 from tests.differential.probe import Probe
 from tests.support.clusters import new_cluster, within
+from tests.support.sampling import sample
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents.conversations import Conversation, TextDelta, TurnResponse, Usage, host
 from zmqagents.conversations.messages import to_json
@@ -144,13 +145,19 @@ async def compare(pattern):
             for method in ("send", "stream", "submit"):
                 unfailed = await _run_here(runtime, pattern, method)
                 assert_same(pattern, expected, unfailed)
-            for count in range(1, len(expected.calls) + 1):
+            counts = range(1, len(expected.calls) + 1)
+            for count in counts if pattern.repeats else _sample_of(counts, pattern):  # a sample could miss a repeat
                 run = await _run_here(runtime, pattern, "submit", lose_after=count)
                 repeated |= assert_same(pattern, expected, run, log)
                 if pattern.is_stream_stable:
                     assert list(map(_shown, run.parts)) == list(map(_shown, unfailed.parts)), run.label
     assert not [line for line in log if "model calls, but" in line], "the count of model calls gives a false warning"
     assert repeated == set(pattern.repeats), "the pattern declares calls that are never repeated"
+
+
+def _sample_of(counts, pattern):
+    """Always includes the last call, since a loss there replays all of its turn."""
+    return [*sample(counts[:-1], 1, pattern), counts[-1]]
 
 
 async def run_unhosted(pattern):

@@ -10,6 +10,7 @@ from pydantic_ai import Agent, Tool
 
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.support.clusters import eventually, within
+from tests.support.sampling import kill_points
 from zmqagents import Retry, User
 from zmqagents.conversations import Conversation, TurnEnded, ask, host
 from zmqagents.errors import ConfigError
@@ -136,7 +137,9 @@ async def test_persisted_subscriber_hears_of_each_turn_once_and_after_its_commit
         return await runtime.send_message("heard?", AgentId("listener", "c1"))
 
     expected = [["m1", "failed", False], ["m2", "succeeded", True]]
-    await crash_test(setup, scenario, check=lambda outcome: outcome.result == expected, ignore=["no_effects"])
+    await crash_test(
+        setup, scenario, check=lambda outcome: outcome.result == expected, ignore=["no_effects"], max_runs=kill_points()
+    )
 
 
 async def test_recipe_notifies_and_declines_after_two_days_whenever_the_worker_dies():
@@ -160,7 +163,7 @@ async def test_recipe_notifies_and_declines_after_two_days_whenever_the_worker_d
         return [entry.text for entry in await chat.history()]
 
     expected = ["Refund", "", "", '{"refund":"expired"}']
-    await crash_test(app["setup"], scenario, check=lambda outcome: outcome.result == expected)
+    await crash_test(app["setup"], scenario, check=lambda outcome: outcome.result == expected, max_runs=kill_points())
 
 
 async def test_failing_function_is_retried_and_becomes_a_dead_letter_without_repeating_the_event(ann):

@@ -11,6 +11,7 @@ from autogen_ext.models.replay import ReplayChatCompletionClient
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 
+from tests.support.sampling import kill_points
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.testing import crash_test, effect
 
@@ -161,7 +162,7 @@ async def test_long_job_reports_once_despite_crashes():
 
     names = await run_block("conversations.md", "class Exporter")
     names["export_orders"] = export_orders
-    await crash_test(names["setup"], scenario)
+    await crash_test(names["setup"], scenario, max_runs=kill_points())
 
 
 async def test_report_of_a_long_job_waits_for_an_open_approval(agent_cluster):

@@ -14,8 +14,8 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.integration.runtime.telemetry.test_statistics import read
 from tests.support.clusters import within
-from tests.support.effort import soak
 from tests.support.processes import FORKED
+from tests.support.sampling import kill_points
 from tests.support.timeouts import DEADLINE_S
 from zmqagents import Retry, concurrency, durable_sleep, patched, step, wait_for_signal
 from zmqagents.conversations import Conversation, host
@@ -52,8 +52,7 @@ def test_order_is_charged_once_despite_its_crash(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore::zmqagents.testing.CrashTestWarning")
-@pytest.mark.parametrize("max_runs", [5, *soak(200)])
-async def test_scheduled_agent_mails_one_digest_a_day(max_runs):
+async def test_scheduled_agent_mails_one_digest_a_day():
     def sales() -> int:
         return 7
 
@@ -72,7 +71,7 @@ async def test_scheduled_agent_mails_one_digest_a_day(max_runs):
         assert outcome.effects["mail"] == [('{"sales":7}',)] * 2
         assert not outcome.failures
 
-    await crash_test(names["setup"], scenario, check=check, max_runs=max_runs, strict_replay=True)
+    await crash_test(names["setup"], scenario, check=check, max_runs=kill_points(5), strict_replay=True)
 
 
 async def test_turn_in_a_step_replays_its_requests(agent_cluster):

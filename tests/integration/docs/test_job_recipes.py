@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from autogen_core import AgentId
 
-from tests.support.effort import soak
+from tests.support.sampling import kill_points
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, script
 from zmqagents import durable_sleep, step
 from zmqagents.testing import AgentCluster, crash_test, effect
@@ -70,8 +70,7 @@ async def test_endless_job_handles_each_signal_of_concurrent_senders_once():
     assert sorted(booked) == list(range(300))
 
 
-@pytest.mark.parametrize("max_runs", [10, *soak(200)])
-async def test_endless_job_loses_no_signal_in_a_crash(max_runs):
+async def test_endless_job_loses_no_signal_in_a_crash():
     meter = recipe("steps.md", "Meter", book=lambda one: effect("book", one, key=str(one)), READINGS_PER_JOB=2)
 
     async def scenario(runtime, cluster):
@@ -81,11 +80,10 @@ async def test_endless_job_loses_no_signal_in_a_crash(max_runs):
         assert sorted(outcome.effects["book"]) == [(one,) for one in range(5)]
         assert not outcome.failures
 
-    await crash_test(meter["setup"], scenario, check=check, max_runs=max_runs, strict_replay=True)
+    await crash_test(meter["setup"], scenario, check=check, max_runs=kill_points(10), strict_replay=True)
 
 
-@pytest.mark.parametrize("max_runs", [5, *soak(200)])
-async def test_scheduled_jobs_do_not_overlap(max_runs):
+async def test_scheduled_jobs_do_not_overlap():
     async def slow_step(name, *arguments):
         await step(name, *arguments)
         await durable_sleep(name, 2_700)
@@ -101,7 +99,7 @@ async def test_scheduled_jobs_do_not_overlap(max_runs):
     def check(outcome):
         assert outcome.result == ["waiting", "succeeded"]  # the second of three occurrences was skipped
 
-    await crash_test(accountant["setup"], scenario, check=check, max_runs=max_runs)
+    await crash_test(accountant["setup"], scenario, check=check, max_runs=kill_points(5))
 
 
 async def test_parsed_responses_survive_crashes():
@@ -117,4 +115,4 @@ async def test_parsed_responses_survive_crashes():
     async def scenario(runtime, cluster):
         return await (await runtime.submit(script(guide), ACTOR, job_id="1")).result()
 
-    await crash_test(setup, scenario, strict_replay=True)
+    await crash_test(setup, scenario, strict_replay=True, max_runs=kill_points())

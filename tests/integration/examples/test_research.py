@@ -8,6 +8,7 @@ import pytest
 
 from tests.integration.examples.test_examples import copy_app, shown
 from tests.support.effort import soak
+from tests.support.sampling import kill_points
 from zmqagents.conversations import Conversation
 from zmqagents.testing import crash_test
 
@@ -51,9 +52,8 @@ def run_test(form, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("form", ["job", "chat"])
 @pytest.mark.parametrize("always_replay", [False, *soak(True)])
-@pytest.mark.parametrize("max_runs", [1, *soak(200)])
-async def test_example_survives_crashes_without_a_warning(run_test, always_replay, max_runs, capsys):
-    await run_test(strict_replay=True, always_replay=always_replay, max_runs=max_runs)
+async def test_example_survives_crashes_without_a_warning(run_test, always_replay, capsys):
+    await run_test(strict_replay=True, always_replay=always_replay, max_runs=kill_points(1))
     assert "effects: search, mail" in capsys.readouterr().out
 
 

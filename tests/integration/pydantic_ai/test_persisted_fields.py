@@ -17,6 +17,7 @@ from pydantic_ai.models.function import FunctionModel
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.conversations.shops import as_job
 from tests.support.clusters import within
+from tests.support.sampling import kill_points
 from zmqagents import ConfigError, SerializationError
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.conversations.persisted_fields import PersistedFields
@@ -100,7 +101,9 @@ async def test_approved_tool_finds_the_cart_whenever_the_worker_dies():
         [request] = (await as_job(chat, "add add order", turn_id="m1")).requests
         return (await as_job(chat, answers={request.id: True}, turn_id="m2")).text
 
-    await crash_test(host_shop, scenario, check=lambda outcome: outcome.result == "3.00 after 0")
+    await crash_test(
+        host_shop, scenario, check=lambda outcome: outcome.result == "3.00 after 0", max_runs=kill_points()
+    )
 
 
 async def test_field_is_rolled_back_with_its_turn(there):

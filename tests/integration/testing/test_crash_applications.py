@@ -15,6 +15,7 @@ from autogen_core import AgentId
 from examples.expense_approval import worker as expenses
 from examples.expense_approval.messages import Expense
 from tests.support.effort import soak
+from tests.support.sampling import kill_points
 from tests.support.timeouts import DEADLINE_S
 from zmqagents import User
 from zmqagents.conversations import Conversation, current_turn, host
@@ -74,10 +75,9 @@ async def approved_payment(runtime, cluster, name="clerk", text="Pay."):
     return [entry.text for entry in await chat.history()]
 
 
-@pytest.mark.parametrize("max_runs", [6, *soak(200)])
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-async def test_tool_with_a_key_pays_once(framework, max_runs, payments, capsys):
-    await crash_test(clerk(framework, payments, has_key=True), approved_payment, max_runs=max_runs)
+async def test_tool_with_a_key_pays_once(framework, payments, capsys):
+    await crash_test(clerk(framework, payments, has_key=True), approved_payment, max_runs=kill_points(6))
     assert "effects: pay; conversations: history only" in capsys.readouterr().out
 
 
@@ -130,7 +130,7 @@ async def test_saga_of_the_manual_survives():
         effect(action, key=key)
 
     shop = printed("steps.md", "Shop", call_service=call_service)
-    await crash_test(setup_of(app=shop), job("a teapot", "invoice 1 refunded", "packed"))
+    await crash_test(setup_of(app=shop), job("a teapot", "invoice 1 refunded", "packed"), max_runs=kill_points())
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ async def test_saga_of_the_manual_survives():
 )
 async def test_job_of_the_manual_keeps_its_result(page, name, scenario):
     setup = setup_of(app=printed(page, name), researcher=printed("jobs.md", "Researcher"))
-    await crash_test(setup, scenario, ignore=["no_effects"])
+    await crash_test(setup, scenario, ignore=["no_effects"], max_runs=kill_points())
 
 
 async def test_cancelled_job_of_the_manual_releases_its_seat():
@@ -154,14 +154,19 @@ async def test_cancelled_job_of_the_manual_releases_its_seat():
         await handle.cancel()
 
     office = printed("steps.md", "BoxOffice", actions=SimpleNamespace(put=effect))
-    await crash_test(setup_of(app=office), scenario, check=lambda one: [*one.effects] == ["reserved 7A", "released 7A"])
+    await crash_test(
+        setup_of(app=office),
+        scenario,
+        check=lambda one: [*one.effects] == ["reserved 7A", "released 7A"],
+        max_runs=kill_points(),
+    )
 
 
 async def test_expense_example_pays_once(monkeypatch):
     monkeypatch.setattr(expenses, "pay", lambda expense, idempotency_key: effect("pay", expense, key=idempotency_key))
     paid = "within policy, approved, and paid to ann"
     scenario = job(Expense("a hotel", 90), paid, "decision", User("bob", groups={"managers"}))
-    await crash_test(setup_of(app=expenses.Assistant), scenario)
+    await crash_test(setup_of(app=expenses.Assistant), scenario, max_runs=kill_points())
 
 
 @pytest.fixture
@@ -189,10 +194,9 @@ async def test_chat_example_refunds_once(chat_backend, only, capsys):
     assert "effects: refund" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("max_runs", [2, *soak(200)])
-async def test_chat_example_writes_each_section_once(chat_backend, max_runs):
+async def test_chat_example_writes_each_section_once(chat_backend):
     async def scenario(runtime, cluster):
         turn = await Conversation(runtime, "researcher", "ann").submit("tea", turn_id="t1")
         assert (await turn.result()).text.count("You wrote") == 4
 
-    await crash_test(chat_backend, scenario, ignore=["no_effects"], max_runs=max_runs)
+    await crash_test(chat_backend, scenario, ignore=["no_effects"], max_runs=kill_points(2))
