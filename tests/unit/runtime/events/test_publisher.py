@@ -250,7 +250,11 @@ async def test_publisher_that_never_pauses_yields_to_other_tasks(wired: WiredClu
 
 @pytest.mark.parametrize(
     ("pause_s", "counts", "at_once"),
-    [(0.002, [1, 10, 10], [1, 10, 10]), (0.002, [50, 50, 1, 1], [UNBATCHED, 0, 0, 1]), (1, [50, 1], [UNBATCHED, 1])],
+    [
+        (0.003, [10, 10, 1], [UNBATCHED, 10, 1]),
+        (0.003, [50, 50, 1, 1], [UNBATCHED, 0, 0, 1]),
+        (1, [50, 1], [UNBATCHED, 1]),
+    ],
 )
 async def test_first_events_after_a_pause_leave_before_the_script_blocks(wired, pause_s, counts, at_once):
     host, publisher = await wired.pair(Noting)
@@ -258,8 +262,13 @@ async def test_first_events_after_a_pause_leave_before_the_script_blocks(wired, 
     await publisher.publish_message(Text("the first also announces its class"), NEWS)
     await asyncio.sleep(1)
     transport = lifecycle_of(publisher).running.driver._transport
+
+    def send_slowly(path, parts, send=transport.send):
+        block_loop(0.003)  # which is no pause of the script
+        return send(path, parts)
+
     for count, expected in zip(counts, at_once, strict=True):
-        with mock.patch.object(transport, "send", wraps=transport.send) as send:
+        with mock.patch.object(transport, "send", wraps=send_slowly) as send:
             for _ in range(count):
                 await publisher.publish_message(Text("hi"), NEWS)
         batches = [decode_envelope(call.args[1]).frames for call in send.call_args_list]
