@@ -252,7 +252,7 @@ async def test_publisher_that_never_pauses_yields_to_other_tasks(wired: WiredClu
     ("pause_s", "counts", "at_once"),
     [
         (0.003, [10, 10, 1], [UNBATCHED, 10, 1]),
-        (0.003, [50, 50, 1, 1], [UNBATCHED, 0, 0, 1]),
+        (0.1, [50, 50, 1, 1, 1], [UNBATCHED, 0, 0, 0, 1]),
         (1, [50, 1], [UNBATCHED, 1]),
     ],
 )
