@@ -1,8 +1,8 @@
 """A scripted provider on loopback that refuses the histories which real providers refuse.
 
 It speaks OpenAI's Chat Completions and Responses, Anthropic's Messages and Gemini's generateContent, whole or streamed.
-Each rule names its source: a library's code, or a report of the error. None was checked against a live provider. Chat
-Completions has the rules of the strictest servers that offer it.
+Each rule names its source: a library's code, or a report of the error. Only llama.cpp's were seen on a live server.
+Chat Completions has the rules of the strictest servers that offer it.
 """
 
 import asyncio
@@ -88,9 +88,18 @@ def check_responses(request):
 
 
 def check_llama_cpp(request):
-    """OpenAI infers this type. Pydantic AI omits it even unhosted, so the rule is optional."""
-    for item in request["input"] if isinstance(request.get("input"), list) else ():  # ggml-org/llama.cpp#26394
+    """What build 9222 refuses and OpenAI accepts. Some frameworks send that even unhosted, so these are optional."""
+    require(not request.get("previous_response_id"), "the server stores no responses")
+    items = request["input"] if isinstance(request.get("input"), list) else []
+    for item in items:  # ggml-org/llama.cpp#26394
         require(item.get("role") != "assistant" or item.get("type") == "message", "Cannot determine type of 'item'")
+    calls = [item for item in items if item.get("type") == "function_call"]
+    calls += [made["function"] for message in request.get("messages", ()) for made in message.get("tool_calls") or ()]
+    for made in calls:
+        try:
+            json.loads(made["arguments"])
+        except ValueError:
+            raise RefusalError("a call's arguments are not JSON") from None
 
 
 def check_messages(request):
@@ -223,6 +232,8 @@ class StrictProvider:
         self.refusals = []
         self.max_chars = 100_000
         self.is_llama_cpp = False
+        self.omits_item_ids = False
+        """Whether a call that the Responses API streams has only its ``call_id``, as llama.cpp's has."""
         self.is_holding = asyncio.Event()
         self._numbers = count()
         self._connections = set()
@@ -268,7 +279,8 @@ class StrictProvider:
         names = [] if isinstance(reply, str) else reply
         calls = [(self.call_id or f"call{next(self._numbers):05}", name, self.arguments) for name in names]
         whole = {"id": f"r{next(self._numbers)}", "model": request.get("model", "gemini")}
-        events = [_framed(event) async for event in events_of(request, whole, calls)]
+        shaped = _without_item_id if self.omits_item_ids else dict
+        events = [_framed(shaped(event)) async for event in events_of(request, whole, calls)]
         if reply == HALFWAY:
             said = next(index for index, event in enumerate(events) if ANSWER in event and "output_item" not in event)
             events.insert(said + 1, _STALL)
@@ -283,6 +295,12 @@ def _at_limit(text):
     for ordinary, cut_off in _ENDINGS.items():
         text = text.replace(ordinary, cut_off)
     return text
+
+
+def _without_item_id(event):
+    if event.get("item", {}).get("type") != "function_call":
+        return event
+    return event | {"item": {name: value for name, value in event["item"].items() if name != "id"}}
 
 
 def _framed(event):
