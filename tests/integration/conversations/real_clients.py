@@ -69,8 +69,8 @@ def openai_agents(api, url, tools, guarded):
 
 def agentchat(api, url, tools, guarded, **fields):
     @wraps(guarded)
-    async def asking():
-        return await guarded() if await ask("May I?", kind="approval") else "Declined."
+    async def asking(**arguments):
+        return await guarded(**arguments) if await ask("May I?", kind="approval") else "Declined."
 
     info = {"vision": False, "function_calling": True, "json_output": False, "structured_output": False}
     info |= {"family": "unknown", "multiple_system_messages": True}
