@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
+from typing import Any
 
-from agent_framework import Agent
+from agent_framework import Agent, BaseChatClient
 
 from examples.agent_framework_workflow.scripted import ScriptedClient
 from zmqagents import ZmqAgentRuntime
@@ -13,7 +15,11 @@ from zmqagents.migration import TeamParticipant
 
 
 def editor() -> TeamParticipant:
-    model = ScriptedClient("Not new. Go on.", "It will do.")  # put the client of your model here
+    model: BaseChatClient[Any] = ScriptedClient("Not new. Go on.", "It will do.")
+    if name := os.environ.get("OPENAI_MODEL"):
+        from agent_framework.openai import OpenAIChatCompletionClient
+
+        model = OpenAIChatCompletionClient(model=name)  # the API that local servers stream reliably
     return TeamParticipant(Agent(model, name="editor", description="Knows good poems"))
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 from autogen_agentchat.agents import AssistantAgent
-from autogen_ext.models.replay import ReplayChatCompletionClient
 
+from examples.agentchat_team.models import choose_model
 from zmqagents import ZmqAgentRuntime
 from zmqagents.agentchat import host
 
 
 def editor() -> AssistantAgent:
-    model = ReplayChatCompletionClient(["Not new. Go on.", "It will do."])  # put the client of your model here
+    model = choose_model("Not new. Go on.", "It will do.")
     return AssistantAgent("editor", model, description="Knows good poems", model_client_stream=True)
 
 

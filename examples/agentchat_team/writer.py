@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 from autogen_agentchat.agents import AssistantAgent
-from autogen_ext.models.replay import ReplayChatCompletionClient
 
+from examples.agentchat_team.models import choose_model
 from zmqagents import ZmqAgentRuntime
 from zmqagents.agentchat import host
 
 
 def writer() -> AssistantAgent:
-    model = ReplayChatCompletionClient(["Roses are red.", "Violets are blue."])  # put the client of your model here
+    model = choose_model("Roses are red.", "Violets are blue.")
     return AssistantAgent("writer", model, description="Writes poems", model_client_stream=True)
 
 

@@ -1,4 +1,4 @@
-"""Starts the workers, the web server and, unless OPENAI_BASE_URL is set, a scripted model. Ctrl-C stops them."""
+"""Starts the workers, the web server and, unless a real model is set, a scripted one. Ctrl-C stops them."""
 
 import argparse
 import os
@@ -24,7 +24,7 @@ def main() -> int:
         f"uvicorn examples.chat_backend.web:app --port {arguments.port} --no-access-log",
     ]
     os.environ.setdefault("ZMQAGENTS_CLUSTER", "chat-backend")
-    if not os.environ.get("OPENAI_BASE_URL"):
+    if not (os.environ.get("OPENAI_MODEL") or os.environ.get("OPENAI_BASE_URL")):
         port = free_port()
         os.environ.update(OPENAI_BASE_URL=f"http://127.0.0.1:{port}/v1", OPENAI_API_KEY="none", OPENAI_MODEL="scripted")
         commands.append(f"uvicorn examples.chat_backend.provider:app --port {port} --lifespan off --log-level warning")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 
 from autogen_core import MessageContext, RoutedAgent, rpc
 
@@ -12,6 +13,12 @@ from zmqagents import create_distributed_runtime, current_user, step, wait_for_s
 
 async def ask_model(prompt: str) -> str:
     print(f"worker: asking the model: {prompt}")
+    if name := os.environ.get("OPENAI_MODEL"):
+        from openai import AsyncOpenAI
+
+        async with AsyncOpenAI() as client:
+            reply = await client.chat.completions.create(model=name, messages=[{"role": "user", "content": prompt}])
+        return reply.choices[0].message.content or "no verdict"
     return "within policy"
 
 

@@ -64,7 +64,7 @@ def environment(tmp_path: Path) -> dict[str, str]:
     """That of a new user, who has set nothing for zmqagents or a model."""
     require_network_namespaces()
     require_tool("curl")
-    ours = ("ZMQAGENTS_", "BROKER_URL", "INSTANCE_ID", "MODEL", "PYTHONPATH", "PYTEST_")
+    ours = ("ZMQAGENTS_", "BROKER_URL", "INSTANCE_ID", "PYTHONPATH", "PYTEST_")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(ours)}
     return inherited | {
         "XDG_STATE_HOME": str(tmp_path / "state"),

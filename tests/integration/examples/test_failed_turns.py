@@ -6,6 +6,7 @@ import runpy
 import sys
 
 import pytest
+from openai import AsyncOpenAI
 
 from examples.chat_backend import payments
 from tests.support.clusters import within
@@ -14,20 +15,6 @@ from tests.support.processes import ROOT
 from zmqagents.conversations import Conversation, InputRequiredError
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
-
-
-def pydantic_ai_model(client):
-    provider = pytest.importorskip("pydantic_ai.providers.openai").OpenAIProvider(openai_client=client)
-    return pytest.importorskip("pydantic_ai.models.openai").OpenAIChatModel("scripted", provider=provider)
-
-
-def langchain_model(client):
-    model = pytest.importorskip("langchain_openai").ChatOpenAI
-    return model(model="scripted", async_client=client.chat.completions, root_async_client=client)
-
-
-def agents_model(client):
-    return pytest.importorskip("agents").OpenAIChatCompletionsModel("scripted", client)
 
 
 class Model:
@@ -58,16 +45,17 @@ async def start(there, model, monkeypatch, tmp_path):
     client = provider.client(model.respond)
     monkeypatch.setenv("OPENAI_BASE_URL", str(client.base_url))
     monkeypatch.setenv("OPENAI_API_KEY", "unused")
+    monkeypatch.setenv("OPENAI_MODEL", "local")
     monkeypatch.delenv("MODEL", raising=False)
+    headers = AsyncOpenAI.default_headers.fget  # the examples never close their clients, which would leave sockets open
+    monkeypatch.setattr(AsyncOpenAI, "default_headers", property(lambda self: headers(self) | {"Connection": "close"}))
     monkeypatch.setattr(payments, "LEDGER", tmp_path / "refunds.db")
 
-    async def start(file, make_model):
-        path, own_model = ROOT / "examples" / file, make_model and make_model(client)
+    async def start(file):
+        path = ROOT / "examples" / file
         if path.with_name("scripted.py").exists():
             monkeypatch.syspath_prepend(path.parent)
         setup = runpy.run_path(str(path))["setup"]
-        if own_model is not None:
-            setup.__globals__.update(model=own_model, FunctionModel=lambda **_: own_model)  # the latter for deploy
         if inspect.isasyncgenfunction(setup):
             await stack.enter_async_context(contextlib.asynccontextmanager(setup)(there))
         else:
@@ -88,19 +76,20 @@ async def approved_turn(chat, text):
 
 
 @pytest.mark.parametrize(
-    ("file", "make_model", "tool", "result"),
+    ("file", "package", "tool", "result"),
     [
-        ("chat_backend/agents.py", None, "refund", "Order 17 is refunded, with receipt 1."),
-        ("pydantic_ai_app/app.py", pydantic_ai_model, "refund", "Order 17 is refunded."),
-        ("langgraph_app/app.py", langchain_model, "refund", "Order 17 is refunded."),
-        ("openai_agents_app/app.py", agents_model, "refund", "Order 17 is refunded."),
-        ("react_chat/app.py", pydantic_ai_model, "refund", "Order 17 is refunded,"),
-        ("deploy/app.py", pydantic_ai_model, "look_up", "Order 17 has been delivered."),
+        ("chat_backend/agents.py", "autogen_ext", "refund", "Order 17 is refunded, with receipt 1."),
+        ("pydantic_ai_app/app.py", "pydantic_ai.models.openai", "refund", "Order 17 is refunded."),
+        ("langgraph_app/app.py", "langchain_openai", "refund", "Order 17 is refunded."),
+        ("openai_agents_app/app.py", "agents", "refund", "Order 17 is refunded."),
+        ("react_chat/app.py", "pydantic_ai.models.openai", "refund", "Order 17 is refunded,"),
+        ("deploy/app.py", "pydantic_ai.models.openai", "look_up", "Order 17 has been delivered."),
     ],
 )
-async def test_model_remembers_the_tool_of_a_failed_turn(there, start, model, *, file, make_model, tool, result):
+async def test_model_remembers_the_tool_of_a_failed_turn(there, start, model, *, file, package, tool, result):
+    pytest.importorskip(package)
     model.tool_call = call(tool, order=17)
-    await start(file, make_model)
+    await start(file)
     chat = Conversation(there, "support", "ann")
     with pytest.raises(Exception, match="503"):
         await approved_turn(chat, "Order 17, please.")
@@ -111,12 +100,13 @@ async def test_model_remembers_the_tool_of_a_failed_turn(there, start, model, *,
         await within(chat.dismiss())
     response = await approved_turn(chat, "Order 17, I said.")
     assert (response.text[: len(result)], model.calls) == (result, 1)
-    assert response.usage.output_tokens or file.startswith("langgraph")  # whose client is not the example's
+    assert response.usage.output_tokens
 
 
 async def test_research_mails_only_the_report_of_the_new_message(there, start, model, capsys):
+    pytest.importorskip("pydantic_ai.models.openai")
     model.tool_call = call("search_web", query="tea")
-    app = await start("research/app.py", pydantic_ai_model)
+    app = await start("research/app.py")
     for agent in (app["planner"], app["writer"]):  # only the searcher needs the provider
         agent.run = lambda text, model, run=agent.run: run(text, model=app["scripted_model"])
     chat = Conversation(there, "research", "ann")
