@@ -1,5 +1,7 @@
 """Each cell of the manual's table "What each framework supports" is what a hosted agent really does."""
 
+import base64
+import json
 import re
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -15,7 +17,7 @@ from tests.integration.conversations.shops import as_job
 from tests.support.clusters import within
 from tests.support.strict_provider import AT_LIMIT, StrictProvider
 from zmqagents import ConfigError
-from zmqagents.conversations import Conversation, FunctionAdapter, ask, host, recorded
+from zmqagents.conversations import Conversation, File, FunctionAdapter, ask, host, recorded
 from zmqagents.errors import InvalidAnswerError, UnsupportedError
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -150,15 +152,38 @@ async def record_a_run(subject):
     assert await answer(chat, plan("hi", [WORK]), "yes") == "model hi 0, start tea, end tea, model hi 1"
 
 
-async def meet_the_token_limit(subject):
+async def through_a_real_client(subject, *replies, **given):
+    """Return a turn's response, and its prompt."""
     provider = StrictProvider()
-    provider.replies.append(AT_LIMIT)
+    provider.replies += replies
     build, tools = getattr(real_clients, subject.framework), real_clients.Shop(None, provider).tools()
     try:
         chat = await subject.host(lambda: subject.around(build("completions", provider.url, *tools)))
-        assert (await as_job(chat, "Hi")).cut_off, "it looks complete"
+        return await as_job(chat, **given), str(json.loads(provider.prompts[-1]))
     finally:
         await provider.close()
+
+
+async def meet_the_token_limit(subject):
+    response, _ = await through_a_real_client(subject, AT_LIMIT, text="Hi")
+    assert response.cut_off, "it looks complete"
+
+
+async def send_data(subject):
+    _, prompt = await through_a_real_client(subject, data={"city": "東京"})
+    assert '{"city": "東京"}' in prompt
+
+
+async def attach_text(subject):
+    _, prompt = await through_a_real_client(subject, files=[File("text/csv", b"teapot,4711", name="a.csv")])
+    assert base64.b64encode(b"teapot,4711").decode() not in prompt, "it is a file part"
+    assert "teapot,4711" in prompt
+
+
+async def attach_a_pdf(subject):
+    pdf = File("application/pdf", b"%PDF-1.7\n%\xe2\xe3\xcf\xd3", name="a.pdf")
+    _, prompt = await through_a_real_client(subject, files=[pdf])
+    assert base64.b64encode(pdf.content).decode() in prompt
 
 
 # For each row: what uses the feature, and the error with which the product refuses it.
@@ -171,6 +196,9 @@ FEATURES = {
     "shared_state": (share_state, ConfigError, "shared_state=.*no key"),
     "frontend_tools": (call_a_frontend_tool, ConfigError, "frontend_tools="),
     "cut_off": (meet_the_token_limit, AssertionError, "it looks complete"),
+    "data": (send_data, AssertionError, "city"),
+    "Text files": (attach_text, AssertionError, "it is a file part"),
+    "PDF files": (attach_a_pdf, ValueError, "takes images and UTF-8 text"),
     "recorded": (record_a_run, TypeError, "can't be recorded"),
 }
 

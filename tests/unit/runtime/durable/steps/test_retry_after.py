@@ -50,6 +50,13 @@ def test_exception_may_hold_the_headers_itself():
     assert retry_after_ms(aiohttp.ClientResponseError(None, (), headers=headers)) == 30_000
 
 
+@pytest.mark.parametrize(("delay", "expected_ms"), [("29s", 30_000), ("0.5s", 1_500), ("soon", 0)])
+def test_delay_in_the_body_of_gemini_gets_the_second_that_was_rounded_off(delay, expected_ms):
+    error = busy({})
+    error.details = {"error": {"details": [{"violations": []}, {"retryDelay": delay}]}}
+    assert retry_after_ms(error) == expected_ms
+
+
 def test_longest_pause_in_a_group_counts():
     group = RuntimeError()
     group.exceptions = (busy({"Retry-After": "3"}), KeyError(), busy({"Retry-After": "2"}))
