@@ -99,6 +99,8 @@ async def respond(turn):
     if command == "say":
         await turn.emit(TextDelta(argument))
         return argument
+    if command == "cut":
+        return TurnResponse(argument, cut_off=True)
     if command == "both":
         return TurnResponse(requests=tuple(InputRequest(name, "approval", f"Buy {name}?") for name in ("tea", "rum")))
     if turn.input.answers is not None and "tea" in turn.input.answers:
@@ -638,3 +640,12 @@ async def test_page_retries_its_last_message_although_an_earlier_decision_was_lo
     assert retried.request.post_data_json["messageId"] == retried.request.post_data_json["messages"][0]["id"]
     await retried.continue_()
     await tab.shows("refund", "say later", "later")
+
+
+@version_6_in_soaks
+async def test_answer_that_is_cut_off_says_so_also_after_a_reload(ann):
+    tab = await ann.open("keeping")
+    await tab.send("cut unless")
+    await tab.page.get_by_text("Cut off at the length limit").wait_for()
+    await tab.page.reload()
+    await tab.page.get_by_text("Cut off at the length limit").wait_for()
