@@ -50,8 +50,10 @@ async def main(framework, folder, action):
             await {"leave": leave, "finish": finish}[action](shop, story)
             cities += re.findall(r'"city": "(.*?)"', str(json.loads(provider.prompts[-1])))
     await provider.close()
-    # A busy machine may cause other warnings.
-    warnings = [line for line in map(log.format, log.buffer) if re.search("shop|replay|step", line)]
+    logging.getLogger("zmqagents").removeHandler(log)
+    # Every restart warns of the factory's objects, and a busy machine may cause warnings about the runtime.
+    lines = (line for line in map(log.format, log.buffer) if "gets a new agent from its factory" not in line)
+    warnings = [line for line in lines if re.search("shop|replay|step", line)]
     report = {"cities": cities, "model_calls": len(provider.prompts), "tools": shop.results, "warnings": warnings}
     print(json.dumps(report))  # noqa: T201
 

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from tests.compatibility import bookings
 from tests.integration.conversations import real_clients, shops
 from zmqagents import __version__
 
@@ -23,3 +24,9 @@ def test_waiting_and_failed_turns_replay_with_their_data_as_it_was(python, tmp_p
     assert len(cities) == 3
     finished = json.loads(python(__version__, *program, "finish"))
     assert finished == {"cities": cities, "model_calls": 3, "tools": ["Refund 815"], "warnings": []}
+
+
+async def test_turns_of_this_release_replay_with_their_data_unescaped(tmp_path, capsys):
+    for action in ("leave", "finish"):
+        await bookings.main("pydantic_ai", tmp_path, action)
+        assert json.loads(capsys.readouterr().out)["cities"] == ["東京"] * 3
