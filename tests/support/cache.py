@@ -8,7 +8,9 @@ import shutil
 import subprocess
 import sys
 import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from packaging.requirements import Requirement
 
@@ -21,11 +23,11 @@ newest = False
 """Whether ``--newest`` was given. conftest.py sets it before tests are collected."""
 
 
-def is_cached(name):
+def is_cached(name: str) -> bool:
     return (CACHE / name / ".complete").exists()
 
 
-def cached(name, build):
+def cached(name: str, build: Callable[[Path], object]) -> Path:
     """The folder of that name, which ``build(folder)`` creates if it is missing."""
     folder = CACHE / name
     CACHE.mkdir(parents=True, exist_ok=True)
@@ -37,24 +39,26 @@ def cached(name, build):
     return folder
 
 
-def uv(*arguments, **options):
+def uv(*arguments: str | Path, **options: Any) -> subprocess.CompletedProcess[Any]:
     return subprocess.run([sys.executable, "-m", "uv", "--quiet", *arguments], check=True, **options)
 
 
-def upper_bounds(*, except_for=()):
+def upper_bounds(*, except_for: Sequence[str] = ()) -> list[str]:
     """Constraints that exclude releases after those in tools/constraints.txt. ``--newest`` lifts them."""
     lines = [] if newest else (ROOT / "tools/constraints.txt").read_text().splitlines()
     pins = [line.split("==") for line in lines if line and not line.startswith("#")]
     return [f"{name}<={version}" for name, version in pins if name not in except_for]
 
 
-def cached_packages(name, inputs, install, *, unbounded=()):
+def cached_packages(
+    name: str, inputs: Sequence[str], install: Callable[[Path, Path], object], *, unbounded: Sequence[str] = ()
+) -> Path:
     """The folder that ``install(folder, constraints_file)`` fills. Other ``inputs`` or bounds get a new one."""
     bounds = upper_bounds(except_for=unbounded)
     day = time.strftime("%F") if newest else ""  # yesterday's releases may no longer be the newest
     digest = hashlib.sha256(" ".join([*inputs, *bounds, day]).encode()).hexdigest()[:12]
 
-    def build(folder):
+    def build(folder: Path) -> None:
         folder.mkdir()
         (folder / "constraints.txt").write_text("\n".join(bounds))
         install(folder, folder / "constraints.txt")
@@ -62,28 +66,28 @@ def cached_packages(name, inputs, install, *, unbounded=()):
     return cached(f"{name}-{digest}", build)
 
 
-def mcp_2():
+def mcp_2() -> Path:
     """A folder for PYTHONPATH, whose MCP SDK 2 shadows the installed SDK 1. The bound on mcp-types sets its version."""
     requirement = "mcp>=2.3,<3"
 
-    def install(folder, constraints):
+    def install(folder: Path, constraints: Path) -> None:
         uv("pip", "install", "--python", sys.executable, "--target", folder, "--constraint", constraints, requirement)
 
     return cached_packages("mcp", [sys.version, requirement], install, unbounded=["mcp"])
 
 
-def instrumentation():
+def instrumentation() -> Path:
     """A folder for PYTHONPATH with Logfire and OpenInference. Logfire needs an older OpenTelemetry than the tests."""
     frameworks = ["agent-framework", "autogen-agentchat", "langchain", "openai-agents", "pydantic-ai"]
     requirements = ["logfire", *(f"openinference-instrumentation-{name}" for name in frameworks)]
 
-    def install(folder, constraints):
+    def install(folder: Path, constraints: Path) -> None:
         uv("pip", "install", "--python", sys.executable, "--target", folder, "--constraint", constraints, *requirements)
 
     return cached_packages("instrumentation", [sys.version, *requirements], install)
 
 
-def declared_requirements(extras, **platform):
+def declared_requirements(extras: Sequence[str], **platform: str) -> list[str]:
     """What setup.cfg requires where the environment markers have these values."""
     metadata = configparser.ConfigParser()
     metadata.read(ROOT / "setup.cfg")

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest import SkipTest
 
-from tests.support.cache import CACHE
+from tests.support.cache import CACHE, is_cached
 from tests.support.requirements import require, require_tool
 from tests.support.timeouts import DEADLINE_S
 
@@ -32,7 +32,7 @@ def require_real_model() -> None:
     """End the test unless the model is set up. The hub's refusal skips it even where all is required."""
     if REFUSAL.exists():
         raise SkipTest(REFUSAL.read_text())
-    is_set_up = all((folder / ".complete").exists() for folder in (LLAMA_CPP, WEIGHTS.parent))
+    is_set_up = is_cached(LLAMA_CPP.name) and is_cached(WEIGHTS.parent.name)
     require(is_set_up, "needs the model that tools/real-model sets up")
 
 

@@ -23,7 +23,7 @@ def _build_model(folder: Path) -> None:
     folder.mkdir()
     print(f"downloading and converting {real_model.NAME} into {folder}", file=sys.stderr)
     packages = [f"--with={package}" for package in CONVERTER_PACKAGES]
-    program = [Path(__file__).with_name("convert.py"), real_model.NAME, real_model.WEIGHTS, real_model.REFUSAL]
+    program = (Path(__file__).with_name("convert.py"), real_model.NAME, real_model.WEIGHTS, real_model.REFUSAL)
     quiet = {"HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
     uv("run", "--no-project", "--isolated", "--python", sys.executable, *packages, *program, env=os.environ | quiet)
 
