@@ -11,7 +11,7 @@ from msgspec.structs import replace
 import zmqagents
 from zmqagents.runtime.durable.core.endings import AttemptEnd, HandlerEnd, Interruption, end_of
 from zmqagents.runtime.durable.core.entries import Entry, released_by
-from zmqagents.runtime.durable.core.matching import Match, MatchKind, NameUse, match_arguments, match_step
+from zmqagents.runtime.durable.core.matching import Match, MatchKind, NameUse, match_step
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import Releasing
 
@@ -58,7 +58,7 @@ def stored(*digests):
 )
 def test_step_is_matched_by_its_arguments(entries, claimed, match):
     assert match_step(NameUse(claimed), entries, [b"a"], is_shared=True) == match
-    assert match_arguments(NameUse(claimed), entries, b"a") == match
+    assert NameUse(claimed).match_arguments(entries, b"a") == match
 
 
 def test_step_takes_the_next_entry_if_that_has_no_digest():

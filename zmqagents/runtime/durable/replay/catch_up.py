@@ -30,6 +30,10 @@ class CatchUp:
     """Whether the attempt is running, and follows another."""
     handler: object = field(default_factory=running_handler)
 
+    def first_mark(self) -> ReplayMark:
+        """Return the mark with which the attempt begins."""
+        return ReplayMark(self)
+
 
 @dataclass(eq=False)
 class ReplayMark:
