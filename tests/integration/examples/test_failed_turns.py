@@ -103,6 +103,15 @@ async def test_model_remembers_the_tool_of_a_failed_turn(there, start, model, *,
     assert response.usage.output_tokens
 
 
+async def test_second_call_does_not_refund_an_order_again(there, start, model):
+    pytest.importorskip("autogen_ext")
+    model.is_down = False
+    await start("chat_backend/agents.py")
+    for user in ("ann", "bob"):
+        response = await approved_turn(Conversation(there, "support", user), "Order 17, please.")
+        assert response.text == "Order 17 is refunded, with receipt 1."
+
+
 async def test_research_mails_only_the_report_of_the_new_message(there, start, model, capsys):
     pytest.importorskip("pydantic_ai.models.openai")
     model.tool_call = call("search_web", query="tea")
