@@ -28,11 +28,11 @@ from agent_framework import (
 
 from zmqagents.agent_framework import guardrails
 from zmqagents.agent_framework.compat import PENDING_APPROVALS, RUN_BUDGET, intercept, named_arguments
-from zmqagents.conversations.closing import closing_text
+from zmqagents.conversations.closing import closing_text, missing_result
 from zmqagents.conversations.context import TurnContext, current_call_id
 from zmqagents.conversations.finished_calls import CallKey, lost_calls, results_of
 from zmqagents.conversations.messages import ToolResult
-from zmqagents.conversations.replay.recording import LOST_RESULT, NO_RESULT
+from zmqagents.conversations.replay.recording import LOST_RESULT
 
 _APPROVALS = ("function_approval_request", "function_approval_response")
 _CALLS = ("function_call", "mcp_server_tool_call")
@@ -101,7 +101,7 @@ def key_of(call: Content) -> CallKey:
 def _result_of(turn: TurnContext, call: Content) -> Content:
     result: Content | None = results_of(turn).get(key_of(call))
     if result is None:
-        return Content.from_function_result(call.call_id or "", result=NO_RESULT)
+        return Content.from_function_result(call.call_id or "", result=missing_result(turn))
     named = call.call_id or "", call.name or ""
     if result.exception is None and not turn.messages.results([named]):  # Stop has met its step's commit
         turn.messages.add(ToolResult(*named, result.result))

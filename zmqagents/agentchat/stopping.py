@@ -15,11 +15,11 @@ from autogen_core import FunctionCall
 from autogen_core.model_context import ChatCompletionContext
 from autogen_core.models import AssistantMessage, FunctionExecutionResult, FunctionExecutionResultMessage, LLMMessage
 
-from zmqagents.conversations.closing import closing_text
+from zmqagents.conversations.closing import closing_text, missing_result
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.finished_calls import lost_calls, results_of
 from zmqagents.conversations.messages import ToolResult
-from zmqagents.conversations.replay.recording import LOST_RESULT, NO_RESULT
+from zmqagents.conversations.replay.recording import LOST_RESULT
 
 _AGENT_METHODS = ("run_stream", "on_messages_stream", "_process_model_result", "_execute_tool_call", "save_state")
 _CONTEXT_METHODS = ("add_message", "save_state")
@@ -69,7 +69,7 @@ def ending(turn: TurnContext, last: LLMMessage, name: str) -> Iterator[LLMMessag
 def _result_of(turn: TurnContext, call: FunctionCall) -> FunctionExecutionResult:
     record = results_of(turn).get((call.id, call.name, call.arguments))
     if record is None:
-        return FunctionExecutionResult(content=NO_RESULT, name=call.name, call_id=call.id, is_error=True)
+        return FunctionExecutionResult(content=missing_result(turn), name=call.name, call_id=call.id, is_error=True)
     if not record["is_error"]:  # AgentChat reports no result before the last parallel call has ended
         turn.messages.add(ToolResult(call.id, call.name, record["content"]))
     return FunctionExecutionResult.model_validate(record)

@@ -12,6 +12,15 @@ from collections.abc import Iterable
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.history.message_log import is_same_text
 
+NO_RESULT = "The user stopped the turn before this call returned a result."
+FAILED_RESULT = "The turn failed before this call returned a result. The call may have had its effect."
+
+
+def missing_result(turn: TurnContext) -> str:
+    """Return what a kept turn tells the model of a call that has no result."""
+    is_stopped = turn.closing == TurnContext.closing  # the host replaces it only for a failed turn
+    return NO_RESULT if is_stopped else FAILED_RESULT
+
 
 def closing_text(turn: TurnContext, remembered: Iterable[str], *, spans_calls: bool = False) -> str:
     """Return ``turn.closing``, after the texts that the user has seen and the agent's state lacks.

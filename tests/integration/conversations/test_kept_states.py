@@ -13,10 +13,11 @@ from tests.integration.conversations.real_clients import Shop
 from tests.support.clusters import eventually, within
 from tests.support.strict_provider import ANSWER, HOLD, StrictProvider
 from zmqagents.conversations import Conversation, TurnContext, TurnInput, TurnResponse, ask, host
+from zmqagents.conversations.closing import NO_RESULT
 from zmqagents.conversations.hosting.keeper import FAILED_CLOSING
 from zmqagents.conversations.hosting.registration import source_of
 from zmqagents.conversations.replay.journal import TurnJournal
-from zmqagents.conversations.replay.recording import LOST_RESULT, NO_RESULT
+from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.conversations.turn import Turn, TurnToken
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

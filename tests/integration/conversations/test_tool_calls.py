@@ -283,6 +283,8 @@ async def test_each_call_of_a_subagent_has_its_own_key(there, build, inner):
 
 @pytest.mark.usefixtures("equal_ids")
 async def test_key_in_a_recorded_function_is_that_of_earlier_releases(there, results):
+    shops.scripted("agentchat")  # recorded() covers only the frameworks that are imported by then
+
     async def pay() -> str:
         return tool_call_key()
 
@@ -376,6 +378,72 @@ async def test_turn_is_kept_once_a_marked_tool_has_begun(there, build):
     chat = await chat_with(there, build, mail, keep_failed=True)
     await failed(chat, plan("mail", [call("mail")]))
     assert (await as_job(chat, plan("next"))).text == "Heard mail next"
+
+
+each_recordable = pytest.mark.parametrize("build", [build for build in FRAMEWORKS if build is not shops.langgraph])
+BEGUN = "[The tool mail has begun, and its outcome is unknown.]"
+
+
+async def function_with(runtime, build, tool):
+    build([])  # imports the framework, which is not recorded if the function does that
+    await host(runtime, partial(run_unhosted, build, [tool]), name="shop", adapter=FunctionAdapter)
+    return Conversation(runtime, "shop", "ann")
+
+
+async def lines_in(chat):
+    return [message.text for message in (await chat.history())[1].messages]
+
+
+@each_recordable
+async def test_stopped_function_names_a_marked_tool_that_has_begun(there, log, build):
+    @at_most_once
+    async def mail() -> str:
+        """Sends a mail."""
+        log.add("mailed")
+        await asyncio.Event().wait()
+
+    chat = await function_with(there, build, mail)
+    turn = await chat.submit(plan("mail", [call("mail")]))
+    await eventually(lambda: "mailed" in log.lines())
+    await turn.cancel(keep=True)
+    assert await lines_in(chat) == [BEGUN]
+
+
+@pytest.mark.parametrize("attempts", [1, 2], ids=["from the journal", "skipped by a retry"])
+async def test_failed_function_names_a_marked_tool_that_was_cut_off(there, attempts):
+    @at_most_once
+    async def mail() -> str:
+        await asyncio.Event().wait()
+
+    chat = await function_with(there, shops.agentchat, mail)
+    retry = Retry(attempts=attempts, backoff_s=0.01)
+    turn = await chat.submit(plan("mail", [call("mail")], fail=True), retry=retry, attempt_timeout_s=1)
+    with pytest.raises(Exception, match=r"(?i)time|is down"):
+        await turn.result()
+    await turn.cancel(keep=True)
+    assert await lines_in(chat) == [BEGUN]
+
+
+async def test_paused_function_does_not_name_the_marked_tool_that_asks(there):
+    @at_most_once
+    async def mail() -> str:
+        return await ask("Send it?")
+
+    chat = await function_with(there, shops.agentchat, mail)
+    assert (await as_job(chat, plan("mail", [call("mail")]))).requests
+    assert await lines_in(chat) == []
+
+
+@each_recordable
+async def test_function_does_not_name_a_failed_call_as_a_success(there, build):
+    @at_most_once
+    async def mail() -> str:
+        """Sends a mail."""
+        raise pytest.importorskip("pydantic_ai").ModelRetry("the server has not answered")
+
+    chat = await function_with(there, build, mail)
+    await (await failed(chat, plan("mail", [call("mail")], fail=True))).cancel(keep=True)
+    assert await lines_in(chat) == ["[The tool mail has run and failed.]"]
 
 
 @each_framework

@@ -358,6 +358,7 @@ async def test_answer_is_kept_if_the_next_node_fails_for_another_reason(hosted, 
 
 BOTH = AIMessage("", tool_calls=[*calling("refund", order=7).tool_calls, *calling("ship").tool_calls])
 STOPPED = "The user stopped the turn before this call returned a result."
+FAILED = "The turn failed before this call returned a result. The call may have had its effect."
 
 
 def desk(kind, ship, prompts):
@@ -430,7 +431,8 @@ async def test_model_remembers_the_finished_tools_of_a_stopped_turn(hosted, kind
     await within(turn.cancel(keep=True))
     await within(chat.send("Well?"))
     assert [message.text for message in prompts[0] if message.type == "human"] == ["Refund it", "Well?"]
-    assert results_in(prompts[0]) == {"refund": "refunded 7", **({closed: STOPPED} if closed else {})}
+    missing = FAILED if has_failed else STOPPED
+    assert results_in(prompts[0]) == {"refund": "refunded 7", **({closed: missing} if closed else {})}
 
 
 @pytest.mark.parametrize("kind", ["agent", "subgraph"])

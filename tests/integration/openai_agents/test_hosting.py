@@ -41,7 +41,8 @@ from zmqagents.conversations import (
     current_turn,
     host,
 )
-from zmqagents.conversations.replay.recording import LOST_RESULT, NO_RESULT
+from zmqagents.conversations.closing import NO_RESULT
+from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.conversations.tool_errors import MASK
 from zmqagents.http import create_app, user_key
 from zmqagents.testing import crash_test, effect

@@ -16,7 +16,8 @@ from tests.support.clusters import eventually, within
 from tests.support.openai_provider import call, reasoning
 from zmqagents import ReplaceRefusedError
 from zmqagents.conversations import FunctionAdapter, ask, tool_call_key
-from zmqagents.conversations.replay.recording import LOST_RESULT, NO_RESULT
+from zmqagents.conversations.closing import NO_RESULT
+from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.openai_agents import local_tools
 
 pytestmark = pytest.mark.integration
@@ -81,6 +82,29 @@ async def test_each_call_has_a_key_that_stays_the_same_when_it_runs_again(there,
     await answer(chat, "tea")
     first, second, again = coder.done
     assert first != second == again
+
+
+RELEASED_KEYS = {
+    "shell": "0890f2767bf36b44bc1faaac9af8eb2e",
+    "apply_patch": "964df8ceae2c046226c5759eaff1e3a4",
+    "custom_tool": "850e6c3e997cb2984e60e18069d04990",
+    "local_shell": "8b1f4dc0a6275de975a497531d7e21ef",
+    "computer": "622cda4211d8382d47296242d8132c4f",
+}
+"""A call that one release has begun may run again under the next, so these must never change."""
+
+
+async def test_keys_are_those_of_earlier_releases(there, coder):
+    keys = {}
+
+    async def act(kind):
+        keys[kind] = tool_call_key()
+        return "ok"
+
+    coder.act = act
+    chat = await chat_with(there, coder.agent([local(kind, kind) for kind in KINDS]))
+    await within((await chat.submit("Go", turn_id="m1")).result())
+    assert keys == RELEASED_KEYS
 
 
 async def test_error_that_the_model_has_seen_is_replayed(there, coder):
