@@ -7,7 +7,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubs
 from autogen_core.exceptions import UndeliverableException
 
 from tests.support.clusters import eventually, within
-from zmqagents import CallTimeoutError
+from zmqagents import CallTimeoutError, wait_for_signal
 
 GARAGE = AgentId("camera", "garage")
 
@@ -20,7 +20,7 @@ class Camera(RoutedAgent):
     @message_handler
     async def on_text(self, message: str, ctx: MessageContext) -> str:
         self.seen.append(message)
-        return self.id.key
+        return await wait_for_signal("go") if message == "wait" else self.id.key
 
 
 async def machine(wired, name, camera=None, **settings):
@@ -61,6 +61,7 @@ async def test_call_names_the_instance_that_has_not_returned(wired, caller, time
     with pytest.raises(expected, match="hosts the instance camera/garage") as raised:
         await caller.send_message("call", GARAGE, timeout_s=timeout_s)
     assert raised.value.executed is False
+    assert "wait_for_agents" not in str(raised.value)
 
 
 async def test_instance_that_was_never_registered_gets_autogens_error(wired, caller):
@@ -72,3 +73,28 @@ async def test_event_becomes_a_dead_letter_if_the_instance_stays_away(wired, cal
     await caller.publish_message("event", TopicId("alarms", "garage"))
     await eventually(lambda: "did not reach camera/garage" in caplog.text)
     await within(caller.stop_when_idle())
+
+
+async def test_jobs_and_reminders_are_served_during_a_long_restart(wired, caller, state, caplog):
+    waiting, cancelled = [await caller.submit(text, GARAGE) for text in ("wait", "cancelled")]
+    result = asyncio.create_task(waiting.result())
+    await waiting.signal("go", "signalled")
+    assert await cancelled.cancel()
+    for name in ("kept", "dropped"):
+        await caller.remind(GARAGE, name, in_s=1, name=name)
+    assert await caller.cancel_reminder(GARAGE, "dropped")
+    assert [reminder.name for reminder in await caller.reminders(GARAGE)] == ["kept"]
+    await asyncio.sleep(20)
+    assert [(await job.status()).state for job in (waiting, cancelled)] == ["queued", "cancelled"]
+
+    await machine(wired, "garage", camera := Camera(), state=state)
+
+    assert await asyncio.wait_for(result, 2) == "signalled"
+    await eventually(lambda: sorted(camera.seen) == ["kept", "wait"])
+    assert "no process hosts agent type" not in caplog.text
+
+
+async def test_absent_instance_can_be_forgotten(caller):
+    await caller.remind(GARAGE, "later", in_s=60, name="later")
+    await caller.forget(GARAGE)
+    assert await caller.reminders(GARAGE) == []
