@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from zmqagents._tasks import create_task, raise_if_interrupted, try_set_exception, try_set_result
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.frames import Stamp
-from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.protocol.wire.ids import AgentKey, is_stored
 from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.persistence import state_of
@@ -55,9 +55,6 @@ PATIENCE_S = 90.0  # for the handlers that a queue waits for, which may in turn 
 MAX_RETRYING = 256  # events that wait for the pause before a retry; more could fill their publishers' windows
 BROKEN_S = 60.0  # after the last retry, the agent's events get one attempt each for this long
 MAX_BROKEN = 10_000
-
-DURABLE = "!"
-"""The suffix of a token's base for an event that was published with ``durable=True``."""
 
 _HANDLED = b"\x01"
 
@@ -87,11 +84,6 @@ def identity_of(token: str | None, stamp: Stamp | None, context: MessageContext,
 def base_of(token: str) -> str:
     """Return a token without the suffix in which the copies of an event differ."""
     return token.partition("#")[0]
-
-
-def is_stored(token: str | None) -> bool:
-    """Return whether it is the token of a durable or outbox event, or of another that has come from the store."""
-    return token is not None and ("#" in token or token.endswith(DURABLE))
 
 
 def digest_of(*fields: str | int | None, payload: bytes = b"") -> str:

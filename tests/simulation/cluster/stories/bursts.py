@@ -33,6 +33,9 @@ async def burst(user):
         tasks.append(asyncio.ensure_future(SENDERS[move](user, prompt, AgentId(type_of(story), key), number)))
         await user.pause()
     await asyncio.gather(*tasks)
+    if any(move in EVENTS for move in story.moves):  # the run must not end while a duplicate is still queued
+        hosts = user.world.queues.hosts.values()
+        await user.until(lambda: not any(host.handlers and host.process.is_alive for host in hosts))
     if "event" in story.moves:
         _check_order(user)
 
@@ -132,7 +135,11 @@ async def _until_handled(user, prompt, is_given_up=lambda: False):
     handled = user.world.queues.handled
 
     def check():
-        waiver = Waiver.REDELIVERED if user.world.incidents.between(Harm.ABSENT, 0) else None
+        # A graceful stop may cut off an event's handler, but never repeats one that has returned.
+        # Only what a worker has sent from the store is sent again when that worker stops.
+        may_come_from_store = prompt.move == "reminder" or prompt.flaky or _may_have_lacked_hosts(user.world)
+        excuses = Harm.ABSENT if may_come_from_store and prompt.move != "event" else Harm.ABSENT & ~Harm.STOPPED
+        waiver = Waiver.REDELIVERED if user.world.incidents.between(excuses, 0) else None
         user.oracle.check(handled[prompt.id] <= 1, f"{prompt.move} is handled twice", prompt.id, unless=waiver)
 
     user.oracle.at_end(check)
