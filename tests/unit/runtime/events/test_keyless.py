@@ -37,18 +37,40 @@ async def host(wired, handled, types=("worker",), **settings):
     return runtime
 
 
-@pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("types", ["a", "abc"])  # of three types, two always share a frame
 @pytest.mark.parametrize("publisher_hosts", [False, True])
-async def test_events_are_spread_evenly_and_wait_for_no_other_host(wired, tmp_path, durable, types, publisher_hosts):
+async def test_events_are_spread_evenly_and_wait_for_no_other_host(wired, tmp_path, types, publisher_hosts):
     handled, state = defaultdict(list), f"sqlite:///{tmp_path}/state.db"
     hosts = [await host(wired, handled, types, state=state) for _ in range(2)]
     publisher = hosts[0] if publisher_hosts else await wired.host(state=state)
     await publisher.wait_for_agents(types[-1], 2)
     for number in range(8):
-        await publisher.publish_message(number, TASKS, durable=durable)
+        await publisher.publish_message(number, TASKS)
     await asyncio.sleep(0.1)
     assert sorted(handled.values()) == [[0, 2, 4, 6]] * len(types) + [[1, 3, 5, 7]] * len(types)
+
+
+@pytest.mark.parametrize("publisher_hosts", [False, True])
+async def test_durable_events_use_every_host_and_wait_for_no_other(wired, tmp_path, publisher_hosts):
+    handled, state = defaultdict(list), f"sqlite:///{tmp_path}/state.db"
+    hosts = [await host(wired, handled, state=state) for _ in range(2)]
+    publisher = hosts[0] if publisher_hosts else await wired.host(state=state)
+    await publisher.wait_for_agents("worker", 2)
+    for number in range(40):
+        await publisher.publish_message(number, TASKS, durable=True)
+    await asyncio.sleep(0.1)
+    first, second = handled.values()
+    assert (first, second, sorted(first + second)) == (sorted(first), sorted(second), list(range(40)))
+
+
+async def test_local_first_keeps_a_durable_event_with_its_publisher(wired, tmp_path):
+    here, settings = defaultdict(list), {"state": f"sqlite:///{tmp_path}/s.db", "placements": {"worker": "local_first"}}
+    await host(wired, defaultdict(list), **settings)
+    publisher = await host(wired, here, **settings)
+    await publisher.wait_for_agents("worker", 2)
+    for number in range(8):
+        await publisher.publish_message(number, TASKS, durable=True)
+    await eventually(lambda: [*here.values()] == [list(range(8))])
 
 
 async def test_only_the_events_of_a_lost_host_are_sent_again(wired):
@@ -150,6 +172,14 @@ async def test_a_stop_waits_for_no_queued_event_and_repeats_none(backlog, tmp_pa
     assert not routes.forwarded  # the publisher's rotation could pick the same hosts, which would hide the copies
     await backlog.assert_each_finishes_once()
     assert "was lost" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("publisher", [None, 0])
+async def test_durable_events_run_once_if_their_publisher_stops(backlog, tmp_path, publisher):
+    sender, *_ = await backlog.build(publisher=publisher, state=f"sqlite:///{tmp_path}/state.db")
+    await sender.stop()
+    await backlog.assert_each_finishes_once()
 
 
 @pytest.mark.parametrize("after_s", [-1, 0, 1, 1.5, 1.6, 1.7, 3])  # the host's handler ends after 1.5 s
