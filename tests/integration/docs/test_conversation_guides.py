@@ -215,6 +215,6 @@ async def test_function_remembers_the_mail_of_a_failed_turn_but_nothing_that_an_
     await names["setup"](runtime := await started(agent_cluster))
     chat = Conversation(runtime, "researcher", "ann")
     await chat.submit("Mail it")
-    earlier = "user: Mail it\nassistant: I have mailed the report.\n"
+    earlier = "user: Mail it\nassistant: [The tool send_mail has run.]\n"
     assert (await (await chat.submit("Well?", turn_id="m2")).result()).text == f"{earlier}user: Well?"
     assert (await (await chat.submit("Hello?", replaces="m2")).result()).text == f"{earlier}user: Hello?"
