@@ -353,9 +353,10 @@ async def test_many_restarts_of_a_peer_leave_one_working_path(a: Node, node: Mak
     await b.close()
 
 
-async def test_unread_messages_of_a_replaced_connection_are_dropped_without_a_warning(a, caplog):
+@pytest.mark.parametrize("frames", [0, 1, 2])
+async def test_unread_messages_of_a_replaced_connection_are_dropped_without_a_warning(a, caplog, frames):
     caplog.set_level("DEBUG", "zmqagents")
-    ping = encode_envelope(Envelope(PEER_ID, a.id, 0, 0, 0, 0, [Ping(1, 0)]))
+    ping = encode_envelope(Envelope(PEER_ID, a.id, 0, 0, 0, 0, [Ping(1, 0)] * frames))
 
     def has_dropped_one():
         for _ in range(2):  # the event loop can't read meanwhile
