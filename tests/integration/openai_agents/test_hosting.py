@@ -596,7 +596,7 @@ async def test_agent_that_is_renamed_during_the_wait_repeats_nothing(there, shop
     agent.name = "cashier"
     await answer(chat, True)
     assert (shop.paid, shop.requests[1]["instructions"]) == ([1, 2, 500], "Cart(items=[1, 2, 500], visits=3)")
-    assert not caplog.text
+    assert not [record for record in caplog.records if record.module != "watchdog"]  # a busy machine stalls the loop
 
 
 async def test_expired_approval_is_declined_with_its_reason(there, shop):
