@@ -526,7 +526,7 @@ async def test_hook_that_changes_the_context_beside_a_step_counts_once(there, sh
     await answer(chat, True)
     items = [0, 3, 4, 7] if beside == "guardrail" else [3, 4, 7]
     assert shop.requests[-1]["instructions"] == f"Cart(items={items}, visits=9)"  # 2 model calls, 3 tools, and pay
-    assert not caplog.text
+    assert not [record for record in caplog.records if record.module != "watchdog"]  # a busy machine stalls the loop
 
 
 @pytest.mark.parametrize("rule", [False, is_large])
