@@ -28,6 +28,12 @@ async def cpu_per_job(stage: Stage, seconds: float, in_flight: int = IN_FLIGHT) 
     return Sample(rate.details["CPU µs"], {"jobs/s": rate.value})
 
 
+async def time_per_job(stage: Stage, seconds: float, in_flight: int) -> Sample:
+    """Mean milliseconds from a job's submit to its result."""
+    rate = await jobs(stage, seconds, in_flight)
+    return Sample(in_flight / rate.value * 1e3, rate.details)
+
+
 async def purge_beside_work(bench: Bench, contender: Contender) -> Sample:
     """The rate at which expired jobs are purged, divided by that at which the same worker runs new ones."""
     stage = await open_stage(bench.workers, contender)

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from . import chat_measures, job_measures, measures, memory_measures, stores, token_measures, turn_measures
-from .contenders import LATEST, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS, USER_JOBS
+from .contenders import DISTANCE_S, LATEST, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS, USER_JOBS
 from .measures import ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT
 from .results import Better, Goal
 from .row import Row
@@ -98,6 +98,27 @@ RELEASE_ROWS = (
             ("latest-jobs", "jobs that change a state", _ON_POSTGRESQL, IN_FLIGHT),
             ("latest-steps", f"jobs of {STEPS} steps", "zmqagents-steps", STEP_JOBS_IN_FLIGHT),
         )
+    ),
+    _time_row(
+        "latest-lone-job",
+        "a lone job on PostgreSQL that changes a state, p50",
+        "µs",
+        {_ON_POSTGRESQL: _NO_SLOWER},
+        how=measures.one_by_one,
+    ),
+    _time_row(
+        "latest-lone-steps",
+        f"a lone job of {STEPS} steps, p50",
+        "µs",
+        {"zmqagents-steps": _NO_SLOWER},
+        how=measures.one_by_one,
+    ),
+    _time_row(
+        "distant-steps",
+        f"{DISTANCE_S * 1e3:g} ms to the database: time of a job of {STEPS} steps, {STEP_JOBS_IN_FLIGHT} in flight",
+        "ms",
+        {"steps-distant": _NO_SLOWER},
+        how=partial(job_measures.time_per_job, in_flight=STEP_JOBS_IN_FLIGHT),
     ),
     Row(
         "gc-pause",
