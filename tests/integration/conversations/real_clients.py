@@ -72,7 +72,7 @@ def agentchat(api, url, tools, guarded, **fields):
     async def asking(**arguments):
         return await guarded(**arguments) if await ask("May I?", kind="approval") else "Declined."
 
-    info = {"vision": False, "function_calling": True, "json_output": False, "structured_output": False}
+    info = {"vision": True, "function_calling": True, "json_output": False, "structured_output": False}
     info |= {"family": "unknown", "multiple_system_messages": True}
     options = {"base_url": url, "api_key": "unused", "max_retries": 0, "model_info": info}
     if api == "messages":

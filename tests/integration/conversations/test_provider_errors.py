@@ -39,7 +39,7 @@ REPLIES = {
 
 def recipe(module):
     """The classes in the row of the manual's table that names this module."""
-    manual = (ROOT / "docs/conversations.md").read_text()
+    manual = (ROOT / "docs/failed-turns.md").read_text()
     [names] = re.findall(rf"^\|[^|]*\|[^|]*`{re.escape(module)}`[^|]*\|(.*)\|$", manual, re.MULTILINE)
     return tuple(getattr(importlib.import_module(module), name) for name in re.findall(r"`(\w+)`", names))
 

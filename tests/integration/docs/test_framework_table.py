@@ -6,9 +6,11 @@ import re
 from contextlib import nullcontext
 from dataclasses import dataclass
 from importlib import import_module
+from io import BytesIO
 from pathlib import Path
 
 import pytest
+from PIL import Image
 from pydantic import create_model
 
 from tests.integration.conversations import real_clients, shops
@@ -174,6 +176,13 @@ async def send_data(subject):
     assert '{"city": "東京"}' in prompt
 
 
+async def attach_an_image(subject):
+    png = BytesIO()
+    Image.new("RGB", (1, 1)).save(png, "PNG")
+    _, prompt = await through_a_real_client(subject, files=[File("image/png", png.getvalue())])
+    assert f"data:image/png;base64,{base64.b64encode(png.getvalue()).decode()}" in prompt
+
+
 async def attach_text(subject):
     _, prompt = await through_a_real_client(subject, files=[File("text/csv", b"teapot,4711", name="a.csv")])
     assert base64.b64encode(b"teapot,4711").decode() not in prompt, "it is a file part"
@@ -197,6 +206,7 @@ FEATURES = {
     "frontend_tools": (call_a_frontend_tool, ConfigError, "frontend_tools="),
     "cut_off": (meet_the_token_limit, AssertionError, "it looks complete"),
     "data": (send_data, AssertionError, "city"),
+    "Images": (attach_an_image, AssertionError, "image/png"),
     "Text files": (attach_text, AssertionError, "it is a file part"),
     "PDF files": (attach_a_pdf, ValueError, "takes images and UTF-8 text"),
     "recorded": (record_a_run, TypeError, "can't be recorded"),
