@@ -104,6 +104,12 @@ class _Worker:
                     task.cancel()
                     with suppress(asyncio.CancelledError):
                         await task
+            except asyncio.CancelledError:
+                logger.error(  # noqa: TRY400 - the connection's own error follows in the clean-up of setup()
+                    "the worker stops, because something has cancelled the task of setup(). An MCP client that is open"
+                    " there does so when its server fails: connect in each turn instead, in an options= that yields"
+                )
+                raise
             finally:
                 self._update(Report("stopping"))
                 if self._lifecycle.started:

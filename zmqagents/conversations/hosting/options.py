@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeAlias
 
@@ -14,7 +15,16 @@ from zmqagents.conversations.hosting.publishing import OnTurnEnded
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.api.agents import Migrate
 
-OptionsOf: TypeAlias = Callable[[TurnContext], Mapping[str, Any] | Awaitable[Mapping[str, Any]]]
+_Given: TypeAlias = Mapping[str, Any]
+OptionsOf: TypeAlias = Callable[
+    [TurnContext],
+    _Given
+    | Awaitable[_Given]
+    | Iterator[_Given]
+    | AsyncIterator[_Given]
+    | AbstractContextManager[_Given]
+    | AbstractAsyncContextManager[_Given],
+]
 
 DEFAULT_MAX_HISTORY = 1_000
 MAX_TIMEOUT_S = 1e10  # three centuries, so that a record can hold the deadline

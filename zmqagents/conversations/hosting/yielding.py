@@ -1,0 +1,103 @@
+"""Holds what an ``options`` function yields, such as a session or an MCP client, open for one attempt at a turn.
+
+The function runs in the attempt's task, so tools see its context variables, and anyio's task groups end where they have
+begun. Such a group cancels that task when its connection fails. The host cancels only through a token, which tells the
+two apart.
+
+*Rejected:* resuming the function normally after a failure. A commit after the ``yield`` would then store the writes of
+a tool that has failed halfway, and the retry would repeat them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from typing import Any, TypeVar
+
+from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.hosting.uncommitted import sessions_in, watching
+from zmqagents.conversations.turn import TurnToken
+from zmqagents.runtime.api.serialization import members_of
+
+logger = logging.getLogger("zmqagents")
+
+T = TypeVar("T")
+
+_YIELDING = (AsyncGenerator, Generator, AbstractAsyncContextManager, AbstractContextManager)
+_MISCOUNTS = [("generator didn't yield",), ("generator didn't stop",)]  # the arguments of contextlib's RuntimeErrors
+
+
+async def run_with(returned: Any, turn: TurnContext, work: Callable[[], Awaitable[T]], token: TurnToken) -> T:
+    """Set ``turn.options`` from what ``options`` has returned, and do the work, which the host cancels by ``token``."""
+    if inspect.isawaitable(returned):
+        returned = await returned
+    if isinstance(returned, Mapping) or not isinstance(returned, _YIELDING):
+        turn.options = _checked(returned, turn)
+        return await work()
+    errors: list[BaseException] = []  # that of the work, then that which has left the function
+    try:
+        async with AsyncExitStack() as stack:
+            options = await _enter(stack, returned)
+            try:
+                turn.options = _checked(options, turn)
+                for session in sessions_in(options):
+                    stack.enter_context(watching(session, turn))
+                return await work()
+            except BaseException as error:
+                errors.append(error)
+                if token.is_cancelled() and not token.is_aborted:
+                    # AgentChat's failed run cancels its own task, which would interrupt the clean-up.
+                    with suppress(asyncio.CancelledError):
+                        await asyncio.sleep(0)
+                raise
+    except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - raised or logged below
+        errors.append(error)
+    raise _failure_of(errors[0], errors[-1], turn, token)
+
+
+async def _enter(stack: AsyncExitStack, returned: Any) -> Any:
+    if isinstance(returned, AsyncGenerator):
+        stack.push_async_callback(returned.aclose)  # Python 3.10 leaves it open if it yields again
+        return await stack.enter_async_context(asynccontextmanager(lambda: returned)())
+    if isinstance(returned, AbstractAsyncContextManager):
+        return await stack.enter_async_context(returned)
+    return stack.enter_context(contextmanager(lambda: returned)() if isinstance(returned, Generator) else returned)
+
+
+def _checked(options: object, turn: TurnContext) -> Mapping[str, Any]:
+    if not isinstance(options, Mapping):
+        raise TypeError(
+            f"the options= function of {turn.identity.agent!r} has to return a dictionary, or yield one, not"
+            f" {options!r:.80}"
+        )
+    return options
+
+
+def _failure_of(first: BaseException, last: BaseException, turn: TurnContext, token: TurnToken) -> BaseException:
+    """Return the attempt's error, which is the first one: a clean-up can neither swallow nor replace it."""
+    subject = f"the options= function of {turn.identity.agent!r}"
+    cause = _unwrapped(last)
+    if isinstance(first, asyncio.CancelledError) and not token.is_aborted:
+        failure = ConnectionError(f"a connection in {subject}, such as an MCP client, has cancelled the turn")
+        failure.__cause__ = cause
+        return failure
+    if isinstance(cause, Exception) and cause is not _unwrapped(first):
+        logger.warning("the clean-up in %s has failed", subject, exc_info=cause)
+    if type(first) is RuntimeError and first.args in _MISCOUNTS:
+        return TypeError(f"{subject} has to yield exactly once: {first}")
+    return first
+
+
+def _unwrapped(error: BaseException) -> BaseException:
+    """Return an error without the exception groups that anyio's task groups have put around it."""
+    return _unwrapped(members[0]) if len(members := members_of(error)) == 1 else error
