@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from zmqagents._input import BOM, decode_text, is_quoted
+from zmqagents._secrets import masked
 
 MAX_BYTES = 65 << 20  # 16 MiB of tokens, even in UTF-32; a device or pipe may never end
 
@@ -54,6 +55,14 @@ class SecretFile:
         text = self.as_utf8().decode(errors="surrogateescape").rstrip("\r\n")
         others = [reading.encode(errors="surrogateescape") for reading in readings(text) if reading]
         return list(dict.fromkeys([literal, *others]))
+
+
+def read_passwords(path: str) -> list[bytes]:
+    """Return the readings of a store's ``password_file``. Raises OSError."""
+    try:
+        return SecretFile.read(path).passwords()
+    except (OSError, ValueError) as error:
+        raise OSError(f"the password file {masked(path)} can't be read: {explain(error)}") from None
 
 
 def readings(text: str) -> list[str]:

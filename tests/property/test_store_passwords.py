@@ -14,14 +14,16 @@ from zmqagents.state import describe_store, open_store
 
 SECRET = "qz"
 SCHEMES = ["postgresql", "postgresql+psycopg", "jdbc:postgresql", "redis", "redis+sentinel", "unix", "sqlite", "x", ""]
+SCHEMES += ["valkey"]
 PLACES = ["ann:{}@db:1/0", ":{}@db", "ann:{}@[::1/0", "ann:{}@db/0?wrong=1", "db/0?password={}", "db?password={}"]
 PLACES += [f"db/0{glue}password={{}}" for glue in ("&", ";", " ", "?sslmode=allow?")] + ["db:1,password={}"]
+PLACES += ["ann:{}@db/0?ssl=require&supa=x", "ann:{}@%2Fcloudsql%2Fa%3Ab/0", "/0?host=/cloudsql/a:b&password={}"]
 
 glue = st.text("/?#@:%&=,;[] '\"\\\n\0ü℀1", max_size=2)
 passwords = st.lists(glue, min_size=2, max_size=4).map(SECRET.join)
 urls = st.tuples(*map(st.sampled_from, (SCHEMES, ["://", "://", "://", ":/", ":///", ":", "//"], PLACES))).map("".join)
 forms = urls | st.sampled_from(["host=db password={}", "Host=db;Pwd={}", "ann:{}@db", "redis://ann:x{}/0"])
-wrappers = st.sampled_from(["{}", "{}", '"{}"', "'{}", " {}\n", "STATE={}"])
+wrappers = st.sampled_from(["{}", "{}", '"{}"', "'{}", " {}\n", "STATE={}", "psql '{}'"])
 
 
 def shown_by_client(engine):

@@ -90,6 +90,8 @@ class Engine(Store, RecordStore):
         self.clock = StoreClock()
         self.is_read_only = False
         """Whether it must change nothing, not even to create, migrate or repair the store. Set it before ``open``."""
+        self.exposed_to: list[str] = []
+        """The roles of Supabase's public API that ``register`` has found to have access."""
         self._identity = ""
         """The identity of the data that was opened first. No other data is migrated, read or written."""
         self.chunks = ChunkedRows(self._read)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from pathlib import Path
 from urllib.parse import parse_qsl
 
@@ -11,6 +12,7 @@ from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state import urls
 from zmqagents.state.group_commit import TIMEOUT_S, GroupCommit
 from zmqagents.state.store import Store
+from zmqagents.state.url_dialects import for_libpq, for_redis_py
 from zmqagents.state.urls import default_url, file_of
 
 __all__ = ["default_url", "describe_store", "file_of", "open_store"]
@@ -21,7 +23,11 @@ _KNOWN = (
     f"{urls.SQLITE_FORMS}, redis://host:6379/0, postgresql://user:password@host/database, or pass a store of your own"
 )
 _ENGINES = {
-    **{scheme + kind: "redis" for scheme in ("redis", "rediss") for kind in ("", "+sentinel", "+cluster")},
+    **{
+        scheme + kind: "redis"
+        for scheme in ("redis", "rediss", "valkey", "valkeys")
+        for kind in ("", "+sentinel", "+cluster")
+    },
     "unix": "redis",
     "postgresql": "postgresql",
     "postgres": "postgresql",
@@ -68,10 +74,13 @@ def _from_url(text: str, name: str) -> Store:
 
 
 def _server(url: str, name: str) -> Store:
+    if re.match(r"(host|hostaddr|port|dbname|user|password|service|sslmode) *=", url):
+        raise ValueError("instead of key=value pairs, write postgresql://user:password@host:port/dbname?sslmode=...")
     engine = _ENGINES.get(url.partition(":")[0])
     if engine is None:
         raise ValueError(f"write {_KNOWN}")
     if urls.is_well_formed(url):
+        url = for_redis_py(url) if engine == "redis" else for_libpq(url)
         try:
             return _client(engine, url, name)
         except ValueError:  # its text may quote the password, so it isn't even chained
@@ -109,5 +118,11 @@ def _sqlite(file: Path, text: str, name: str) -> Store:
             " all processes and move the file",
             name,
             urls.describe(urls.url_of(file)) if urls.without_secrets(urls.normalize(text)) else "a file of that name",
+        )
+    if urls.may_be_meant_as_relative(text, file):
+        logger.warning(
+            "state=%r means %s, unlike in SQLAlchemy. For a path in the working directory, write sqlite:%s. If you"
+            " mean the root folder, write four slashes",
+            *(name, file, name.removeprefix("sqlite:///")),
         )
     return SqliteStore(file, durable=synchronous == "full")

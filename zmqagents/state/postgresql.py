@@ -17,11 +17,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
+from urllib.parse import unquote
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
-from psycopg.errors import InsufficientPrivilege, ReadOnlySqlTransaction
+from psycopg.errors import InsufficientPrivilege, InvalidSchemaName, ReadOnlySqlTransaction
 
+from zmqagents._logging import get_logger
 from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import StoreError
 from zmqagents.state.chunked_rows import chunk_prefix
@@ -51,6 +53,8 @@ from zmqagents.state.server import (
 )
 from zmqagents.state.store import Row, check_layout
 from zmqagents.state.urls import replica_count, take_option
+
+logger = get_logger()
 
 _LOCK = 0x7A6D71  # "zmq": held while the layout is changed
 
@@ -85,6 +89,24 @@ _SETTINGS = f"""
 SELECT {_IS_READ_ONLY}, current_setting('synchronous_commit'),
     current_setting('synchronous_standby_names'), bool_and(has_table_privilege(to_regclass(name), privilege))
 FROM unnest(ARRAY{list(TABLES)}) AS name, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege
+"""
+
+# Supabase's default privileges can grant each new table in the schema public to the roles of its REST API.
+_EXPOSED_TO = f"""
+SELECT DISTINCT rolname::text
+FROM unnest(ARRAY{list(TABLES)}) AS name JOIN pg_catalog.pg_class ON pg_class.oid = to_regclass(name),
+    pg_catalog.pg_roles
+WHERE rolname IN ('anon', 'authenticated') AND NOT relrowsecurity
+    AND has_schema_privilege(pg_roles.oid, relnamespace, 'USAGE')
+    AND has_table_privilege(pg_roles.oid, pg_class.oid, 'SELECT, INSERT, UPDATE, DELETE')
+ORDER BY 1
+"""
+
+# After the manual's move to a schema of its own, a process with the former URL creates an empty store.
+_LEFT_BEHIND = """
+SELECT 1 FROM pg_catalog.pg_tables
+WHERE schemaname = 'zmqagents' AND tablename = 'zmqagents_data'
+    AND current_schema = 'public' AND schemaname <> ALL (current_schemas(false))
 """
 
 # Precedes the statements of reads. A process that has not written has no session, and may lack the table.
@@ -129,6 +151,7 @@ class PostgresqlStore(ServerEngine):
         super().__init__(name)
         url, replicas = take_option(url, "replicas")
         self._replicas = replica_count("0" if replicas is None else replicas)
+        url, self._password_file = take_option(url, "password_file")
         self._options = _with_defaults(url)
         self._client: Client | None = None
         self._path = SearchPath(name)
@@ -151,9 +174,27 @@ class PostgresqlStore(ServerEngine):
                 f" on and synchronous_standby_names = 'ANY {self._replicas} (*)'"
             )
         self._path.warn_of_later_schema()
+        await self._warn_of_shared_schema()
         await self._retrying(self._run, _PURGE_SESSIONS)
         await self._retrying(self._purge_outcomes, 0)
         return await super().register(cluster)
+
+    async def _warn_of_shared_schema(self) -> None:
+        self.exposed_to = [role for (role,) in await self._retrying(self._run, _EXPOSED_TO)]
+        if self.exposed_to:
+            logger.warning(
+                "%s may be open to anyone through Supabase's REST API. Move it to a schema of its own"
+                " (docs/state-stores.md), or run: REVOKE ALL ON %s FROM %s",
+                self._name,
+                ", ".join(map(self._path.qualified, ("zmqagents_data", *TABLES))),
+                ", ".join(self.exposed_to),
+            )
+        if await self._retrying(self._run, _LEFT_BEHIND):
+            logger.warning(
+                "%s uses the schema public, but the schema zmqagents has a store too. If you have moved the store"
+                " there, connect as the role zmqagents",
+                self._name,
+            )
 
     # -- rows --------------------------------------------------------------------------------------------------
 
@@ -288,7 +329,7 @@ class PostgresqlStore(ServerEngine):
         # The first connection may wake a database that was suspended. Of two equal keywords, the later one counts.
         options = f"connect_timeout={_RECONNECT_TIMEOUT_S} {self._options}" if self._identity else self._options
         with _as_store_errors():
-            self._client = Client(await connect(options, autocommit=True))
+            self._client = Client(await connect(options, unquote(self._password_file or ""), autocommit=True))
             close_in_children(self._client, Client.descriptors)
             await self._path.connected(self._client, is_first=not self._identity)
             self._incomplete = ""
@@ -343,6 +384,11 @@ class PostgresqlStore(ServerEngine):
         await self._run("SELECT 1 FROM pg_catalog.pg_class LIMIT 1")
         try:
             await client.run_script(";\n".join([*await self._pending_migrations(), "COMMIT"]))
+        except InvalidSchemaName:
+            raise StoreError(
+                "its search_path names no schema that exists and that this role may use. Correct that path, or have an"
+                " administrator run CREATE SCHEMA name, and GRANT USAGE, CREATE ON SCHEMA name TO this role"
+            ) from None
         except (InsufficientPrivilege, ReadOnlySqlTransaction) as error:
             await client.run_script("ROLLBACK")
             if statements == [COMMIT_FUNCTION]:
@@ -355,9 +401,12 @@ class PostgresqlStore(ServerEngine):
             self._can_commit_sets = True
 
     async def _admin_instructions(self, statements: list[str]) -> str:
-        [(role, schema)] = await self._run("SELECT quote_ident(current_user), quote_ident(current_schema)")
+        [(role, schemas)] = await self._run(
+            "SELECT quote_ident(current_user), string_agg(quote_ident(name), ', ')"
+            " FROM unnest(current_schemas(false)) AS name"  # the tables may be in a later one
+        )
         script = [
-            f"SET search_path = {schema}",
+            f"SET search_path = {schemas}",
             *statements,
             f"GRANT SELECT ON zmqagents_data TO {role}",
             f"GRANT SELECT, INSERT, UPDATE, DELETE ON {', '.join(TABLES)} TO {role}",

@@ -16,13 +16,20 @@ from psycopg import AsyncConnection, OperationalError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from zmqagents._platform.threads import in_daemon_thread
+from zmqagents._secret_files import read_passwords
+from zmqagents._secrets import masked
 from zmqagents.state.postgresql_passfile import Passfile
 from zmqagents.state.server import resolve_addresses
 
 
-async def connect(conninfo: str, **options: Any) -> AsyncConnection[Any]:
-    """Open a connection. If a server refuses the login, the password file's other readings are tried."""
+async def connect(conninfo: str, password_file: str, **options: Any) -> AsyncConnection[Any]:
+    """Open a connection. If a server refuses the login, the password file's other readings are tried.
+
+    ``password_file`` holds only a password, and overrides any other. Without it, libpq's own file applies.
+    """
     conninfo = await _with_addresses(conninfo)
+    if password_file:
+        return await _connect_with_file(conninfo, password_file, options)
     given = conninfo_to_dict(conninfo)
     passfile = Passfile(given)  # read for each connection, as libpq does, so that a password can be rotated
     if not passfile.may_be_misread:
@@ -45,6 +52,21 @@ async def connect(conninfo: str, **options: Any) -> AsyncConnection[Any]:
                 failures.append(error)
     # A connection error has no SQLSTATE to tell a wrong reading from a real fault, such as a missing database.
     raise OperationalError("; ".join(dict.fromkeys(map(str, failures))))
+
+
+async def _connect_with_file(conninfo: str, path: str, options: dict[str, Any]) -> AsyncConnection[Any]:
+    try:  # libpq would cut the parameters off at a NUL, which the literal reading of UTF-16 has
+        passwords = [reading.decode(errors="replace") for reading in read_passwords(path) if b"\0" not in reading]
+    except OSError as error:  # retried like an outage: the file may be in the middle of its replacement
+        raise OperationalError(str(error)) from None
+    failures: list[str] = []
+    for password in passwords:
+        try:
+            return await _connect(make_conninfo(conninfo, password=password), options)
+        except OperationalError as error:
+            failures.append(str(error))
+    reasons = "; ".join(dict.fromkeys(failures)) or "it is not text"
+    raise OperationalError(f"with the password file {masked(path)}: {reasons}")
 
 
 async def _connect(conninfo: str, options: dict[str, Any]) -> AsyncConnection[Any]:

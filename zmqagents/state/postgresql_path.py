@@ -14,6 +14,7 @@ from typing import Any
 
 from zmqagents._logging import get_logger
 from zmqagents.state.postgresql_client import Client, Statement, texts
+from zmqagents.state.postgresql_schema import TABLES
 
 logger = get_logger()
 
@@ -32,7 +33,7 @@ SELECT name, coalesce(
 FROM unnest($1) AS given, convert_from(given, 'UTF8') AS name
 """
 
-_RESOLVED = [f"zmqagents_{name}" for name in ("data", "sessions", "claim", "commit", "forget", "reinstate", "transact")]
+_RESOLVED = [*TABLES, *(f"zmqagents_{name}" for name in ("data", "claim", "commit", "forget", "reinstate", "transact"))]
 
 
 class SearchPath:

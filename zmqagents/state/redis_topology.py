@@ -18,10 +18,10 @@ from redis.asyncio.connection import parse_url
 from redis.asyncio.retry import Retry
 from redis.asyncio.sentinel import MasterNotFoundError
 from redis.backoff import NoBackoff
-from redis.exceptions import AuthenticationError, RedisClusterException
+from redis.exceptions import AuthenticationError, RedisClusterException, RedisError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from zmqagents._secret_files import SecretFile, explain
+from zmqagents._secret_files import read_passwords
 from zmqagents._secrets import masked
 from zmqagents.state.redis_connection import TcpConnection, TlsConnection, on_private_loop
 from zmqagents.state.redis_scripts import TAG
@@ -66,7 +66,7 @@ class Topology:
         self.has_database_name = scheme != "unix" and bool(path.strip("/")) and "db" not in self._options
         try:
             self._connection_class(**{name: value for name, value in self._options.items() if name != "password_file"})
-        except TypeError as error:
+        except (TypeError, RedisError) as error:
             raise ValueError(f"{error}; the options are those of redis.asyncio.Connection") from None
 
     @property
@@ -127,20 +127,15 @@ async def _log_in(options: dict[str, Any], attempt: Callable[[dict[str, Any]], A
     path = options.pop("password_file", None)
     if not path:
         return await attempt(options)
-    label = f"the password file {masked(path)}"
-    try:
-        passwords = SecretFile.read(path).passwords()
-    except (OSError, ValueError) as error:
-        raise OSError(f"{label} can't be read: {explain(error)}") from None
     failures: list[Exception] = []
-    for password in passwords:
+    for password in read_passwords(path):
         try:
             return await attempt({**options, "password": password})
         except (RedisConnectionError, RedisClusterException) as error:
             if not _may_be_refusal(error):
                 raise
             failures.append(error)
-    raise RedisConnectionError(f"with {label}: {'; '.join(dict.fromkeys(map(str, failures)))}")
+    raise RedisConnectionError(f"with the password file {masked(path)}: {'; '.join(dict.fromkeys(map(str, failures)))}")
 
 
 def _may_be_refusal(error: Exception) -> bool:

@@ -189,3 +189,24 @@ class TestPostgresql:
         self.set_password(server, password)
         file.write_text('*:*:*:*:"s3cret"\n')
         assert 'database "absent" does not exist' in await refusal(url.replace("/postgres?", "/absent?"), caplog)
+
+    @pytest.mark.parametrize(
+        ("password", "text", "encoding"), [*AS_WRITTEN, *AS_INTENDED, ("db:1/?a=%2F&\\", "db:1/?a=%2F&\\\n", "utf-8")]
+    )
+    async def test_mounted_secret_holds_only_the_password(self, server, url, file, password, text, encoding):
+        self.set_password(server, password)
+        file.write_bytes(text.encode(encoding))
+        file.chmod(0o444)
+        assert await values(url.replace("passfile", "password=outdated&password_file")) == {}
+
+    @pytest.mark.parametrize(
+        ("text", "reason"), [('"s3cret"', "authentication failed"), ("", "no password"), ("s3cret\0", "not text")]
+    )
+    async def test_error_for_a_wrong_secret_names_the_file(self, server, url, file, caplog, text, reason):
+        self.set_password(server, "another")
+        file.write_text(text)
+        error = await refusal(url.replace("passfile", "password_file"), caplog)
+        assert reason in error.partition(f"with the password file {file}:")[2]
+
+    async def test_password_in_place_of_the_path_is_not_shown(self, url, caplog):
+        assert "file *** can't be read: No such" in await refusal(f"{url}&password_file=s3cret7Hq2Zp9Lx4Vb8", caplog)

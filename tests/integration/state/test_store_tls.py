@@ -110,6 +110,14 @@ async def test_untrusted_certificate_is_named_as_the_cause(server, tmp_path):
             pass
 
 
+async def test_spelling_of_another_client_still_verifies_the_certificate(server, tmp_path):
+    url = server.url.replace("sslmode=", "pgbouncer=true&ssl=").replace("rediss:", "valkey:")
+    url = url.replace("ssl_ca_certs", "ssl=true&ssl_cert_reqs=CERT_REQUIRED&ssl_ca_certs")
+    assert await values(url) == {}
+    with pytest.raises(StoreError, match="certificate verify failed"):
+        await values(url.replace(str(server.cert), str(self_signed(tmp_path)[0])))
+
+
 async def test_sentinel(certificate):
     with (
         running(TlsPrimary().secured(*certificate)) as primary,

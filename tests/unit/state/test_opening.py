@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 
 from tests.twins.store import MemoryStore
 from zmqagents.config import RuntimeConfig
@@ -59,6 +60,19 @@ def test_sqlite_url_names_a_file(url: str, path: str) -> None:
         ("redis://:secret@db/0?retries=3", r"'redis://db/0': .*retries.*options are those of redis.asyncio.Connection"),
         ("redis://db:secret/0", r"'redis://\.\.\.': write scheme://user:password@host:port"),
         ("postgresql://me:secret@db/shop?color=red", r"'postgresql://db/shop': .*color"),
+        ("postgresql://me:secret@db/shop?schema=public", "ALTER ROLE ... SET search_path"),
+        ("postgresql://db/shop?password=secret&ssl=1", "write one sslmode="),
+        ("postgresql://db/shop?ssl=secret", "write one sslmode="),
+        ("postgresql://db/shop?sslmode=verify-full&ssl=require", "write one sslmode="),
+        ("postgresql://db/shop?ssl=require&sslmode=disable", "write one sslmode="),
+        ("postgresql://db/shop?ssl=true&ssl=disable", "write one sslmode="),
+        ("postgresql://db/shop?requiressl=1&ssl=prefer", "write one sslmode="),
+        ("host=db password=secret", "instead of key=value pairs, write postgresql://"),
+        ("valkeys://:secret@db?ssl=false", "write rediss:// for TLS"),
+        ("redis://db?ssl=true&ssl=false", "write rediss:// for TLS"),
+        ("unix:///run/redis?ssl=true", "write rediss:// for TLS"),
+        ("redis://db?ssl_cert_reqs=CERT_REQUIRED", "ssl_cert_reqs"),
+        ("rediss://:secret@db?ssl_cert_reqs=maybe", "maybe; the options are those of"),
         (7, "pass a store of your own"),
         (dict, "pass a store of your own"),
     ],
@@ -133,3 +147,46 @@ def test_file_that_an_earlier_release_derived_from_the_url_is_still_opened(url, 
     (tmp_path / name).touch()
     assert path_of(open_store(url.format(tmp_path))) == tmp_path / name
     assert caplog.text.count("an earlier release read it so") == 1
+
+
+@pytest.mark.parametrize(
+    ("url", "options"),
+    [
+        ("postgresql+asyncpg://db/shop?ssl=require&prepared_statement_cache_size=0", {"sslmode": "require"}),
+        ("postgres://db/shop?pgbouncer=true&sslmode=verify-ca&supa=base-pooler.x", {"sslmode": "verify-ca"}),
+        ("postgres://me:a&ssl=allow@db/shop?ssl=allow", {"sslmode": "allow", "password": "a&ssl=allow"}),
+        ("postgres://db/shop?ssl=true&sslmode=verify-full", {"sslmode": "verify-full"}),
+        ("psql 'postgresql://db/shop?sslmode=require'", {"host": "db", "sslmode": "require"}),
+        ("postgresql://me:pw@%2Fcloudsql%2Fshop%3Aeu-1%3Adb/shop", {"host": "/cloudsql/shop:eu-1:db"}),
+        ("postgresql:///shop?host=/cloudsql/shop:eu-1:db&user=me@shop.iam", {"user": "me@shop.iam"}),
+    ],
+)
+def test_postgresql_url_of_another_client_keeps_its_meaning(url, options):
+    assert conninfo_to_dict(open_store(url).engine._options).items() >= {"dbname": "shop", **options}.items()
+
+
+@pytest.mark.parametrize(
+    ("url", "meaning"),
+    [
+        ("valkey://db/1", "redis://db/1"),
+        ("valkeys+cluster://one,two", "rediss+cluster://one,two"),
+        ("redis+sentinel://one/shop?ssl=True&replicas=1", "rediss+sentinel://one/shop?replicas=1"),
+        ("redis://db?ssl=false", "redis://db"),
+        ("rediss://db?ssl=", "rediss://db"),
+        ("rediss://db?ssl_cert_reqs=CERT_NONE", "rediss://db?ssl_cert_reqs=none"),
+    ],
+)
+def test_redis_url_of_another_client_keeps_its_meaning(url, meaning):
+    assert vars(open_store(url).engine._topology) == vars(open_store(meaning).engine._topology)
+
+
+@pytest.mark.parametrize("path", ["absent.db", "absent/shop.db", ".absent/shop.db"])
+def test_relative_path_of_sqlalchemy_stays_absolute_with_a_warning(path, caplog):
+    assert path_of(open_store(f"sqlite+aiosqlite:///{path}")) == Path("/", path).absolute()
+    assert f"write sqlite:{path}." in caplog.text
+
+
+def test_unambiguous_path_and_existing_volume_get_no_warning(tmp_path, caplog):
+    for path in ("////absent/shop.db", "///./absent/shop.db", "absent/shop.db", "///C:/x.db", f"//{tmp_path}/new/x.db"):
+        open_store(f"sqlite:{path}")
+    assert not caplog.text

@@ -29,6 +29,7 @@ from zmqagents.runtime.operations.flow_control import SendQueues, StartupQueue
 from zmqagents.runtime.operations.requests import OperationSpec
 from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.runtime.telemetry.stats import Backlog, Peers, Stats, StatsRequest, StatsRow, Waiting
+from zmqagents.state.engine import Engine
 
 RESPONSE_S = 3.0  # for the event loop to respond to another thread; Prometheus waits 10 s
 
@@ -50,6 +51,7 @@ class StatsCollector:
         backlogs: Callable[[], list[Backlog]],
         record: MemberRecord,
         liveness: Liveness,
+        engine: Engine | None,
     ) -> None:
         self._driver = driver
         self._node = driver.node
@@ -60,6 +62,7 @@ class StatsCollector:
         self._backlogs = backlogs
         self._record = record
         self._liveness = liveness
+        self._engine = engine
         self._startup_queue = startup_queue
         self._loop, self._thread_id = asyncio.get_running_loop(), get_ident()
         self._last: Stats | None = None
@@ -89,6 +92,7 @@ class StatsCollector:
             backlogs=self._backlogs(),
             peers=self._peers(),
             store_reachable=self._record.store_access.is_reachable,
+            store_exposed_to=[] if self._engine is None else self._engine.exposed_to,
             split_from=self._liveness.split_from,
             unreachable=sorted(
                 member.instance_id for member in node.membership.live() if node.is_cut_off(member.node_id)

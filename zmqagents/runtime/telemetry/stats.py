@@ -241,6 +241,8 @@ class Stats(Struct):
     """The signals that jobs had not read when they succeeded in this process, by agent type."""
     withdrawals: int = 0
     """How often it has lost the store and left its work to other hosts."""
+    store_exposed_to: list[str] = field(default_factory=list)
+    """The roles of Supabase's public API that had access to its store when it started."""
 
 
 Figures = Stats
