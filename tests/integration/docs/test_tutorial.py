@@ -37,6 +37,11 @@ curl -fs localhost:8000/conversations/support/bob/turns/1/events | grep 'Refund 
 kill $dev
 wait $dev
 """
+SAY_HELLO = """\
+turn=localhost:8000/conversations/support/ann/turns/1
+curl -X PUT $turn -H 'Content-Type: application/json' -d '{"text": "Hello"}'
+curl $turn/events
+"""
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -107,32 +112,18 @@ def test_tutorial_refunds_once_after_a_kill(installation: str, tmp_path: Path, e
     assert len(list(folder.glob("refund-17-*.txt"))) == 1
 
 
-def readme_section(heading: str) -> str:
-    return (ROOT / "README.md").read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-
-
 @pytest.mark.timeout(SESSION_S + DEADLINE_S)
 def test_readme_gets_an_answer_from_the_dev_server(tmp_path: Path, environment: dict[str, str]) -> None:
-    text = readme_section("Get started")
+    text = (ROOT / "README.md").read_text()
     write_files(text, tmp_path)
-    _install, *commands = blocks(text, "sh")
-    commands[commands.index(DEV)] = DEV_IN_ANOTHER_TERMINAL
+    assert blocks(text, "sh")[-1] == DEV
 
-    printed = run_shell("".join(commands), tmp_path, preinstalled(environment))
+    printed = run_shell(DEV_IN_ANOTHER_TERMINAL + SAY_HELLO, tmp_path, preinstalled(environment))
 
     assert "event: done" in printed
     assert '"state":"succeeded"' in printed
 
 
-@pytest.mark.timeout(SESSION_S + DEADLINE_S)
-def test_crash_test_of_the_readme_fails_until_it_has_the_key(tmp_path: Path, environment: dict[str, str]) -> None:
-    text = readme_section("Find out what a crash would do")
-    write_files(text, tmp_path)
-    code = (tmp_path / "crash.py").read_text()
-    (tmp_path / "fixed.py").write_text(re.sub(r"\)  # .*: (key=.*)", r", \1)", code))
-
-    printed = run_shell("python crash.py 2>&1 || echo failed\npython fixed.py\n", tmp_path, preinstalled(environment))
-
-    assert blocks(text, "text")[0].strip() in printed
-    assert "\nfailed\n" in printed
-    assert "Traceback" not in printed
+def test_readme_quotes_the_crash_report_of_the_tutorial() -> None:
+    _diagram, report = blocks((ROOT / "README.md").read_text(), "text")
+    assert report in blocks((ROOT / "docs/tutorial.md").read_text(), "text")
