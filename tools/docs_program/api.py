@@ -1,13 +1,16 @@
-"""Generates a reference page for each module that docs/api.md lists."""
+"""Generates a reference page for each module that docs/api.md lists, and links to those pages."""
 
 from __future__ import annotations
 
 import re
+from importlib import import_module
 
 import zmqagents
 from zmqagents.conversations.context import HOST_MEMBERS
 
 _MODULE_ROW = re.compile(r"^\| `(zmqagents[\w.]*)` \|(.*)", re.MULTILINE)
+# Where a name in help(...) is looked up. Errors come first, since the package's page only links to them.
+_HELP_MODULES = ("zmqagents.errors", "zmqagents", "zmqagents.conversations", "zmqagents.testing", "zmqagents.http")
 
 # Continues the package's automodule directive, and puts the constructors first.
 _PACKAGE = """\
@@ -57,3 +60,11 @@ def api_pages(overview: str) -> dict[str, str]:
     entries = "\n".join(pages)
     linked = _MODULE_ROW.sub(r"| [`\1`](api/\1.rst) |\2", overview)
     return {**pages, "api.md": f"{linked}\n```{{toctree}}\n:hidden:\n\n{entries}\n```\n"}
+
+
+def help_link(name: str) -> str:
+    """Return ``help(name)`` as a link to the reference. Sphinx reports a name that the reference lacks."""
+    target = re.sub(r"^runtime\b", "ZmqAgentRuntime", name)
+    first = target.partition(".")[0]
+    in_modules = (f"{module}.{target}" for module in _HELP_MODULES if hasattr(import_module(module), first))
+    return f"[`help({name})`](#{next(in_modules, target)})"

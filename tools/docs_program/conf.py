@@ -29,7 +29,7 @@ html_title = f"{project} {release}"
 html_copy_source = False
 html_show_copyright = False
 html_static_path = ["static"]
-html_css_files = ["tables.css"]
+html_css_files = ["code.css", "tables.css"]
 
 
 def _replace_factories(*event: object) -> tuple[str, object] | None:

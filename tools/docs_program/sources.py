@@ -1,7 +1,8 @@
 """Turns the repository's plain Markdown into Sphinx sources.
 
 The pages contain no Sphinx syntax, so that they also read well in the repository. The navigation comes from the lists
-in docs/index.md. Files that pages link to become pages too, so that the site is self-contained.
+in docs/index.md. Files that pages link to become pages too, so that the site is self-contained. A pointer such
+as ``help(host)`` becomes a link to the API reference.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ import shutil
 from functools import partial
 from pathlib import Path
 
-from .api import api_pages
+from .api import api_pages, help_link
 
 # Code is matched first, so that what looks like a link inside it is left alone.
 CODE_OR_LINK = re.compile(r"^```.*?^```|`[^`]*`|\]\((?!\w+:)(?P<path>[^)#\s]+)", re.DOTALL | re.MULTILINE)
+_HELP = re.compile(r"`help\((\w[\w.]*)\)`")
 _INDEX_ENTRY = re.compile(r"^- \[(.+?)\]\((\S+?\.md)\)", re.MULTILINE)
 _IMAGES = {".png", ".svg"}
 _LANGUAGES = {".py": "python", ".cs": "csharp", ".json": "json", ".yaml": "yaml", ".yml": "yaml", ".proto": "proto"}
@@ -57,6 +59,8 @@ class SourceTree:
         return {name: text}
 
     def _follow(self, page: Path, match: re.Match[str]) -> str:
+        if pointer := _HELP.fullmatch(match[0]):
+            return help_link(pointer[1])
         if match["path"] is None:
             return match[0]
         target = (page.parent / match["path"]).resolve()

@@ -37,12 +37,30 @@ def test_linked_source_file_becomes_a_page(tmp_path):
     assert "python\nprint(1)\n" in (tmp_path / "out/worker.py.md").read_text()
 
 
+@pytest.mark.parametrize(
+    ("name", "target"),
+    [
+        ("host", "zmqagents.conversations.host"),
+        ("runtime.remind", "zmqagents.ZmqAgentRuntime.remind"),
+        ("StoreError", "zmqagents.errors.StoreError"),
+        ("zmqagents.http", "zmqagents.http"),
+    ],
+)
+def test_help_pointer_outside_a_code_block_links_to_the_reference(tmp_path, name, target):
+    block = f"```\n`help({name})`\n```"
+    write_manual(tmp_path, calls=f"`help({name})`\n{block}")
+    SourceTree(tmp_path).write(tmp_path / "out")
+    assert f"[`help({name})`](#{target})\n{block}" in (tmp_path / "out/calls.md").read_text()
+
+
 def test_build_fails_on_broken_links_and_an_unlisted_page(tmp_path):
-    write_manual(tmp_path, calls="[file](no-such-file.md), [heading](index.md#no-such-heading)", unlisted="Text")
+    links = "[file](no-such-file.md), [heading](index.md#no-such-heading), `help(no_such_name)`"
+    write_manual(tmp_path, calls=links, unlisted="Text")
     built = build(tmp_path)
     assert built.returncode == 1
     assert "no-such-heading" in built.stderr
     assert "no-such-file" in built.stderr
+    assert "no_such_name" in built.stderr
     assert "unlisted.md" in built.stderr
 
 
