@@ -118,6 +118,11 @@ async def test_charts_cover_two_minutes_at_any_polling_interval(show: Show) -> N
     await expect(page.locator("[data-name=calls]")).to_contain_text(re.compile(r"Calls\s*0 per second"))
 
 
+async def test_page_that_opens_after_the_traffic_does_not_deny_it(show: Show) -> None:
+    page = await show(sample(second, stats(second, [calls(5)])) for second in range(2))
+    await expect(page.locator(".empty")).to_contain_text(["No traffic right now", "None seen in the last minute"])
+
+
 async def test_cluster_that_died_is_remembered(show: Show) -> None:
     page = await show([sample(0, stats(0, []), stats(0, [], "edge")), sample(1), sample(300)])
     await expect(page.get_by_role("status")).to_contain_text("edge left the cluster")

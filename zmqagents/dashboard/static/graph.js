@@ -83,7 +83,7 @@ function drawNode(name, short, at, type) {
 export function graph(cluster) {
   const seen = shown(cluster);
   place(seen);
-  if (!seen.names.length) return html`<p class="empty">No messages yet.</p>`;
+  if (!seen.names.length) return html`<p class="empty">No traffic right now. Messages appear here while this page is open, and stay for a minute.</p>`;
   const edges = seen.edges.filter(([key]) => placed.edges.has(key)).sort((a, b) => a[1].failed - b[1].failed);
   const short = labels(seen.names, 14);
   const size = Math.min(Math.max(VISIBLE_HEIGHT / placed.height, 0.7), 1.25);

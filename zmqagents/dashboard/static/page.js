@@ -234,7 +234,7 @@ export class Page {
 
   notable() {
     const all = this.cluster.notable;
-    if (!all.length) return html`<p class="empty">None yet.</p>`;
+    if (!all.length) return html`<p class="empty">None seen in the last minute.</p>`;
     const chosen = this.shown;
     return html`<div class="scroll"><table class="calls"><thead><tr><th>Agent</th><th>message</th><th>sender</th><th>process</th><th class="n">time</th><th>status</th></tr></thead><tbody>${all.map((run) => html`
       <tr class=${run === chosen ? "chosen" : ""} @click=${() => this.choose(run)} title=${run.error ?? ""}><td><i class="dot" style="background:${colourOf(typeOf(run.agent))}"></i>${agentLink(run.agent)}</td><td>${run.message}</td>
