@@ -12,6 +12,7 @@ import socket
 from contextlib import closing, suppress
 from itertools import count
 
+from tests.support.citing_provider import with_citations
 from tests.support.openai_provider import _completion, _items, _response, call, reasoning
 
 HOLD, DOWN = "hold", "down"
@@ -234,6 +235,8 @@ class StrictProvider:
         self.is_llama_cpp = False
         self.omits_item_ids = False
         """Whether a call that the Responses API streams has only its ``call_id``, as llama.cpp's has."""
+        self.citing_replies = 0
+        """How many of the next replies cite sources."""
         self.is_holding = asyncio.Event()
         self._numbers = count()
         self._connections = set()
@@ -280,7 +283,11 @@ class StrictProvider:
         calls = [(self.call_id or f"call{next(self._numbers):05}", name, self.arguments) for name in names]
         whole = {"id": f"r{next(self._numbers)}", "model": request.get("model", "gemini")}
         shaped = _without_item_id if self.omits_item_ids else dict
-        events = [_framed(shaped(event)) async for event in events_of(request, whole, calls)]
+        stream = events_of(request, whole, calls)
+        if self.citing_replies:
+            self.citing_replies -= 1
+            stream = with_citations(stream, whole)
+        events = [_framed(shaped(event)) async for event in stream]
         if reply == HALFWAY:
             said = next(index for index, event in enumerate(events) if ANSWER in event and "output_item" not in event)
             events.insert(said + 1, _STALL)

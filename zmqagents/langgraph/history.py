@@ -28,12 +28,22 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import filterfalse
 from typing import Any
 
+from langchain_core.messages import BaseMessage
 from langgraph.constants import START
 
 from zmqagents.conversations import TurnContext, TurnResponse
 from zmqagents.conversations.history.message_log import StoredMessage
 from zmqagents.langgraph.logging_saver import SubgraphRun
-from zmqagents.langgraph.messages import as_message, by_id, id_of, messages_at, messages_in, reasoning_of, speech_of
+from zmqagents.langgraph.messages import (
+    as_message,
+    by_id,
+    citations_in,
+    id_of,
+    messages_at,
+    messages_in,
+    reasoning_of,
+    speech_of,
+)
 from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.tasks import Graph
 
@@ -52,6 +62,8 @@ class GainedMessages:
         """The identities of the messages in the first step, which include the turn's input."""
         self._present: list[object] = []
         self._gained: dict[object, Any] = {}
+        self.ending: list[Any] = []
+        """The graph's last message, if it has any. An earlier turn may have added it."""
         self.resumed: Sequence[SubgraphRun] = ()
         """The subgraphs as the turn that has asked left them. The history already has their messages."""
 
@@ -69,6 +81,7 @@ class GainedMessages:
             self._gained.pop(key, None)
         self._gained |= {key: now[key] for key in filterfalse(self._earlier.__contains__, now)}
         self._present = list(now)
+        self.ending = messages[-1:]
 
     def note_unfinished(self, subgraphs: Sequence[SubgraphRun]) -> None:
         """Add the messages that these subgraphs have gained since they got their input."""
@@ -82,10 +95,14 @@ class GainedMessages:
         """Whether the graph's last message, which gives the response its text, is an agent message of this turn."""
         return any(speech_of(self._gained.get(key)) for key in self._present[-1:])
 
+    def unrecorded(self) -> list[BaseMessage]:
+        """Return the gained messages that the history doesn't have yet."""
+        recorded = {key for subgraph in self.resumed for key in _by_identity(messages_at(self._saver, subgraph.now))}
+        return [as_message(given) for key, given in self._gained.items() if key not in recorded]
+
     def stored(self, *, shows_reasoning: bool) -> Iterator[StoredMessage]:
         """Yield the texts and the reasoning, and the ids of the tool calls between them."""
-        recorded = {key for subgraph in self.resumed for key in _by_identity(messages_at(self._saver, subgraph.now))}
-        for message in (as_message(given) for key, given in self._gained.items() if key not in recorded):
+        for message in self.unrecorded():
             if shows_reasoning and (reasoning := reasoning_of(message)):
                 yield {"kind": "reasoning", "source": "", "text": reasoning}
             if (text := speech_of(message)).strip():
@@ -101,10 +118,10 @@ def record_texts(
     *,
     keep_streamed: bool,
 ) -> None:
-    """Replace a turn's provisional texts with its final ones.
+    """Replace a turn's provisional texts with its final ones, and note what those cite.
 
     Args:
-        turn: Its ``messages`` are changed.
+        turn: Its ``messages`` and ``cited`` are changed.
         gained: None if the graph has no ``messages``, or ``response_of`` has changed the text.
         unfinished: What the unfinished tasks have streamed themselves.
         response: None if the turn is stopped, or paused by ``ask``.
@@ -117,6 +134,9 @@ def record_texts(
         final = [message for message in streamed if message["kind"] == "reasoning"]
     else:
         final = [*gained.stored(shows_reasoning=turn.shows_reasoning), *unfinished]
+        repeated = gained.ending if text and has_ended and not gained.ends_with_speech else []
+        accepted = filter(speech_of, [*gained.unrecorded(), *map(as_message, repeated)])
+        turn.cited = [citation for message in accepted for citation in citations_in(message)]
     # A graph may also respond with the result of a ``return_direct`` tool, or with a draft that was just approved.
     if text and (gained is None or (has_ended and not gained.ends_with_speech)):
         final.append({"kind": "text", "source": "", "text": text})

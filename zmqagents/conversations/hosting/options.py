@@ -57,6 +57,7 @@ class HostOptions:
     output_keys: Sequence[str] | None = None
     shared_state: Sequence[str] | None = None
     reasoning: bool = False
+    citations: bool = False
     publish_to: str | None = None
     on_turn_ended: OnTurnEnded | None = None
     answer_timeout_s: float | None = None
@@ -88,7 +89,7 @@ class HostOptions:
             raise ConfigError(f"publish_to={self.publish_to!r:.80}: write a topic type, such as 'turns'")
         _check_count("max_history", self.max_history, "turns")
         _check_count("max_replaceable", self.max_replaceable, "messages")
-        for name in ("stream", "frontend_tools", "reasoning", "approvers_see_message"):
+        for name in ("stream", "frontend_tools", "reasoning", "citations", "approvers_see_message"):
             if not isinstance(getattr(self, name), bool):
                 raise ConfigError(f"{name}={getattr(self, name)!r:.80}: write True or False")
         if not isinstance(self.keep_failed, bool | None):

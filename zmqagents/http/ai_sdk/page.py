@@ -109,7 +109,8 @@ class PageMessage:
             text_id = f"whole-{self._step_count}-{len(self._unkeyed)}"
             delta = chunk(f"{kind}-delta", id=text_id, delta=part["text"])
             return text_start(part, text_id) + delta + chunk(f"{kind}-end", id=text_id)
-        return b"" if part == old else chunk(kind, **part)
+        is_known_source = old is not None and "sourceId" in part  # the SDK would append it again, despite its id
+        return b"" if part == old or is_known_source else chunk(kind, **part)
 
     def _tool_chunks(self, part: Part, old: Part) -> Iterator[bytes]:
         call, state = _pick(part, "toolCallId", "providerExecuted", "toolMetadata"), part["state"]
@@ -127,8 +128,8 @@ class PageMessage:
 
 
 def _id_of(part: Part) -> str:
-    """Return the id by which chunks can change a part, or an empty text."""
-    return str(part.get("id" if part["type"] in _KEYED_DATA else "toolCallId", ""))
+    """Return a source's id, or that by which chunks can change a part, or an empty text."""
+    return str(part.get("id" if part["type"] in _KEYED_DATA else "toolCallId", part.get("sourceId", "")))
 
 
 def _visible(parts: list[Part]) -> list[Part]:

@@ -45,6 +45,7 @@ class UIPart(Struct, rename="camel", omit_defaults=True):
     media_type: str = ""
     filename: str | None = None
     tool_call_id: str = ""
+    source_id: str = ""
     state: str = ""
     input: Any = UNSET
     output: Any = UNSET
