@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
+from datetime import datetime
 from typing import Any, TypeVar
 
 from typing_extensions import Unpack
@@ -119,6 +120,14 @@ class BlockingConversation:
     def reset(self, *, timeout_s: float | None = None) -> bool:
         """Make the agent start afresh, as ``Conversation.reset`` does. Returns False for an unknown conversation."""
         return self._run(lambda chat: chat.reset(timeout_s=timeout_s))
+
+    def import_messages(self, messages: list[Any] | Mapping[str, Any], *, time: datetime | None = None) -> bool:
+        """Begin with a chat from elsewhere, as ``Conversation.import_messages`` does. Returns False for a repeat."""
+        return self._run(lambda chat: chat.import_messages(messages, time=time))
+
+    def export_messages(self) -> list[Any]:
+        """Return the framework's messages that the agent remembers, as ``Conversation.export_messages`` does."""
+        return self._run(lambda chat: chat.export_messages())
 
     def history(self, last: int | None = None, *, before: str | None = None) -> list[HistoryEntry]:
         """Return the input and the response of each finished turn, or of the ``last`` ones ``before`` a turn."""

@@ -22,6 +22,7 @@ from typing import Any
 from pydantic_ai import Agent, RunContext, capabilities
 from pydantic_ai._enqueue import PendingMessage
 from pydantic_ai._run_context import dispatch_event_immediate
+from pydantic_ai.agent import WrapperAgent
 from pydantic_ai.capabilities import Hooks
 from pydantic_ai.messages import AgentStreamEvent
 from pydantic_ai.models.fallback import FallbackModel
@@ -41,6 +42,7 @@ __all__ = [
     "UNREPLAYABLE_MEMBERS",
     "PendingMessage",
     "has_output_validators",
+    "has_system_prompt",
     "is_synchronous",
     "judges_responses",
     "publish",
@@ -73,7 +75,7 @@ _HAS_OLD_FALLBACK = "_predicates" not in FallbackModel.__dataclass_fields__
 require_names(
     "pydantic-ai-slim",
     {
-        Agent: "_output_validators",
+        Agent: "_output_validators _system_prompts _system_prompt_functions",
         FallbackModel: "_response_handlers" if _HAS_OLD_FALLBACK else "_predicates",
         FunctionToolsetTool: "is_async",
         Hooks: "_registry",
@@ -87,6 +89,13 @@ require_names(
 def has_output_validators(agent: Agent[Any, Any]) -> bool:
     """Return whether any function has the decorator ``output_validator``."""
     return bool(agent._output_validators)
+
+
+def has_system_prompt(agent: object) -> bool:
+    """Return whether the agent has a ``system_prompt``, without calling a function that makes one."""
+    while isinstance(agent, WrapperAgent):
+        agent = agent.wrapped
+    return isinstance(agent, Agent) and bool(agent._system_prompts or agent._system_prompt_functions)
 
 
 def registered_hooks(hooks: Hooks[Any], tool_name: str | None) -> Iterable[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Mapping
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
+from datetime import datetime, timezone
 from typing import Any, ClassVar, TypeAlias, overload
 
 from autogen_core import AgentId
@@ -15,6 +16,7 @@ from zmqagents._platform import environment
 from zmqagents.conversations.admission import TurnRequest, checked_input, conflict, needs_upgrade
 from zmqagents.conversations.client.handles import TurnHandle, answering_job, check_can_keep, is_hosted, query
 from zmqagents.conversations.client.labels import Labels, checked_metadata, checked_title
+from zmqagents.conversations.formats import ConversationExport, ConversationImport, format_of
 from zmqagents.conversations.history.stored_turns import entries_of, is_same_request
 from zmqagents.conversations.messages import (
     FORCE_ADVICE,
@@ -53,6 +55,7 @@ from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals
 from zmqagents.runtime.api.current_job import only_reading
 from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus, SubmitOptions, takes_submit_options
 from zmqagents.runtime.api.replay import warn_if_repeated
+from zmqagents.runtime.api.serialization import is_json
 from zmqagents.runtime.api.users import User, as_user
 
 Message: TypeAlias = ConversationTurn | ExtendedConversationTurn
@@ -369,15 +372,64 @@ class Conversation:
         Raises:
             UnsupportedError: The agent's worker runs a release before 0.8.0. Nothing has changed.
         """
-        await self._hosted_key()  # only a host knows whether it exists
-        agent = await self.agent_id()
-        if not await internals_of(self._runtime).may_exist(agent):  # a call would create it
+        if await self._is_new():
             return False
+        return bool(await self._call(ConversationReset(), "reset()", "0.8.0", timeout_s))
+
+    async def import_messages(self, messages: list[Any] | Mapping[str, Any], *, time: datetime | None = None) -> bool:
+        """Begin the conversation with a chat from elsewhere. One commit stores its state and history; no agent runs.
+
+        This waits for a running turn. It also imports a chat again that was deleted after an earlier import.
+
+        In the history, a structured output of Pydantic AI is a call of its output tool. The ``content`` of a
+        ``ToolReturn`` appears as the user's if the call was approved, or the messages have no ``run_id``. With OpenAI's
+        SDK, only its default text marks a tool's result as an error, which HTTP clients don't get.
+
+        Args:
+            messages: The framework's messages, as objects or JSON data. Or a graph's values, whose keys other than
+                ``messages`` must hold JSON data.
+            time: When the chat was last used, which orders the list of conversations; by default now.
+
+        Returns:
+            False if messages with these texts were imported already, and the history still has the last of them.
+
+        Raises:
+            JobConflictError: The conversation has other turns, finished or not.
+            ValueError: The messages are empty or invalid, a tool call has no result, a key is unknown, or an agent of
+                Pydantic AI would lose its ``system_prompt``.
+            MessageTooLargeError: The messages are over ``max_message_bytes``.
+            StateError: Their stored form is over that limit, or the store failed.
+            UnsupportedError: The framework isn't supported, or the agent's worker runs a release before 0.9.0.
+        """
+        message = _import_of(messages, time)
+        await self._hosted_key()
+        return bool(await self._call(message, "import_messages()", "0.9.0"))
+
+    async def export_messages(self) -> list[Any]:
+        """Return the framework's messages that the agent remembers; none if the conversation doesn't exist.
+
+        This doesn't wait for a running turn. The calling process needs the framework too.
+
+        Raises:
+            UnsupportedError: The framework isn't supported, or the agent's worker runs a release before 0.9.0.
+        """
+        if await self._is_new():
+            return []
+        export = await self._call(ConversationExport(), "export_messages()", "0.9.0")
+        return list(map(format_of(export.framework).load, export.messages))
+
+    async def _is_new(self) -> bool:
+        """Return whether a call would create the conversation. Waits for a host, since only that can tell."""
+        await self._hosted_key()
+        return not await internals_of(self._runtime).may_exist(await self.agent_id())
+
+    async def _call(self, message: object, feature: str, release: str, timeout_s: float | None = None) -> Any:
+        """Send a message whose class is unknown to workers before this release."""
         try:
-            return bool(await self._runtime.send_message(ConversationReset(), agent, timeout_s=timeout_s))
+            return await self._runtime.send_message(message, await self.agent_id(), timeout_s=timeout_s)
         except SerializationError as error:
-            if ConversationReset.__name__ in str(error):
-                raise needs_upgrade("reset()", self.name, "0.8.0") from error
+            if type(message).__name__ in str(error):
+                raise needs_upgrade(feature, self.name, release) from error
             raise
 
     async def history(self, last: int | None = None, *, before: str | None = None) -> list[HistoryEntry]:
@@ -689,6 +741,23 @@ def _turn(given: TurnInput, turn_id: str | None, context: Any, replaces: Any, th
     except ValueError as error:
         raise TypeError(f"context has to be JSON: {error}") from None
     return ExtendedConversationTurn(written, turn_id, context, replaces or "", force, through=through or "")
+
+
+def _import_of(messages: Any, time: datetime | None) -> ConversationImport:
+    values = dict(messages) if isinstance(messages, Mapping) else {"messages": messages}
+    listed = values.pop("messages", [])
+    if not isinstance(listed, list | tuple):  # `validation.check` would quote the chat
+        raise TypeError(f"pass a list of the framework's messages, not {type(listed).__name__}")
+    if lossy := [key for key, value in values.items() if not is_json({key: value})]:
+        raise ValueError(f"the values of {lossy} are not JSON data: convert them, or leave them out")
+    if time is not None and (not isinstance(time, datetime) or time.utcoffset() is None):
+        raise ValueError(f"time={time!r:.80}: write a datetime with a time zone")
+    try:
+        data = to_jsonable_python(listed, bytes_mode="base64", inf_nan_mode="null")
+    except ValueError as error:
+        raise ValueError(f"the messages have no JSON form: {error}") from None
+    finished = "" if time is None else time.astimezone(timezone.utc).isoformat(timespec="milliseconds")
+    return ConversationImport(data, values, finished)
 
 
 def _read(response: object) -> TurnResponse:

@@ -18,7 +18,7 @@ from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.errors import JobNotFoundError, ReplaceRefusedError
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 
-_OUT_OF_REACH = "No message from before a reset or a migration can be replaced"
+_OUT_OF_REACH = "No message that was imported, or is from before a reset or a migration, can be replaced"
 
 
 @dataclass(frozen=True)
@@ -84,8 +84,8 @@ class ReplaceCheck:
             raise ReplaceRefusedError(f"{turn_id!r} is not in the history: only the last failed turn can be replaced")
         if index == len(transcript.turns) - 1:
             raise ReplaceRefusedError(
-                f"turn {turn_id!r} can't be replaced, because the state before it is not stored: it ran on zmqagents"
-                " 0.3.0, or the state was reset or migrated since, or is near its size limit"
+                f"turn {turn_id!r} can't be replaced, because the state before it is not stored: it was imported, or"
+                " it ran on zmqagents 0.3.0, or the state was reset or migrated since, or is near its size limit"
             )
         if transcript.undos_back_to(turn_id):
             raise ReplaceRefusedError(f"turn {turn_id!r} is not the last: name the last turn that you know in through=")
