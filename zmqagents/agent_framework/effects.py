@@ -28,6 +28,7 @@ from zmqagents.agent_framework import checkpoints
 from zmqagents.agent_framework.sessions import read_state, write_state
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.replay.changed_objects import current_changed_objects
+from zmqagents.conversations.replay.rows import ROW_REMEDY, is_lazy, is_mapped, row_of, without_committed
 from zmqagents.conversations.replay.values import MUTABLE_CONTAINERS, Packed, pack, refill, unpack
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import SerializationError
@@ -67,7 +68,8 @@ class Holder:
         """Return the watched members by name."""
         if isinstance(self.value, list | set | deque):
             return {_WHOLE: self.value}
-        return {name: member for name, member in _members_of(self.value).items() if self.includes(name, member)}
+        members = without_committed(self.value, _members_of(self.value))
+        return {name: member for name, member in members.items() if self.includes(name, member)}
 
     def assign(self, name: Any, new: Any) -> None:
         """Set a member. A container is changed in place, since others, such as a context provider, refer to it."""
@@ -129,7 +131,7 @@ class StepEffects:
             record.setdefault("tokens", {})[label] = self._changed_objects.token_of(self._holders[label].value)
         for name in (*changed, *dropped):
             try:
-                value = [checkpoints.dump(changed[name])] if name in changed else []
+                value = [_dump_member(changed[name])] if name in changed else []
             except UNSTORABLE as error:
                 self.lose(f"{name!r} in {label}", error)
                 continue
@@ -148,7 +150,10 @@ class StepEffects:
             if (holder := self._holders.get(label)) is None:
                 continue
             has_survived = self._changed_objects.has_survived(record.get("tokens", {}).get(label, ""), holder.value)
-            if initial in self._initial(label, name):
+            if is_mapped(holder.value, name):
+                if not has_survived:
+                    warn_of_tool_change(f"a replayed change of {name!r} in {label} is not made again: {ROW_REMEDY}")
+            elif initial in self._initial(label, name):
                 self._apply(label, holder, name, checkpoints.load(value), record["order"])
             elif not has_survived and not holder.is_shared:
                 warn_of_tool_change(
@@ -186,6 +191,8 @@ class StepEffects:
 
 def is_data(value: object) -> bool:
     """Return whether to watch the value for changes. Any other is a service outside the run, such as a client."""
+    if is_lazy(value):
+        return False
     is_instance = dataclasses.is_dataclass(value) and not isinstance(value, type)
     return is_instance or isinstance(value, dict | list | set | deque | BaseModel | AgentSession)
 
@@ -208,6 +215,15 @@ def dump_record(record: dict[str, Any]) -> dict[str, Any]:
 def load_record(record: dict[str, Any]) -> dict[str, Any]:
     """Restore the typed members that ``dump_record`` has added."""
     return record | decode_state(record["typed"].encode()) if "typed" in record else record
+
+
+def _dump_member(value: Any) -> Any:
+    """Convert a holder's member for the journal. Raises TypeError rather than run a query."""
+    for inner in Packed(value, extended=True).opaque:
+        fields = dataclasses.fields(inner) if row_of(inner) and dataclasses.is_dataclass(inner) else ()
+        if is_lazy(inner) or any(field.name not in vars(inner) for field in fields):
+            raise TypeError(f"this {type(inner).__name__} is not fully loaded")
+    return checkpoints.dump(value)
 
 
 def _dump_session_member(record: dict[str, Any], name: str, value: Any) -> None:
@@ -243,9 +259,11 @@ def _outline_of(value: Any, outer: tuple[int, ...], *, is_all_data: bool, extend
         return value
     if type(value) is Message and is_all_data:  # a long history must not be copied for each tool
         return id(value), dict(value.additional_properties)
-    if id(value) in outer:
-        return None
+    if id(value) in outer or is_lazy(value):
+        return None if id(value) in outer else type(value).__name__
     outline = partial(_outline_of, outer=(*outer, id(value)), is_all_data=is_all_data, extended=extended)
+    if extended and not is_all_data and is_data(value) and (row := row_of(value)):
+        return [repr(row.key), outline(without_committed(value, vars(value)))]
     if isinstance(value, list | tuple) or (extended and isinstance(value, deque)):
         return [outline(item) for item in list(value)]
     if isinstance(value, set | frozenset):

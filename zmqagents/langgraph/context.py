@@ -75,8 +75,11 @@ def _defaults_of(schema: Any) -> Any:
 
 
 def paths_in(logged: Mapping[str, Any]) -> str:
-    """Return the changed fields in a log entry's ``"context"`` as text, such as ``"context.user, context.count"``."""
-    return ", ".join(".".join(change["path"]) for change in logged["changes"])
+    """Return the changed fields in a log entry's ``"context"`` as text, such as ``"context.user, context.count"``.
+
+    It omits what a database has committed, which no new context lacks.
+    """
+    return ", ".join(".".join(change["path"]) for change in logged["changes"] if not change.get("is_committed"))
 
 
 class ContextLog:
@@ -133,7 +136,7 @@ class ContextLog:
             self._watcher.apply([{**change, "is_uncertain": False} for change in logged["changes"]])
             # A concurrent task may have made the change instead. If that task had not finished, it makes the change
             # again.
-            if unfinished := [name for name in logged["or_by"] if name not in self.replayed]:
+            if paths_in(logged) and (unfinished := [name for name in logged["or_by"] if name not in self.replayed]):
                 warn_of_tool_change(
                     f"{unfinished[0]!r} runs again, and may change {paths_in(logged)} twice: move that into the state"
                 )

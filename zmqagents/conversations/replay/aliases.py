@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Any, TypeAlias
 
+from zmqagents.conversations.replay.rows import is_lazy, is_mapped
 from zmqagents.conversations.replay.values import (
     MAX_ITEMS,
     MUTABLE_CONTAINERS,
@@ -29,7 +30,7 @@ def aliases_in(roots: dict[str, Any], changed: Collection[Place]) -> list[tuple[
     first_places: dict[int, Place] = {}
     unchanged: deque[tuple[Place, Any]] = deque()
     rebuilt: deque[tuple[Place, Any]] = deque()
-    unchanged.extend(((name,), root) for name, root in roots.items() if root is not None)
+    unchanged.extend(((name,), root) for name, root in roots.items() if root is not None and not is_lazy(root))
     # A place that a replay leaves alone has the original, so those come first.
     for queue in (unchanged, rebuilt):
         while queue and len(first_places) < MAX_ITEMS:
@@ -72,11 +73,14 @@ def _mutable_members(value: Any, *, is_root: bool) -> Iterator[tuple[Any, Any]]:
     elif isinstance(value, list | deque):
         members = list(enumerate(list(value)))
     elif is_root or is_record(value):
-        members = list(fields_of(value).items())
+        members = [pair for pair in fields_of(value).items() if not is_mapped(value, pair[0])]
+    members = [pair for pair in members if not is_lazy(pair[1])]
     return (pair for pair in members if isinstance(pair[1], MUTABLE_CONTAINERS) or is_record(pair[1]))
 
 
 def _at(value: Any, place: Place) -> Any:
     for key in place:
+        if is_lazy(value) or is_mapped(value, key):
+            raise LookupError(key)
         value = value[key] if isinstance(value, dict | list | deque) else getattr(value, key)
     return value

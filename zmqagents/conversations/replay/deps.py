@@ -9,6 +9,10 @@ their original order, so the changes add up all the same, unless one that was cu
 
 A change within a persisted field is also recorded as that field is stored, by its annotation, so that it survives the
 same deploys. If it can't be restored, the turn fails: a tool that runs later must not act on the earlier value.
+
+A database row is loaded anew for each attempt, so it has what was committed. A replay assigns only what a tool is known
+to have left uncommitted, and takes that back when it reaches the tool that has ended the transaction. Committed changes
+are recorded all the same, since a replay may have a mere copy in the row's place, as in a persisted field.
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ from zmqagents.conversations.replay.changed_objects import (
 )
 from zmqagents.conversations.replay.large_changes import LargeChanges
 from zmqagents.conversations.replay.recording import Recording
+from zmqagents.conversations.replay.rows import ROW_REMEDY, Row, is_lazy, is_mapped, row_of, without_committed
 from zmqagents.conversations.replay.values import (
     MAX_ITEMS,
     MUTABLE_CONTAINERS,
@@ -75,27 +80,30 @@ class _Snapshot:
     """The number of snapshots in a row that have found the value unchanged."""
     fingerprint: Fingerprint | None = None
     """A cheaper check than packing, for a value that tools leave alone. Taking it costs as much as packing."""
+    row: Row | None = None
+    inner_rows: Any = None
+    """The packed attributes of the rows in ``packed``, also the committed ones."""
 
     @classmethod
     def of(cls, value: Any, level: int = 0, earlier: _Snapshot | None = None, *, extended: bool = True) -> _Snapshot:
         same = earlier if earlier is not None and earlier.value is value else None
         if same is not None and (same.is_too_large or same.is_current()):  # finding out the former is slow
             return same
-        members = _members_of(value, level)
+        members = _members_of(value, level, extended=extended)
         if members is not None:
             known = (earlier and earlier.members) or {}
             snapshots = {
                 name: cls.of(member, level + 1, known.get(name), extended=extended) for name, member in members.items()
             }
-            return cls(value, snapshots, None)
+            return cls(value, snapshots, None, row=row_of(value))
         # The fingerprint comes first, since a thread may change the value meanwhile.
         fingerprint = Fingerprint.of([value]) if same is not None and same.repeats == LEFT_ALONE else None
         packed = Packed(value, extended=extended)
         repeats = same.repeats + 1 if same is not None and same.plain and not same.plain.differs_from(packed) else 0
-        attributes = Packed(
-            [_public_attributes(opaque) for opaque in packed.opaque if _is_plain_object(opaque)], extended=True
-        )
-        return cls(value, None, packed, attributes, repeats, fingerprint)
+        plain_objects = filter(_is_plain_object, packed.opaque)
+        attributes = Packed([without_committed(it, _public_attributes(it)) for it in plain_objects], extended=True)
+        rows = [Packed(_public_attributes(it), extended=True).data for it in packed.opaque if row_of(it)]
+        return cls(value, None, packed, attributes, repeats, fingerprint, inner_rows=rows)
 
     @property
     def plain(self) -> Packed | None:
@@ -130,6 +138,8 @@ class _Difference(NamedTuple):
     old: _Snapshot | None
     new: _Snapshot | None
     is_same_object: bool
+    is_committed: bool | None
+    """Whether the database has the new value; None unless SQLAlchemy maps the member."""
 
 
 class DepsWatcher:
@@ -170,6 +180,8 @@ class DepsWatcher:
         self._has_taken_uncertain = False
         self._uncertain: list[str] = []
         """The replayed changes that a tool beside theirs may have made, as long as that one may run again."""
+        self._loaded: dict[tuple[str, ...], Any] = {}
+        """The database's values of the mapped attributes that the replay has assigned, by path."""
         self.changed: set[tuple[str, ...]] = set()
         """The paths of all data that tools have changed, whether they ran or were replayed."""
 
@@ -216,7 +228,7 @@ class DepsWatcher:
         """Note that the calling tool has raised or timed out, so that a replay warns if it loses changes."""
         if self._recording is not None and self._running == 1:  # else a tool beside it takes the changes
             now = _Snapshot.of(self._roots, earlier=self._last)
-            differences = _differences(self._last, now, [])
+            differences = (found for found in _differences(self._last, now, []) if not found.is_committed)
             changes = [_record_of(difference, self._changed_objects, is_persisted=False) for difference in differences]
             scope = self._recording.scope()
             scope.objects_changed_before_failure = {
@@ -232,7 +244,7 @@ class DepsWatcher:
         if changes and self._recording is not None:
             self._large.step = self._recording.scope()
             # No record would restore the others, which have their own warning.
-            self._large.step.has_changes = any("lost" not in change or "stored" in change for change in changes)
+            self._large.step.has_changes = any(_is_restored(change) or "stored" in change for change in changes)
         self._unfinished -= 1
         self._has_taken_uncertain |= self.is_shared and any(change["is_uncertain"] for change in changes)
         if self._has_taken_uncertain and not self._unfinished:
@@ -243,16 +255,16 @@ class DepsWatcher:
     def _take_changes(self) -> list[dict[str, Any]]:
         self._changed_objects.raise_failure()  # a tool that has caught it from its delegate must not count as finished
         before, self._last = self._last, _Snapshot.of(self._roots, earlier=self._last)
-        changes = [self._record_of(difference) for difference in _differences(before, self._last, [])]
+        changes = [self._record_of(difference) for difference in _differences(before, self._last, [], self._persisted)]
         self._note(changes)
         if changes and (aliases := aliases_in(self._roots, {tuple(change["path"]) for change in changes})):
             changes[-1]["aliases"] = [list(map(list, places)) for places in aliases]
         earlier, self._untaken = self._untaken, []
-        return earlier + [{**change, "is_uncertain": self._running > 1 and "lost" not in change} for change in changes]
+        return earlier + [{**change, "is_uncertain": self._running > 1 and _is_restored(change)} for change in changes]
 
     def _record_of(self, difference: _Difference) -> dict[str, Any]:
         change = _record_of(difference, self._changed_objects, is_persisted=self._is_persisted(difference.path))
-        if self._recording is None or not self._recording.may_store_differences:
+        if self._recording is None or not self._recording.may_store_differences or "is_committed" in change:
             return change
         found = None if difference.old is None or self._overwrites(change) else difference.old.plain
         return self._large.shortened(change, found, self._recording.allow_difference)
@@ -282,12 +294,18 @@ class DepsWatcher:
 
     def _apply_or_report(self, change: dict[str, Any]) -> None:
         path = change["path"]
+        owner = reduce(_member, path[:-1], self._roots)
+        if owner is _ABSENT and change.get("is_committed"):  # a related row, which this attempt has yet to load
+            return
         # Every tool records a field that is too large to compare, whether or not it has changed it.
         is_persisted = self._is_persisted(path) and change.get("lost") != _TOO_LARGE
         change = self._large.expanded(change, reduce(_member, path, self._roots))
         overwrites = self._overwrites(change)
         try:
-            _apply(self._roots, change, self._changed_objects, overwrites=overwrites, is_persisted=is_persisted)
+            if is_mapped(owner, path[-1]):
+                self._apply_to_row(owner, change)
+            else:
+                _apply(self._roots, change, self._changed_objects, overwrites=overwrites, is_persisted=is_persisted)
         except (LookupError, ValueError) as error:
             if is_persisted:
                 self._changed_objects.failure = SerializationError(
@@ -297,11 +315,28 @@ class DepsWatcher:
                 raise self._changed_objects.failure from None
             warn_of_tool_change(f"a replayed tool's change of {'.'.join(path)} is not made again: {error}")
 
+    def _apply_to_row(self, row: object, change: dict[str, Any]) -> None:
+        """Apply a change of a mapped attribute, unless it was committed. Raises LookupError or ValueError."""
+        path = tuple(change["path"])
+        current = _member(row, path[-1])
+        if change.get("is_committed"):
+            if path in self._loaded:
+                setattr(row, path[-1], self._loaded.pop(path))
+            return
+        has_survived = self._changed_objects.has_survived(change["object"], current if change["is_in_place"] else row)
+        if has_survived or change["after"] in _digests_of(current, len(path)):
+            return
+        # Neither Django nor a record of release 0.8.0 says what was committed.
+        if "is_committed" not in change or current is _ABSENT:
+            raise LookupError(ROW_REMEDY)
+        _apply(self._roots, change, self._changed_objects, overwrites=False, is_persisted=False)
+        self._loaded.setdefault(path, current)
+
     def _skip_changes(self) -> None:
         self._last = _Snapshot.of(self._roots, earlier=self._last)
 
     def _note(self, changes: list[dict[str, Any]]) -> None:
-        self.changed.update(tuple(change["path"]) for change in changes if change["path"] and "lost" not in change)
+        self.changed.update(tuple(change["path"]) for change in changes if change["path"] and _is_restored(change))
 
 
 _shared: WeakValueDictionary[object, DepsWatcher] = WeakValueDictionary()
@@ -322,19 +357,27 @@ def watcher_for(recording: Recording, roots: dict[str, Any], **options: Any) -> 
     return watcher
 
 
-def _members_of(value: Any, level: int) -> dict[str, Any] | None:
+def _is_restored(change: dict[str, Any]) -> bool:
+    return "lost" not in change and not change.get("is_committed")
+
+
+def _members_of(value: Any, level: int, *, extended: bool) -> dict[str, Any] | None:
+    if is_lazy(value):
+        return {} if level == 1 else None  # as once it is evaluated, so that this is no change
     if isinstance(value, dict):
         is_root_mapping = level <= 1 and len(value) <= MAX_MEMBERS
         return dict(value) if is_root_mapping and all(type(key) is str for key in list(value)) else None
     has_attributes = hasattr(value, "__dict__") or bool(getattr(value, "__slots__", ()))
     is_root_object = level == 1 and has_attributes and not callable(value)
-    if not is_root_object and not (is_record(value) and level <= MAX_LEVELS):
+    # Only its values can show a replay that a model of Django was saved.
+    is_untracked_row = extended and (row := row_of(value)) is not None and row.uncommitted is None
+    if not is_root_object and not ((is_record(value) or is_untracked_row) and level <= MAX_LEVELS):
         return None
     return _public_attributes(value)
 
 
 def _is_plain_object(value: object) -> bool:
-    return not (callable(value) or is_service(value) or isinstance(value, ModuleType))
+    return is_lazy(value) or not (callable(value) or is_service(value) or isinstance(value, ModuleType))
 
 
 def _public_attributes(value: object) -> dict[str, Any]:
@@ -346,26 +389,47 @@ def _is_cache(cls: type, name: str) -> bool:
     return name.startswith("_") or isinstance(getattr(cls, name, None), cached_property)
 
 
-def _differences(before: _Snapshot, after: _Snapshot, path: list[str]) -> Iterator[_Difference]:
+def _differences(
+    before: _Snapshot, after: _Snapshot, path: list[str], persisted: Collection[list[str]] = ()
+) -> Iterator[_Difference]:
     """Yield the differences between two snapshots of one object with members."""
     old_members, new_members = before.members or {}, after.members or {}
+    row = after.row
     for name in old_members | new_members:
         old, new = old_members.get(name), new_members.get(name)
+        is_committed, ends_transaction = None, False
+        if row is not None and name in row.mapped:
+            is_committed = None if row.uncommitted is None else row.is_committed(name)
+            ends_transaction = bool(is_committed and before.row and not before.row.is_committed(name))
+            is_loaded_or_expired = before.row is not None and (old is None or new is None)
+            if is_loaded_or_expired and is_committed is not False and not ends_transaction:
+                continue
+            if old is None and name in row.originals:  # the tool has loaded it, and then changed it
+                old = _Snapshot.of(row.originals[name], len(path) + 1)
         is_same_object = old is not None and new is not None and old.value is new.value
         if old is not None and new is not None:
             if is_same_object and old.members is not None and new.members is not None:
-                yield from _differences(old, new, [*path, name])
+                yield from _differences(old, new, [*path, name], persisted)
                 continue
-            if new.is_known_to_equal(old):
+            outdates_copies = new.inner_rows != old.inner_rows and [*path, name][:2] in persisted
+            is_needed = ends_transaction or outdates_copies
+            if new.is_known_to_equal(old) and not is_needed:
                 continue
-        yield _Difference([*path, name], after.value, old, new, is_same_object)
+            if is_same_object and new.inner_rows and not is_needed and new.digest() == old.digest():
+                is_committed = None  # the relationship is as it was, but one of its rows has an uncommitted change
+        yield _Difference([*path, name], after.value, old, new, is_same_object, is_committed)
 
 
 def _record_of(difference: _Difference, changed_objects: ChangedObjects, *, is_persisted: bool) -> dict[str, Any]:
-    path, owner, old, new, is_same_object = difference
+    path, owner, old, new, is_same_object, is_committed = difference
     change: dict[str, Any] = {"path": path, "before": old and old.digest(), "after": new and new.digest()}
     value = new and new.value
-    if new is not None and new.is_too_large:
+    if is_committed is not None:
+        change["is_committed"] = is_committed
+        is_same_object = False  # the replay assigns another, so that it can take the change back
+    if is_committed and new is None:
+        change["lost"] = "the end of a transaction has expired it"
+    elif new is not None and new.is_too_large:
         change["lost"] = _TOO_LARGE
     elif new is not None:
         try:
@@ -403,7 +467,7 @@ def _apply(
     digests = _digests_of(current, len(change["path"]))
     if change["after"] in digests:
         return
-    has_place = owner is not None and (isinstance(current, MUTABLE_CONTAINERS) or not change["is_in_place"])
+    has_place = owner is not None and (not change["is_in_place"] or isinstance(current, MUTABLE_CONTAINERS))
     lacks_base = "difference" in change
     if owner is _ABSENT or lacks_base or not (change["before"] in digests or (overwrites and has_place)):
         raise LookupError("its value is not the one that the tool had found")
@@ -469,4 +533,6 @@ def _digests_of(value: Any, level: int) -> list[str | None]:
 
 
 def _member(owner: Any, name: str) -> Any:
+    if is_lazy(owner) or is_mapped(owner, name):
+        return vars(owner).get(name, _ABSENT)
     return owner.get(name, _ABSENT) if isinstance(owner, dict) else getattr(owner, name, _ABSENT)

@@ -24,6 +24,7 @@ from uuid import UUID
 
 from pydantic import BaseModel
 
+from zmqagents.conversations.replay.rows import is_lazy, row_of
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 from zmqagents.runtime.api.serialization import decode_state, encode_state, is_class, loaded_by_key
@@ -87,6 +88,8 @@ class Packed:
             return items if cls is list else {"sequence": cls.__name__, "items": items}
         if cls is dict:
             return {"pairs": [[self._pack(part, depth + 1) for part in pair] for pair in list(value.items())]}
+        if is_lazy(value) or (self._is_extended and row_of(value)):
+            return self._name(value)
         if is_record(value) or isinstance(value, enum.Enum):
             return self._pack_object(value, depth)
         return self._pack_extended(value, depth) if self._is_extended else self._name(value)
@@ -100,7 +103,8 @@ class Packed:
         for base in (dict, list, set):
             if isinstance(value, base):  # as in a state, a subclass becomes its base
                 return self._pack(base(value), depth)
-        if isinstance(value, Mapping):  # reading it may query a service
+        # Reading these may query a service.
+        if isinstance(value, Mapping) or (isinstance(value, tuple) and any(map(is_lazy, value))):
             return self._name(value)
         return self._pack_as_state(value)
 
@@ -142,7 +146,8 @@ def pack(value: Any) -> Any:
     packed = Packed(value, extended=True)
     if packed.opaque:
         first = packed.opaque[0]
-        raise TypeError(f"this {(first if is_class(first) else type(first)).__qualname__} can't be rebuilt from JSON")
+        cls = first if not is_lazy(first) and is_class(first) else type(first)
+        raise TypeError(f"this {cls.__qualname__} can't be rebuilt from JSON")
     return packed.data
 
 
@@ -243,8 +248,8 @@ def add_services(*classes: type) -> None:
 
 
 def is_service(value: object) -> bool:
-    """Return whether the value is an instance of a class that was passed to ``add_services``."""
-    return isinstance(value, tuple(_services))
+    """Return whether the value is lazy, or an instance of a class that was passed to ``add_services``."""
+    return is_lazy(value) or isinstance(value, tuple(_services))
 
 
 def is_record(value: object) -> bool:
@@ -255,10 +260,12 @@ def is_record(value: object) -> bool:
 
 
 def fields_of(value: object) -> dict[str, Any]:
-    """Return an object's attributes, also those in slots, and the extra fields of a model."""
+    """Return an object's attributes, also those in slots, and the extra fields of a model. It loads nothing."""
     names = _field_names(type(value)) or _slots_of(type(value))
+    if row_of(value):
+        names = [name for name in names if name in vars(value)]
     found = {name: getattr(value, name) for name in names if hasattr(value, name)} | getattr(value, "__dict__", {})
-    return found | (value.model_extra or {}) if isinstance(value, BaseModel) else found
+    return found | (value.model_extra or {}) if not is_lazy(value) and isinstance(value, BaseModel) else found
 
 
 def _slots_of(cls: type) -> list[str]:
