@@ -28,6 +28,7 @@ from zmqagents.http.probes import probe_routes
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.settings import AppSettings, Authenticate
 from zmqagents.http.shares import UserShares
+from zmqagents.http.tracing import traced
 from zmqagents.http.turns import ConversationService
 from zmqagents.http.users import UserRoutes
 from zmqagents.runtime.api.client import ZmqAgentRuntime
@@ -142,6 +143,7 @@ def assemble(
     ]
     middleware = [
         *([_cors(settings.allowed_origins)] if settings.allowed_origins else ()),
+        Middleware(traced, runtime),
         Middleware(RequestGuard, settings, shares, refuse),
     ]
     app = Starlette(routes=routes, middleware=middleware, exception_handlers={HTTPException: _routing_problem})

@@ -194,8 +194,10 @@ class RequestGuard:
         if user is None or user == "":
             raise ProblemError("unauthenticated", "the request has no valid credentials")
         if not isinstance(user, User | str):  # True would put all users into one account
-            kind = type(user).__name__
-            raise TypeError(f"authenticate returned a {kind}: return a zmqagents.User, the user's id, or None")
+            raise TypeError(
+                f"authenticate returned a value of type {type(user).__name__}: return the user's id as a string, such"
+                " as str(user.id), or a zmqagents.User, or None to refuse the request"
+            )
         return User(user) if isinstance(user, str) else user
 
     async def _read_body(self, request: Request, headers: _Headers, shares: UserShares) -> tuple[bytes, float]:

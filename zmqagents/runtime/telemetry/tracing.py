@@ -279,6 +279,7 @@ MAX_CARRIER_ITEMS = 14  # SPEC.md section 3.2 allows 16, which include the linea
 MAX_CARRIER_CHARS = 8_192  # the limit of W3C Baggage; more would bloat every frame
 
 _LINK = "zmqagents-link"
+_REQUEST_SPAN = contexts.create_key("zmqagents-request-span")
 _PRODUCERS = ("create", "send", "publish")
 _MESSAGING_OPERATION = {"send": "publish", "publish": "publish", "create": "create", "process": "process"}
 
@@ -372,6 +373,16 @@ class Telemetry:
     def step(self, name: str) -> AbstractContextManager[Any]:
         """Return a span around a step that runs."""
         return self._spans.step(name) if self.enabled else _NOTHING
+
+    def serving(self, name: str, headers: Mapping[str, str]) -> AbstractContextManager[Any]:
+        """Return a span around an HTTP request, unless the application has begun one."""
+        current = trace.get_current_span()
+        # After a large body, uvicorn may start the connection's next request in the context of the previous one.
+        if current.get_span_context().is_valid and current is not contexts.get_value(_REQUEST_SPAN):
+            return _NOTHING
+        # The client's baggage is not made current, since each job would store it.
+        span = self._tracer.start_span(name, extract(headers, Context()), SpanKind.SERVER)
+        return CurrentSpan(span, contexts.set_value(_REQUEST_SPAN, span))
 
     def acknowledging(self, sender: AgentId | None) -> AbstractContextManager[Any]:
         """Return AutoGen's span for the arrival of a response. Use it only if ``acknowledges`` is set."""
