@@ -8,8 +8,6 @@ from pathlib import Path
 import pytest
 from autogen_agentchat.agents import AssistantAgent
 from autogen_ext.models.replay import ReplayChatCompletionClient
-from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.graph import START, MessagesState, StateGraph
 
 from tests.support.sampling import kill_points
 from zmqagents.conversations import Conversation, ask, host
@@ -45,17 +43,6 @@ async def started(cluster, agent=None):
     return runtime
 
 
-async def old_pydantic_ai_chat(prompts):
-    from pydantic_ai.models.function import FunctionModel
-
-    def respond(messages, info):
-        prompts.append([part.content for message in messages for part in message.parts])
-        return pydantic_ai.ModelResponse([pydantic_ai.TextPart("OK")])
-
-    agent = pydantic_ai.Agent(FunctionModel(respond))
-    return agent, {"result": await agent.run("Old")}
-
-
 async def old_agentchat_chat(prompts):
     class Model(ReplayChatCompletionClient):
         async def create(self, messages, **options):
@@ -82,24 +69,7 @@ async def old_agent_framework_chat(prompts):
     return agent, {"session": session}
 
 
-async def old_openai_agents_chat(prompts):
-    from agents import Agent, Runner, set_tracing_disabled
-    from agents.testing import ModelStep, ScriptedModel, assistant_message
-
-    def respond(call):
-        prompts.append(
-            [item["content"] if item["role"] == "user" else item["content"][0]["text"] for item in call.input]
-        )
-        return [assistant_message("OK", item_id=f"m{len(prompts)}")]
-
-    set_tracing_disabled(disabled=True)
-    agent = Agent("support", model=ScriptedModel([ModelStep.respond(respond)] * 3))
-    return agent, {"result": await Runner.run(agent, "Old")}
-
-
 OLD_CHATS = {
-    "OpenAI Agents SDK": old_openai_agents_chat,
-    "Pydantic AI": old_pydantic_ai_chat,
     "AgentChat": old_agentchat_chat,
     "Agent Framework": old_agent_framework_chat,
 }
@@ -109,8 +79,8 @@ OLD_CHATS = {
 async def test_imported_chat_survives_a_restart_and_reaches_the_model_but_not_the_history(agent_cluster, framework):
     prompts = []
     agent, old = await OLD_CHATS[framework](prompts)
-    names = await run_block("conversations.md", "import_chat", **old)
-    [cell] = re.findall(rf"\| {framework} \| `(\{{.*)` \|", (DOCS / "conversations.md").read_text())
+    names = await run_block("importing-chats.md", "import_chat", **old)
+    [cell] = re.findall(rf"\| {framework} \| `(\{{.*)` \|", (DOCS / "importing-chats.md").read_text())
     state = await evaluate(cell, "eval", names)
     client, worker = await started(agent_cluster), await started(agent_cluster, agent)
     await names["import_chat"](client, "ann", state)
@@ -122,25 +92,6 @@ async def test_imported_chat_survives_a_restart_and_reaches_the_model_but_not_th
     await names["import_chat"](successor, "ann", state)  # a repeated import overwrites nothing
     await chat.send("Newer")
     assert (prompts[-1], [entry.text for entry in await chat.history()]) == (PROMPT, ["New", "OK", "Newer", "OK"])
-
-
-async def test_graph_gets_the_messages_of_its_old_thread_once(agent_cluster):
-    prompts = []
-
-    def respond(state):
-        prompts.append([message.text for message in state["messages"]])
-        return {"messages": [("ai", "OK")]}
-
-    builder = StateGraph(MessagesState).add_node(respond).add_edge(START, "respond")
-    old_graph = builder.compile(InMemorySaver())
-    await old_graph.ainvoke({"messages": ["Old"]}, {"configurable": {"thread_id": "ann"}})
-    names = await run_block("conversations.md", "Importing", old_graph=old_graph, graph=builder.compile())
-    runtime = await started(agent_cluster)
-    await names["setup"](runtime)
-    for user, text in [("ann", "New"), ("ann", "Newer"), ("bob", "Hi")]:
-        await (await Conversation(runtime, "support", user).submit(text)).result()
-    assert prompts[-2:] == [PROMPT, ["Hi"]]
-    assert "Old" not in repr(await Conversation(runtime, "support", "ann").history())
 
 
 REPORT = "[Automatic notice] The export is ready: orders.csv"

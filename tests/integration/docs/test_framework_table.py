@@ -133,6 +133,13 @@ async def call_a_frontend_tool(subject):
     assert [request.tool for request in response.requests] == ["paint"]
 
 
+async def export_and_import(subject):
+    chat, copy = await subject.host(), Conversation(subject.runtime, "shop", "bob")
+    await as_job(chat, plan("first"))
+    await copy.import_messages(await chat.export_messages())
+    assert (await as_job(copy, plan("second"))).text == "Heard first second"
+
+
 async def record_a_run(subject):
     async def run(text):
         agent = subject.build([work])
@@ -209,6 +216,7 @@ FEATURES = {
     "Images": (attach_an_image, AssertionError, "image/png"),
     "Text files": (attach_text, AssertionError, "it is a file part"),
     "PDF files": (attach_a_pdf, ValueError, "takes images and UTF-8 text"),
+    "Import and export": (export_and_import, UnsupportedError, "agent_load_state"),
     "recorded": (record_a_run, TypeError, "can't be recorded"),
 }
 
