@@ -22,7 +22,7 @@
         │   ├── NotApproverError     the user may not decide this request
         │   ├── QuestionChangedError a graph's question keeps changing, so no answer applies
         │   └── AlreadyDecidedError  another decision stands
-        ├── ReplaceRefusedError      (also ValueError) the turn is out of reach, or tools have finished in it
+        ├── ReplaceRefusedError      (also ValueError) the turn can't be edited, or tools have finished in it
         ├── UnsupportedError         (also NotImplementedError) the hosted agent or its worker lacks this feature
         ├── DeliveryError            a message failed
         │   ├── PeerLost             the target process went away; whether the handler ran is unknown
@@ -180,7 +180,7 @@ class QuestionChangedError(InvalidAnswerError):
 
 
 class ReplaceRefusedError(ZmqAgentsError, ValueError):
-    """The turn named in ``replaces`` is out of reach, a message follows ``through``, or tools have finished."""
+    """The turn named in ``replaces`` can't be edited, a message follows ``through``, or tools have finished."""
 
     needs_force: bool = False
     """Whether ``force`` is all that is missing."""

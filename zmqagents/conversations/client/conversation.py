@@ -135,7 +135,7 @@ class Conversation:
             InputRequiredError: The conversation waits for answers.
             InvalidAnswerError: The answers don't match the open requests.
             JobConflictError: The conversation has a turn with this id and another input.
-            ReplaceRefusedError: ``replaces`` is out of reach, ``through`` is outdated, or ``force`` is missing.
+            ReplaceRefusedError: ``replaces`` can't be edited, ``through`` is outdated, or ``force`` is missing.
             UnsupportedError: The agent's worker is too old for ``context``, ``replaces`` or ``through``.
             Exception: What the agent raised, or a delivery error.
         """
@@ -257,7 +257,7 @@ class Conversation:
                 agent has no host, the turn is stored, and fails with this error if it has to.
             InvalidAnswerError: The answers don't match the open requests; as above.
             JobConflictError: The conversation has a turn with this id and another input.
-            ReplaceRefusedError: ``replaces`` is out of reach, ``through`` is outdated, or ``force`` is missing; as
+            ReplaceRefusedError: ``replaces`` can't be edited, ``through`` is outdated, or ``force`` is missing; as
                 above.
             UnsupportedError: The agent's worker is too old for ``context``, ``replaces`` or ``through``.
             StateError: The agent's hosts have no store, or the store failed.
