@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from zmqagents.protocol.wire.frames import Operation
+from zmqagents.runtime.durable.beat import Beat
 from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Payload
 from zmqagents.runtime.durable.store.storage import take_fitting
 from zmqagents.runtime.operations.requests import OperationSpec
@@ -64,8 +65,10 @@ JOB_PARTS = OperationSpec[PartsRequest, PartsBatch](Operation.JOB_PARTS, PartsRe
 class PartBuffer:
     """A bounded buffer of the parts that one attempt of a job has streamed. Implements ``PartSender``."""
 
-    def __init__(self, start: int, encode: Callable[[Any], Payload]) -> None:
+    def __init__(self, start: int, encode: Callable[[Any], Payload], beat: Beat) -> None:
         self._encode = encode
+        self._beat = beat
+        self._text_kind: object = None
         self._first = (start - 1) * NUMBERS_PER_ATTEMPT + 1
         self._readers: dict[Callable[[], None], None] = {}
         """The callbacks of the readers that are waiting for their next batch, as an ordered set."""
@@ -95,6 +98,8 @@ class PartBuffer:
         Call this only inside a step. It depends on timing, so elsewhere it could reorder tasks in a replay.
         """
         now_s = asyncio.get_running_loop().time()
+        if self._beat.last_sender != id(self):  # another job has run meanwhile, so this one has yielded by itself
+            self._begin_burst(now_s)
         self._burst_parts += 1
         is_awaited = self._has_woken_reader or self._unread_bytes >= LINGER_BYTES
         is_burst_over = self._burst_parts >= MAX_BURST_PARTS or now_s >= self._burst_until_s
@@ -106,23 +111,38 @@ class PartBuffer:
                 await asyncio.sleep(0)
             finally:
                 self._pausing_senders -= 1
-            self._burst_parts = 0
-            self._burst_until_s = now_s + MAX_BURST_S
+            self._begin_burst(now_s)
 
-    def add(self, part: Payload) -> None:
-        """Buffer an encoded part, dropping the oldest parts if the buffer is full."""
+    def _begin_burst(self, now_s: float) -> None:
+        self._beat.last_sender = id(self)
+        self._burst_parts = 0
+        self._burst_until_s = now_s + MAX_BURST_S
+
+    def add(self, part: Payload, text_kind: object = None) -> None:
+        """Buffer an encoded part, dropping the oldest parts if the buffer is full.
+
+        Only tokens have a ``text_kind``. If it equals that of the previous part, the token may wait for the beat.
+        """
         self._parts.append(part)
         self.size_bytes += size_of(part)
         while self.size_bytes > MAX_JOB_BYTES and len(self._parts) > 1:
             self.size_bytes -= size_of(self._parts.popleft())
             self._first += 1
         self._unread_bytes += size_of(part)
-        if self._readers:
+        if text_kind != self._text_kind:
+            self._text_kind = text_kind
+            self._beat.end_text(self._wake_readers)
+        if not self._readers:
+            return
+        may_wait = text_kind is not None and self._unread_bytes < LINGER_BYTES
+        if not (may_wait and self._beat.defer(self._wake_readers)):
             self._wake_after_linger()
+            self._has_woken_reader |= not self._readers
 
     def end(self) -> None:
         """Mark the stream of parts as ended, and wake all waiting readers."""
         self._ended = True
+        self._beat.end_text(self._wake_readers)
         self._wake_readers()
 
     def restart(self) -> None:
@@ -181,9 +201,9 @@ class PartBuffer:
         if self._linger_timer is not None:
             self._linger_timer.cancel()
             self._linger_timer = None
+        self._beat.cancel(self._wake_readers)
         readers, self._readers = self._readers, {}
         for wake in readers:
-            self._has_woken_reader = True
             wake()
 
 
@@ -199,6 +219,7 @@ class PartBuffers:
     def __init__(self, encode: Callable[[Any], Payload], max_bytes: int) -> None:
         self._encode = encode
         self._batch_bytes = min(max_bytes, MAX_BATCH_BYTES)
+        self._beat = Beat()
         self._running: dict[str, PartBuffer] = {}
         self._finished: OrderedDict[str, _Finished] = OrderedDict()
         self._finished_bytes = 0
@@ -220,7 +241,7 @@ class PartBuffers:
         self._wake(key)
         if earlier is not None:
             earlier.restart()
-        buffer = self._running[key] = earlier or PartBuffer(start, self._encode)
+        buffer = self._running[key] = earlier or PartBuffer(start, self._encode, self._beat)
         return buffer
 
     def close(self, key: str, retention_s: float) -> None:

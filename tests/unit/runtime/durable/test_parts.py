@@ -9,6 +9,7 @@ from autogen_core import AgentId
 
 from tests.unit.runtime.durable.workers import Work
 from zmqagents.runtime.durable import parts
+from zmqagents.runtime.durable.beat import Beat
 from zmqagents.runtime.durable.parts import PartBuffer, PartBuffers, PartsRequest
 
 WORKER = AgentId("worker", "a")
@@ -70,7 +71,7 @@ async def test_reader_under_way_outlasts_the_job(monkeypatch):
 )
 async def test_first_part_leaves_at_once_and_those_right_behind_it_share_a_batch(monkeypatch, hurry):
     monkeypatch.setattr(parts, "LINGER_S", 3_600)
-    buffer = PartBuffer(1, lambda text: ("str", "application/json", text))
+    buffer = PartBuffer(1, lambda text: ("str", "application/json", text), Beat())
     await buffer.send(b"1")
     assert len((await buffer.read(0, 1 << 20)).parts) == 1
 
@@ -86,7 +87,7 @@ async def test_first_part_leaves_at_once_and_those_right_behind_it_share_a_batch
 
 async def test_burst_of_parts_lets_the_event_loop_run_and_serves_a_waiting_reader_at_once(monkeypatch):
     monkeypatch.setattr(parts, "MAX_BURST_S", 3_600)
-    buffer = PartBuffer(1, lambda text: ("str", "application/json", text))
+    buffer = PartBuffer(1, lambda text: ("str", "application/json", text), Beat())
     await buffer.send(b"1")
     reading = asyncio.create_task(buffer.read(1, 1 << 20))
     await asyncio.sleep(0)
@@ -102,8 +103,9 @@ async def test_burst_of_parts_lets_the_event_loop_run_and_serves_a_waiting_reade
 
 async def test_sender_never_overtakes_one_that_pauses(monkeypatch):
     monkeypatch.setattr(parts, "MAX_BURST_S", 3_600)
-    buffer, ended = PartBuffer(1, None), []
+    buffer, ended = PartBuffer(1, None, Beat()), []
     reading = asyncio.create_task(buffer.read(0, 1 << 20))
+    await asyncio.sleep(0)  # the reader is waiting
     await buffer.pace()
 
     async def send(number):

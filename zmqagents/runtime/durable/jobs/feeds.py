@@ -8,7 +8,7 @@ back to JOB_PARTS, so subscriptions need no recovery of their own. The byte limi
 so the feed never has to wait for readers. Earlier releases use only JOB_PARTS.
 
 *Rejected:* polling for the new parts of all jobs. That needs either a round trip for nearly every model token, or a
-timer that delays the tokens.
+timer that delays even a lone stream and first tokens.
 """
 
 from __future__ import annotations

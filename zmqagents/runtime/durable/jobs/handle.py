@@ -582,7 +582,7 @@ class Job:
 
         The worker buffers the last 8 MiB of each running job's parts in memory, and 32 MiB for all finished jobs.
         Readers never slow the handler; ``JobPart.missed`` counts what they have lost. Parts within 20 ms of each other
-        are sent together.
+        are sent together. While a worker streams more than seven turns, tokens within a text wait up to 50 ms.
 
         Args:
             after: The number of the last part that the reader already has.
