@@ -6,6 +6,7 @@ allocation, so that ``list(d.items())`` is no longer atomic.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
 import os
@@ -20,6 +21,18 @@ _DEFAULT_THRESHOLDS = {(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)}  # until 
 def has_default_collector() -> bool:
     """Return whether the application has left the garbage collector at its defaults."""
     return gc.isenabled() and gc.get_threshold() in _DEFAULT_THRESHOLDS
+
+
+def freeze_imports() -> None:
+    """Exempt all present objects from garbage collections, unless the application has configured the collector.
+
+    Otherwise each full collection stalls the process while it traverses the imported modules. Reference counting still
+    frees a frozen object, but a frozen cycle stays until the exit. Only call this in a process of our own commands.
+    """
+    if has_default_collector():
+        gc.collect()  # or the garbage of the imports would stay too
+        gc.freeze()
+        atexit.register(gc.unfreeze)  # so that the exit still finalizes the application's objects
 
 
 def release_free_memory() -> None:

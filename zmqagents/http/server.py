@@ -17,7 +17,7 @@ from starlette.datastructures import MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zmqagents._logging import get_logger
-from zmqagents._platform.memory import has_default_collector
+from zmqagents._platform.memory import freeze_imports, has_default_collector
 from zmqagents.conversations.private_names import require_names
 from zmqagents.http.event_stream import SEND_TIMEOUT_S
 
@@ -145,10 +145,9 @@ def run(main: Coroutine[Any, Any, None]) -> None:
 
 def tune_collector() -> None:
     """Tune the garbage collector for a process that only serves, once its imports are done."""
-    if not has_default_collector():  # the module of the authentication hook has set it
-        return
-    gc.freeze()  # or each full collection would stall all requests while it traverses the imported modules
-    gc.set_threshold(YOUNG_OBJECTS)
+    freeze_imports()
+    if has_default_collector():  # else the module of the authentication hook has set it
+        gc.set_threshold(YOUNG_OBJECTS)
 
 
 async def serve(

@@ -2,6 +2,7 @@
 
 A full garbage collection visits every open turn. To make collections rarer, a worker raises the collector's first
 threshold to 5,000 (``zmqagents serve`` uses 20,000), unless the application has changed it or called ``gc.disable``.
+To make them shorter, it freezes its imports. That precedes the set-up, whose objects the application may drop later.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from zmqagents._logging import get_logger, log_to_stderr
-from zmqagents._platform.memory import has_default_collector
+from zmqagents._platform.memory import freeze_imports, has_default_collector
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError, StoreError
@@ -46,6 +47,8 @@ async def serve(
         runtime = await runtime
     if not isinstance(runtime, ZmqAgentRuntime) or runtime.config.instance_id != launch.settings["instance_id"]:
         raise ConfigError(f"{launch.application.factory} must return create_distributed_runtime(**settings, ...)")
+    if recorder is None:  # a worker of `dev` has frozen its frameworks, and a collection would delay its reload
+        freeze_imports()
     async with AsyncExitStack() as stack:
         await enter_setup(stack, setup, runtime, launch.application.setup)
         # After the set-up, so that the application's own configuration wins.

@@ -336,3 +336,37 @@ async def test_worker_only_sets_a_collector_threshold_unless_its_application_has
     runner = run("--workers", "1", app=COLLECTOR.format(settings=settings))
     await runner.logs("callbacks")
     assert f"threshold {threshold}, callbacks []" in runner.log
+
+
+CYCLES = """
+import asyncio, gc, os
+
+class Cycle:
+    def __init__(self, name):
+        self.line, self.itself = f"freed {name}\\n".encode(), self
+
+    def __del__(self, write=os.write):
+        write(2, self.line)
+
+lasting, temporary = Cycle("at the exit"), Cycle("from the import")
+del temporary
+
+async def drop(cycles):
+    cycles.clear()
+    gc.collect()
+    os.write(2, f"imports are frozen: {not any(one is Cycle for one in gc.get_objects())}\\n".encode())
+
+async def setup(runtime):
+    runtime.dropping = asyncio.create_task(drop([Cycle("from the set-up")]))
+"""
+
+
+@pytest.mark.real_start
+async def test_worker_freezes_its_imports_and_still_collects_the_applications_garbage(run):
+    runner = run("--workers", "1", app=CYCLES)
+    await runner.ready()
+    await runner.logs("imports are frozen: True")
+    assert "freed from the import" in runner.log
+    assert "freed from the set-up" in runner.log
+    runner.process.terminate()
+    await runner.logs("freed at the exit")
