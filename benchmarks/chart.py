@@ -12,7 +12,7 @@ from .table import number
 from .wire import BenchError
 
 FORMATS = (".png", ".svg")
-_OWN, _OTHER, _GOAL = "#1f77b4", "#b8b8b8", "#d62728"
+_OWN, _OTHER = "#1f77b4", "#b8b8b8"
 _COLUMNS = 2
 _HEADING_WIDTH = 150
 _LEAST_BARS = 3  # minimum slots in a panel, so that one bar doesn't fill it
@@ -26,7 +26,7 @@ def check_chart(path: Path) -> None:
 
 
 def draw(rows: Sequence[RowResult], heading: str, path: Path) -> None:
-    """One panel for each row, one bar for each measured contender; the dotted line is the required goal."""
+    """One panel for each row, one bar for each measured contender."""
     measured = [row for row in rows if any(result.values for result in row.results)]
     height = (len(measured) + _COLUMNS - 1) // _COLUMNS
     figure = _figure()(figsize=(14, 0.8 + 2.3 * height), layout="constrained")
@@ -57,11 +57,6 @@ def _panel(axes: Any, row: RowResult) -> None:
     colours = [_OWN if title.startswith("zmqagents") else _OTHER for title, _ in bars]
     drawn = axes.barh([title for title, _ in bars], [median for _, median in bars], color=colours)
     axes.bar_label(drawn, [number(median) for _, median in bars], padding=3, fontsize=7)
-    for goal in row.goals:
-        reference = row.result(goal.reference)
-        unit = 1.0 if not goal.reference else reference.median if reference is not None else None
-        if unit is not None and goal.must is not None:
-            axes.axvline(goal.must * unit, color=_GOAL, linestyle=":")
     axes.margins(x=0.15)
     axes.set_ylim(-0.6, max(len(bars), _LEAST_BARS) - 0.4)
     axes.tick_params(labelsize=7)

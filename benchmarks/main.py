@@ -9,7 +9,8 @@ import json
 import shlex
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+import textwrap
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TypeAlias
 
 from rich.console import Console
@@ -21,12 +22,13 @@ from .contenders import CONTENDERS
 from .measures import QUICK, Settings
 from .processes import Workers, running
 from .results import RowResult
-from .rows import ROWS
+from .rows import DEFAULT_ROWS, ROWS, SUBJECTS
 from .table import make_table
 from .wire import BenchError
 
 EXAMPLES = """examples:
-  tools/bench                                       everything, in 3 rounds of 3 s, which takes long
+  tools/bench                                       the README's comparisons
+  tools/bench --rows all                            everything, which takes long
   tools/bench --quick                               every row for a moment, to see that all works
   tools/bench --rows calls,sequential --peers zmqagents,pyzmq,autogen-grpc
   tools/bench --rounds 5 --seconds 5 --json run.json --chart run.svg
@@ -45,6 +47,19 @@ Work: TypeAlias = Callable[[Workers], Awaitable[None]]
 
 # Wide enough for the table when the output is not a terminal.
 _WIDTH = 200
+_HELP_WIDTH = 100
+_DEFAULT_ROWS_S = 1.0  # of each measurement, as for the published figures
+
+
+def _listed(heading: str, names: Iterable[str]) -> str:
+    lines = textwrap.wrap(", ".join(names), _HELP_WIDTH, break_on_hyphens=False)
+    return "\n  ".join([f"{heading}:", *lines])
+
+
+def _epilog() -> str:
+    subjects = [_listed(subject, (row.name for row in rows)) for subject, rows in SUBJECTS.items()]
+    rows = "rows:\n" + textwrap.indent("\n".join(subjects), "  ")
+    return "\n\n".join([_listed("default rows", DEFAULT_ROWS), rows, _listed("peers", CONTENDERS), EXAMPLES])
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -53,16 +68,26 @@ def make_parser() -> argparse.ArgumentParser:
         prog="tools/bench",
         description="Measures zmqagents beside its peers: the same work, each side a process of its own, rounds\n"
         "interleaved, medians shown.",
-        epilog=f"rows: {', '.join(ROWS)}\n\npeers: {', '.join(CONTENDERS)}\n\n{EXAMPLES}",
+        epilog=_epilog(),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--quick", action="store_true", help="one short round, small clusters: a smoke test")
-    parser.add_argument("--rows", type=names_in(list(ROWS)), default=list(ROWS), metavar="LIST", help="default: all")
+    parser.add_argument(
+        "--rows",
+        type=names_in([*ROWS, "all"]),
+        metavar="LIST",
+        help="names, or all (default: the README's comparisons; all with --quick, --peers, --nodes or --agents)",
+    )
     parser.add_argument(
         "--peers", type=names_in(list(CONTENDERS)), default=list(CONTENDERS), metavar="LIST", help="default: all"
     )
     parser.add_argument("--rounds", type=positive(int), metavar="N", help="default: 3")
-    parser.add_argument("--seconds", type=positive(float), metavar="S", help="of each measurement (default: 3)")
+    parser.add_argument(
+        "--seconds",
+        type=positive(float),
+        metavar="S",
+        help="of each measurement (default: 3; 1 in a run of the default rows)",
+    )
     parser.add_argument("--nodes", type=positive(int), metavar="N", help="processes in the idle cluster (default: 20)")
     parser.add_argument(
         "--agents", type=positive(int), metavar="N", help="live agents in one process (default: 100,000)"
@@ -70,6 +95,16 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--require-all", action="store_true", help="a peer that isn't installed is an error")
     add_outputs(parser)
     return parser
+
+
+def choose_rows(options: argparse.Namespace) -> None:
+    """Replace a missing ``--rows``, or ``all``, with the names of the rows."""
+    concerns_other_rows = options.quick or options.nodes or options.agents or options.peers != list(CONTENDERS)
+    if options.rows is None and not concerns_other_rows:
+        options.rows = list(DEFAULT_ROWS)
+        options.seconds = options.seconds or _DEFAULT_ROWS_S
+    elif options.rows is None or "all" in options.rows:
+        options.rows = list(ROWS)
 
 
 def settings_of(options: argparse.Namespace) -> Settings:
@@ -152,8 +187,10 @@ def _work_of(arguments: Sequence[str], console: Console) -> Work:
     module = others.get(name)
     parser = make_parser() if module is None else module.make_parser()
     options = parser.parse_args(arguments if module is None else arguments[1:])
-    if module is None and not any(set(ROWS[row].contenders) & set(options.peers) for row in options.rows):
-        parser.error("none of these peers is in one of these rows")
+    if module is None:
+        choose_rows(options)
+        if not any(set(ROWS[row].contenders) & set(options.peers) for row in options.rows):
+            parser.error("none of these peers is in one of these rows")
     if options.chart is not None:
         try:
             chart.check_chart(options.chart)

@@ -18,7 +18,13 @@ class PauseTimer:
 
     def commands(self) -> dict[str, Any]:
         """The commands that the conductor can send."""
-        return {"time_pauses": self.time_pauses, "pauses": self.pauses}
+        return {"time_pauses": self.time_pauses, "pauses": self.pauses, "collect": self.collect}
+
+    async def collect(self) -> float:
+        """Run a full collection, and return its milliseconds."""
+        begun_s = time.thread_time()
+        gc.collect()
+        return (time.thread_time() - begun_s) * 1e3
 
     async def time_pauses(self) -> None:
         """Start recording."""

@@ -46,6 +46,7 @@ def _growth_row(name: str, title: str, own: str, work: str) -> Row:
 _LONG = 1_000  # turns
 _LONG_HISTORY = partial(turn_measures.have_history, _LONG)
 _ON_POSTGRESQL = STATEFUL_JOBS["postgresql"]
+_AGENT_TOKENS = "tokens-pydantic-ai"
 _TOKEN_RATE = f"{token_measures.TOKENS_PER_S:,} a second"
 
 RELEASE_ROWS = (
@@ -141,22 +142,32 @@ RELEASE_ROWS = (
         "cpu-tokens",
         f"CPU of a token streamed over HTTP, {_TOKEN_RATE}",
         "µs",
-        dict.fromkeys(("tokens-50", "tokens-1000"), _NO_SLOWER),
+        {"tokens-50": (0.65, 0.45), "tokens-1000": _NO_SLOWER},
         how=token_measures.cpu_per_token,
     ),
-    _time_row(
+    Row(
         "cpu-agent-tokens",
-        f"CPU of a token that Pydantic AI streams over HTTP, 50 streams, {_TOKEN_RATE}",
+        f"CPU of a token that Pydantic AI streams over HTTP, 50 streams, {_TOKEN_RATE}, beside release {LATEST}",
         "µs",
-        {"tokens-pydantic-ai": _NO_SLOWER},
-        how=token_measures.cpu_per_token,
-        peers=["pydantic-ai"],
+        LESS,
+        (_AGENT_TOKENS, f"{_AGENT_TOKENS}-{LATEST}", "pydantic-ai"),
+        token_measures.cpu_per_token,
+        goals=(Goal(_AGENT_TOKENS, f"{_AGENT_TOKENS}-{LATEST}", must=0.85), Goal(_AGENT_TOKENS, "pydantic-ai", aim=1)),
+    ),
+    _time_row(
+        "full-collection",
+        "a worker's full garbage collection with 50 open turns of Pydantic AI",
+        "ms",
+        {_AGENT_TOKENS: (0.3, 0.2)},
+        how_alone=token_measures.full_collection,
+        most_rounds=3,
     ),
     _time_row(
         "token-delay",
         "from a token's emission to its HTTP reader, p50",
         "µs",
-        dict.fromkeys(("tokens-1", "tokens-50"), _NO_SLOWER),
+        {"tokens-1": _NO_SLOWER},
+        peers=["tokens-50", f"tokens-50-{LATEST}"],  # without a goal, since these tokens wait for the beat
         how=token_measures.delay_of_tokens,
     ),
     _time_row(

@@ -6,14 +6,16 @@ import asyncio
 import statistics
 import time
 
-from .measures import Sample
-from .stages import Stage
+from .contenders import Contender
+from .measures import Bench, Sample
+from .stages import Stage, open_stage
 from .wire import BenchError
 
 TOKENS_PER_S = 1_000  # of all streams together
 MIN_PAUSE_S = 0.05  # the mean between two tokens of one stream
 OPEN_TURNS = 8_000
 START_TURNS_S = 600.0  # to start them all, which can take minutes on a busy machine
+COLLECTIONS = 5
 QUICK_STREAMS = 20  # opening a thousand takes seconds, which a quick run doesn't spend
 
 
@@ -54,6 +56,19 @@ async def longest_pause(stage: Stage, seconds: float) -> Sample:
     await worker.ask("await_open", count=0)
     pauses = await worker.ask("pauses")
     return Sample(pauses.pop("longest ms"), pauses)
+
+
+async def full_collection(bench: Bench, contender: Contender) -> Sample:
+    """Median milliseconds of a full garbage collection in a new worker, whose only conversations have open turns."""
+    count = contender.options["streams"]
+    stage = await open_stage(bench.workers, contender)
+    try:
+        await stage.caller.ask("open_streams", count=count)
+        pauses_ms = [await stage.servers[0].ask("collect") for _ in range(COLLECTIONS)]
+        await _finish(stage, count)
+    finally:
+        await stage.close()
+    return Sample(statistics.median(pauses_ms), {})
 
 
 async def delay_of_tokens(stage: Stage, seconds: float) -> Sample:

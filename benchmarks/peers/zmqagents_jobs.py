@@ -6,7 +6,7 @@ from .agents import ECHO, Answer, Ask, Echo
 from .base import Adapter, Address
 from .databases import Database
 from .kept_agents import Counting, KeepingCaller
-from .zmqagents_runtime import ZmqServer, make_runtime
+from .zmqagents_runtime import ZmqServer, freeze_as_worker, make_runtime
 
 
 class JobServer(ZmqServer):
@@ -16,6 +16,7 @@ class JobServer(ZmqServer):
         """See Side."""
         settings = {"state": address["store"], "idle_s": self.options.get("idle_s")}
         self._runtime = make_runtime({"settings": settings}, address)
+        freeze_as_worker()
         await Echo.register(self._runtime, ECHO.type, Echo)
         await Counting.register(self._runtime, "kept", Counting)
         await self._runtime.start()

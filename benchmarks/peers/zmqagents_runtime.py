@@ -6,11 +6,18 @@ from collections.abc import Mapping
 from typing import Any
 
 from zmqagents import MsgpackSerializer, ZmqAgentRuntime
+from zmqagents._platform import memory
 
 from .agents import ECHO, EVENT, NEWS, Answer, Ask, News, listener_type, register_server
 from .base import Adapter, Address, Caller, Server
 
 MEET_TIMEOUT_S = 30.0
+
+
+def freeze_as_worker() -> None:
+    """Do what ``zmqagents run`` does between creating its runtime and calling the application's set-up."""
+    if hasattr(memory, "freeze_imports"):  # 0.8.0 freezes nothing
+        memory.freeze_imports()
 
 
 def make_runtime(options: Mapping[str, Any], address: Address) -> ZmqAgentRuntime:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+
 from starlette.types import ASGIApp
 
 from benchmarks.pauses import PauseTimer
@@ -14,7 +16,7 @@ from .base import Adapter, Address, Server
 from .databases import Database
 from .http_readers import NAME
 from .token_streams import Model, TokenReader, WebServer
-from .zmqagents_runtime import MEET_TIMEOUT_S, make_runtime
+from .zmqagents_runtime import MEET_TIMEOUT_S, freeze_as_worker, make_runtime
 
 MODEL = Model()
 
@@ -50,7 +52,10 @@ class TokenHost(Server):
 
     async def start(self, address: Address) -> Address:
         """See Side."""
+        if self.options.get("framework"):
+            import_module("pydantic_ai.models.function")  # as an application does at the top of its module
         self._runtime = make_runtime({"settings": {"state": address["store"], "drain_timeout_s": 1}}, address)
+        freeze_as_worker()
         if self.options.get("framework"):
             await conversations.host(self._runtime, MODEL.pydantic_agent(), name=NAME)
         else:

@@ -25,7 +25,7 @@ from benchmarks.processes import Workers
 from benchmarks.progress import Progress
 from benchmarks.results import Better, Goal, Result, RowResult, Verdict
 from benchmarks.row import Row
-from benchmarks.rows import ROWS
+from benchmarks.rows import DEFAULT_ROWS, ROWS, SUBJECTS
 from benchmarks.stages import new_address
 from benchmarks.table import make_table, number
 from benchmarks.wire import BenchError
@@ -226,6 +226,31 @@ def test_help_explains_every_command(arguments: list[str], capsys: pytest.Captur
 )
 def test_settings_are_the_defaults_with_what_was_asked_for(arguments: list[str], settings: Settings) -> None:
     assert main.settings_of(main.make_parser().parse_args(arguments)) == settings
+
+
+@pytest.mark.parametrize(
+    ("arguments", "rows", "seconds"),
+    [
+        ("", DEFAULT_ROWS, 1),
+        ("--seconds 2", DEFAULT_ROWS, 2),
+        ("--rows all", ROWS, 3),
+        ("--rows jobs,echo", ["jobs", "echo"], 3),
+        ("--peers restate", ROWS, 3),
+        ("--nodes 5", ROWS, 3),
+        ("--quick", ROWS, QUICK.seconds),
+    ],
+)
+def test_default_rows_are_measured_unless_an_argument_concerns_others(arguments, rows, seconds):
+    options = main.make_parser().parse_args(arguments.split())
+    main.choose_rows(options)
+    assert [ROWS[name].name for name in options.rows] == list(rows)
+    assert main.settings_of(options).seconds == seconds
+
+
+def test_help_lists_each_row_under_one_subject():
+    shown = " ".join(main.make_parser().format_help().split())
+    assert all(f"{subject}: {', '.join(one.name for one in rows)} " in shown for subject, rows in SUBJECTS.items())
+    assert sum(map(len, SUBJECTS.values())) == len(ROWS)
 
 
 def test_required_peers_that_are_missing_are_named_with_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
