@@ -39,8 +39,8 @@ def row_of(value: Any) -> Row | None:
         # A flush forgets which attributes it has written.
         return Row(state.identity, state.manager, {*originals, *(vars(value) if _is_flushed(state) else ())}, originals)
     if issubclass(cls, getattr(sys.modules.get("django.db.models"), "Model", ())) and not value._state.adding:
-        fields = {field.attname for field in cls._meta.concrete_fields}
-        return Row(vars(value).get(cls._meta.pk.attname), fields, None, {})
+        fields = {field.attname for field in value._meta.concrete_fields}
+        return Row(vars(value).get(value._meta.pk.attname), fields, None, {})
     return None
 
 
