@@ -743,7 +743,7 @@ def _turn(given: TurnInput, turn_id: str | None, context: Any, replaces: Any, th
     return ExtendedConversationTurn(written, turn_id, context, replaces or "", force, through=through or "")
 
 
-def _import_of(messages: Any, time: datetime | None) -> ConversationImport:
+def _import_of(messages: Any, time: Any) -> ConversationImport:
     values = dict(messages) if isinstance(messages, Mapping) else {"messages": messages}
     listed = values.pop("messages", [])
     if not isinstance(listed, list | tuple):  # `validation.check` would quote the chat
