@@ -1,15 +1,17 @@
-"""Clients of release 0.8.0 skip ``cut_off``, and its workers preserve it in the history."""
+"""Clients of release 0.8.0 skip ``cut_off`` and ``citations``, and its workers preserve them in the history."""
 
 import pytest
 
 from tests.support.clusters import eventually, within
-from zmqagents.conversations import Conversation, FunctionAdapter, TurnResponse, host
+from zmqagents.conversations import Citation, Conversation, FunctionAdapter, TurnResponse, host
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
+CITED = (Citation("Returns", "https://shop.example/returns"), Citation("terms.pdf"))
+
 
 async def essayist(text):
-    return TurnResponse(text, cut_off=True)
+    return TurnResponse(text, cut_off=True, citations=CITED)
 
 
 async def test_old_process_reads_and_continues_a_conversation_that_was_cut_off(cluster, launch, package_of, tmp_path):
@@ -28,3 +30,4 @@ async def test_old_process_reads_and_continues_a_conversation_that_was_cut_off(c
     assert (await chat.turn("m2").result()).cut_off
     assert not (await chat.send("three")).cut_off
     assert [entry.cut_off for entry in (await chat.history())[1::2]] == [True, True, False]
+    assert [entry.citations for entry in (await chat.history())[1::2]] == [CITED, CITED, ()]

@@ -9,16 +9,17 @@ _PAGES = [
 ]
 _COMPLETIONS = [{"type": "url_citation", "url_citation": page} for page in _PAGES]
 _RESPONSES = [
-    *({"type": "url_citation", **page} for page in _PAGES),
     {"type": "file_citation", "file_id": "file-1", "filename": FILE, "index": 3},
+    *({"type": "url_citation", **page} for page in _PAGES),
 ]
+_WEB_PAGE = {"type": "web_search_result_location", "url": URL, "title": TITLE, "encrypted_index": "x"}
 _MESSAGES = [
-    *[{"type": "web_search_result_location", "cited_text": "a", "url": URL, "title": TITLE, "encrypted_index": "x"}]
-    * 2,
-    {"type": "search_result_location", "cited_text": "b", "source": RESULT_URL, "title": RESULT_TITLE}
-    | {"search_result_index": 0, "start_block_index": 0, "end_block_index": 1},
-    {"type": "page_location", "cited_text": "c", "document_title": FILE}
+    {"type": "page_location", "cited_text": "a", "document_title": FILE}
     | {"document_index": 0, "start_page_number": 1, "end_page_number": 2},
+    _WEB_PAGE | {"cited_text": "b"},
+    _WEB_PAGE | {"cited_text": "c"},
+    {"type": "search_result_location", "cited_text": "d", "source": RESULT_URL, "title": RESULT_TITLE}
+    | {"search_result_index": 0, "start_block_index": 0, "end_block_index": 1},
 ]
 
 

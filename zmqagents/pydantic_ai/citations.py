@@ -1,4 +1,4 @@
-"""Finds the sources in a run's messages, in the two places where Pydantic AI's own UI adapter looks."""
+"""Finds the sources in a run's messages: the citations of its texts, and its tools' source chunks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 
 from pydantic import BaseModel
-from pydantic_ai.messages import ModelMessage, ToolReturnPart
+from pydantic_ai.messages import ModelMessage, TextPart, ToolReturnPart
 
 from zmqagents.conversations import Citation
 from zmqagents.conversations.citations import citation_of
@@ -18,10 +18,17 @@ def citations_in(messages: Sequence[ModelMessage]) -> Iterator[Citation]:
         for part in message.parts:
             if isinstance(part, ToolReturnPart):
                 yield from _source_chunks_in(part)
-            elif (citations := getattr(part, "citations", None)) and not (reply and _rejects_text(reply)):
-                sources = (vars(source) for citation in citations for source in citation.sources)
-                # The id of an Anthropic search result is its source, which may be a URL.
-                yield from (citation_of({"source": source.get("document_id"), **source}) for source in sources)
+            elif isinstance(part, TextPart) and not (reply and _rejects_text(reply)):
+                yield from _sources_of(part)
+
+
+def _sources_of(part: TextPart) -> Iterator[Citation]:
+    for citation in getattr(part, "citations", None) or ():  # earlier versions have none
+        yield from (citation_of(vars(source)) for source in citation.sources)
+    # Pydantic AI doesn't translate Anthropic's citation of a search result.
+    for raw in (part.provider_details or {}).get("citations") or ():
+        if isinstance(raw, dict) and raw.get("type") == "search_result_location":
+            yield citation_of(raw)
 
 
 def _rejects_text(reply: ModelMessage) -> bool:
