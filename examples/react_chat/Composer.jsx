@@ -14,7 +14,7 @@ export function Composer({ref, value, action, canSend, onChange, onSend, onStop,
   }
 
   function onKeyDown(event) {
-    if (event.nativeEvent.isComposing) return;  // the key belongs to an input method
+    if (event.nativeEvent.isComposing || event.keyCode === 229) return;  // an input method's key; 229 is for Safari
     if (event.key === "Enter" && !event.shiftKey) submit(event);
     if (event.key === "Escape") onEscape();
   }

@@ -1,6 +1,7 @@
 import {getToolName, isToolUIPart} from "ai";
 import {memo, useEffect, useState} from "react";
 import Markdown from "react-markdown";
+import remarkBreaks from "remark-breaks";
 import remarkGfm from "remark-gfm";
 import {loadFileUrl} from "./useAgent.js";
 
@@ -10,6 +11,7 @@ const OUTCOMES = {approved: "Approved", denied: "Declined", expired: "Expired", 
 export function Message({message, isEdited, isLast, answers, children}) {
   const {role, parts, metadata} = message, kind = metadata?.notice ? "notice" : role;
   const speaker = {user: "You", assistant: "Assistant", notice: "Notice"}[kind];
+  const sources = parts.filter(part => part.type.startsWith("source-"));
   return <article className={isEdited ? `${kind} edited` : kind} aria-label={speaker}>
     {parts.map((part, index) => {
       if (part.type === "text") return role === "user"
@@ -21,6 +23,10 @@ export function Message({message, isEdited, isLast, answers, children}) {
       const activity = isToolUIPart(part) && ACTIVITIES[getToolName(part)];
       return activity && <small key={index}>{activity}{part.state === "output-available" && " ✓"}</small>;
     })}
+    {sources.length > 0 && <div className="sources">
+      <small>Sources</small>
+      <ol aria-label="Sources">{sources.map(source => <Source key={source.sourceId} {...source} />)}</ol>
+    </div>}
     <div className="row actions">
       {metadata?.stopped && <small>{metadata.failed ? "Not finished" : "Stopped"}</small>}
       {metadata?.cutOff && <small>Cut off at the length limit</small>}
@@ -32,8 +38,15 @@ export function Message({message, isEdited, isLast, answers, children}) {
 // Raw HTML stays text. Images are left out, because a misled model could put private data into their addresses.
 const Link = ({href, children}) => href ? <a href={href} target="_blank" rel="noreferrer">{children}</a> : children;
 const Answer = memo(({text}) => <div className="text">
-  <Markdown remarkPlugins={[remarkGfm]} disallowedElements={["img"]} components={{a: Link}}>{text}</Markdown>
+  <Markdown remarkPlugins={[remarkGfm, remarkBreaks]} disallowedElements={["img"]} components={{a: Link}}>
+    {text}
+  </Markdown>
 </div>);
+
+// Anybody may have written the title, so it stays text, and the link's real host is shown beside it.
+const Source = ({url, title = url}) => <li title={title}>
+  {URL.canParse(url) ? <><Link href={url}>{title}</Link><small>{new URL(url).host}</small></> : <span>{title}</span>}
+</li>;
 
 function Attachment({url, mediaType, filename = "Attachment"}) {
   const [source, setSource] = useState();

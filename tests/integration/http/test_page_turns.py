@@ -9,8 +9,9 @@ from playwright.async_api import async_playwright, expect
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
+from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent, echo
 from tests.integration.http.cashier import Cashier
+from tests.integration.http.sources import SOURCES, expect_sources
 from tests.support.accessibility import contrast_violations
 from tests.support.browsers import launch_chromium
 from tests.support.timeouts import DEADLINE_S, NEVER_S
@@ -410,3 +411,62 @@ async def test_answer_that_is_cut_off_says_so_also_after_a_reload(worker, visit)
     await expect(page.get_by_text("You can take both")).to_have_count(2)
     await page.reload()
     await expect(page.locator(".cut-off")).to_have_count(1)
+
+
+async def test_sources_are_listed_as_text_also_after_a_reload(worker, visit):
+    async def respond(_):
+        return TurnResponse("You have 30 days.", citations=SOURCES)
+
+    await host(worker, PlainAgent(respond, "cashier"), adapter=PlainAdapter)
+    page = await visit()
+    await say(page, "Can I return it?")
+    await expect_sources(page)
+    await page.reload()
+    await expect_sources(page)
+
+
+@pytest.mark.parametrize("can_keep", [True, False])
+async def test_message_follows_an_approved_turn_that_has_failed_after_its_tool(worker, cashier, visit, can_keep):
+    await cashier.host(worker, KeepingAdapter if can_keep else PlainAdapter)
+    page = await visit()
+    cashier.is_down = True
+    await say(page, "ask pay")
+    await button(page, "Approve").click()
+    await expect(button(page, "Retry")).to_be_enabled()
+    cashier.is_down = False
+    await say(page, "thanks")
+    if not can_keep:
+        await button(page, "Discard and send").click()
+    await ends_with(page, re.compile(r"^ask pay.*, thanks$") if can_keep else "thanks")
+    await expect(page.locator(".tool.done")).to_have_count(int(can_keep))
+    assert cashier.payments == 1
+
+
+async def test_keys_of_an_input_method_neither_stop_nor_send_nor_cancel(worker, visit):
+    may_end = asyncio.Event()
+
+    async def respond(_):
+        await may_end.wait()
+        return "Whole."
+
+    async def compose(label):
+        for key in ("Escape", "Enter"):
+            for mark in ({"isComposing": True}, {"keyCode": 229}):
+                await page.get_by_label(label, exact=True).dispatch_event("keydown", {"key": key, **mark})
+
+    await host(worker, PlainAgent(respond, "cashier"), adapter=PlainAdapter)
+    page, methods = await visit(), []
+    await say(page, "one")
+    await expect(button(page, "Stop")).to_be_visible()
+    page.on("request", lambda request: methods.append(request.method))
+    await compose("Message")
+    may_end.set()
+    await ends_with(page, "Whole.")
+    await button(page, "Edit").click()
+    await compose("Message")
+    await expect(page.locator(".composer output")).to_contain_text("Editing")
+    await page.locator(".listed").hover()
+    await page.get_by_role("button", name="Rename").click()
+    await compose("Title")
+    await expect(button(page, "Save")).to_be_visible()
+    assert set(methods) == {"GET"}

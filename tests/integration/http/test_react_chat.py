@@ -21,6 +21,7 @@ from starlette.staticfiles import StaticFiles
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.http import shop
 from tests.integration.http.servers import running
+from tests.integration.http.sources import SOURCES, expect_sources
 from tests.support.accessibility import contrast_violations
 from tests.support.browsers import launch_chromium
 from tests.support.cache import ROOT
@@ -101,6 +102,8 @@ async def respond(turn):
         return argument
     if command == "cut":
         return TurnResponse(argument, cut_off=True)
+    if command == "cite":
+        return TurnResponse("Send it to:\nThe Shop\n1 Main Street", citations=SOURCES)
     if command == "both":
         return TurnResponse(requests=tuple(InputRequest(name, "approval", f"Buy {name}?") for name in ("tea", "rum")))
     if turn.input.answers is not None and "tea" in turn.input.answers:
@@ -649,3 +652,15 @@ async def test_answer_that_is_cut_off_says_so_also_after_a_reload(ann):
     await tab.page.get_by_text("Cut off at the length limit").wait_for()
     await tab.page.reload()
     await tab.page.get_by_text("Cut off at the length limit").wait_for()
+
+
+@version_6_in_soaks
+async def test_answer_has_its_line_breaks_and_its_sources_also_after_a_reload(ann):
+    tab = await ann.open("keeping")
+    await tab.send("cite")
+    await expect_sources(tab.page)
+    await ann.chat("keeping").send("say a\nb", notice=True)
+    await tab.page.reload()
+    await expect_sources(tab.page)
+    texts = await tab.page.locator(".text").all_inner_texts()
+    assert texts == ["cite", "Send it to:\nThe Shop\n1 Main Street", "say a\nb", "a\nb"]

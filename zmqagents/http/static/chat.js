@@ -36,6 +36,7 @@ function turnView(chat, turn, asked) {
   return keyed(key, html`<article class=${chat.editedTurns.includes(turn) ? "edited" : ""}>
     ${input.answers ? answersView(input, asked) : input.notice ? noticeView(input, key) : sentView(chat, turn, key)}
     ${partsView(chat, turn, key)}
+    ${response?.citations ? sourcesView(response.citations) : null}
     ${typeof response?.refusal === "string" ? refusalView(response.refusal) : null}
     ${response?.cut_off ? html`<p class="warning cut-off">This answer was cut off at the model's token limit.</p>` : null}
     ${dataView("shared state", chat.sharedStateOf(turn), key)}
@@ -61,6 +62,19 @@ function sentView(chat, turn, key) {
 const noticeView = ({ text, files = [], data = null }, key) => html`<div class="notice" role="note">
   ${text ? html`<p><b>Notice</b> ${text}</p>` : null}${filesView(files)}${dataView("data", data, key)}
 </div>`;
+
+const sourcesView = citations => html`<div class="sources">
+  <small>Sources</small><ol aria-label="Sources">${citations.map(sourceView)}</ol>
+</div>`;
+
+/** Anybody may have written the title, so the link's real host is shown beside it. */
+function sourceView({ title, url }) {
+  const host = /^https?:\/\//i.test(url) && URL.canParse(url) && new URL(url).host;
+  const label = title || url;
+  return host
+    ? html`<li><a href=${url} title=${label} target="_blank" rel="noreferrer">${label}</a><small>${host}</small></li>`
+    : html`<li><span title=${label}>${label}</span></li>`;
+}
 
 /** The guardrail's name means something only to a developer. */
 const refusalView = guardrail => html`<div class="warning refusal">

@@ -2,14 +2,14 @@
 
 import { parse } from "./api.js";
 import { html } from "./lit-html.js";
-import { memo, redraw, reject, submitOnEnter } from "./view.js";
+import { keyOf, memo, redraw, reject, submitOnEnter } from "./view.js";
 
 export function composer(chat) {
   const { draft, form } = chat;
   const canStop = Boolean(chat.active || chat.requests.length);
   const pressed = event => {
     submitOnEnter(event);
-    if (event.key !== "Escape") return;
+    if (keyOf(event) !== "Escape") return;
     if (chat.active) chat.stop();
     else if (draft.replaces) chat.cancelEdit();
   };

@@ -98,7 +98,12 @@ export class Conversation {
   }
 
   get canSend() {
-    return this.isLoaded && !this.isSending && !this.active && !this.requests.length;
+    return this.isLoaded && !this.isSending && !this.isDismissing && !this.active && !this.#awaitsAnswer;
+  }
+
+  /** Requests with a binding answer stay open, but only for a retry. A message closes them instead. */
+  get #awaitsAnswer() {
+    return this.requests.length > 0 && !this.isAnswerBinding;
   }
 
   /** An edit hides the new message, and leaves it as it is. */
@@ -333,12 +338,15 @@ export class Conversation {
     const { draft } = this;
     const { text, files } = this.form ? { text: "", files: [] } : draft;
     if (this.#isClosed || !(text.trim() || files.length || data !== undefined)) return;
-    if (this.requests.length && !this.active) this.note = CONFLICTS["input-required"];
+    if (this.#awaitsAnswer && !this.active) this.note = CONFLICTS["input-required"];
     if (!this.canSend) return redraw();
     if (this.failed?.has_finished_tools && !draft.replaces) {
+      if (this.isAnswerBinding && this.failed.can_keep) keep = true; // a dismissal can't discard its tools
       this.#askedAbout = keep === undefined ? this.failed.id : null;
       if (keep === undefined) return redraw();
-      if (keep && !(await this.#keepFailed())) return;
+      if (this.isAnswerBinding) await this.stop();
+      else if (keep && !(await this.#keepFailed())) return;
+      if (this.requests.length) return; // the dismissal has failed, or another tab was faster
     }
     // Otherwise the host may keep the failed turn by itself.
     const discarding = keep === false && this.failed ? { replaces: this.failed.id, through: this.failed.id, force: true } : {};
@@ -375,7 +383,7 @@ export class Conversation {
 
   /** Whether this turn has a message that can be edited or sent again now. */
   canRepeat(turn) {
-    return this.canSend && !this.#edit.replaces && this.#isReplaceable(turn);
+    return this.canSend && !this.requests.length && !this.#edit.replaces && this.#isReplaceable(turn);
   }
 
   /** The message that this turn is the end of the response to, if that can be regenerated. */

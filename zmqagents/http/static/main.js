@@ -8,7 +8,7 @@ import { Conversation } from "./conversation.js";
 import { html } from "./lit-html.js";
 import { Inbox } from "./requests.js";
 import { forgetLegacyTranscripts } from "./storage.js";
-import { code, focusComposer, iconButton, mount, redraw, reject, sentence } from "./view.js";
+import { code, focusComposer, iconButton, keyOf, mount, redraw, reject, sentence } from "./view.js";
 
 const PAGE_SIZE = 50;
 const MAX_LISTED = 1000;
@@ -85,7 +85,7 @@ function titleForm(name, { id, title }) {
     list(); // after a 404, this removes the conversation
   };
   // Without `novalidate`, the message about a failure would block another attempt with the same title.
-  return html`<form class="row" novalidate @submit=${submit} @keydown=${event => event.key === "Escape" && setRenamed(null)}>
+  return html`<form class="row" novalidate @submit=${submit} @keydown=${event => keyOf(event) === "Escape" && setRenamed(null)}>
     <input name="title" aria-label="Title" maxlength=${MAX_TITLE_CHARS} autocomplete="off" .defaultValue=${title ?? ""}>
     <button class="quiet">Save</button>
     <button type="button" class="quiet" @click=${() => setRenamed(null)}>Cancel</button>

@@ -125,9 +125,12 @@ function copy(text) {
   document.removeEventListener("copy", fill);
 }
 
+/** The pressed key; null if it belongs to an input method. Safari marks the one that ends a composition only by its code. */
+export const keyOf = event => (event.isComposing || event.keyCode === 229 ? null : event.key);
+
 /** A form's `keydown` handler. Shift and Enter add a line. */
 export function submitOnEnter(event) {
-  if (event.key !== "Enter" || event.shiftKey || event.isComposing || !event.target.matches("textarea")) return;
+  if (keyOf(event) !== "Enter" || event.shiftKey || !event.target.matches("textarea")) return;
   event.preventDefault();
   event.target.form.requestSubmit();
 }
