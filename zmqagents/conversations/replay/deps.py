@@ -394,30 +394,34 @@ def _differences(
 ) -> Iterator[_Difference]:
     """Yield the differences between two snapshots of one object with members."""
     old_members, new_members = before.members or {}, after.members or {}
-    row = after.row
     for name in old_members | new_members:
         old, new = old_members.get(name), new_members.get(name)
-        is_committed, ends_transaction = None, False
-        if row is not None and name in row.mapped:
-            is_committed = None if row.uncommitted is None else row.is_committed(name)
-            ends_transaction = bool(is_committed and before.row and not before.row.is_committed(name))
-            is_loaded_or_expired = before.row is not None and (old is None or new is None)
-            if is_loaded_or_expired and is_committed is not False and not ends_transaction:
-                continue
-            if old is None and name in row.originals:  # the tool has loaded it, and then changed it
-                old = _Snapshot.of(row.originals[name], len(path) + 1)
         is_same_object = old is not None and new is not None and old.value is new.value
-        if old is not None and new is not None:
-            if is_same_object and old.members is not None and new.members is not None:
-                yield from _differences(old, new, [*path, name], persisted)
-                continue
-            outdates_copies = new.inner_rows != old.inner_rows and [*path, name][:2] in persisted
-            is_needed = ends_transaction or outdates_copies
-            if new.is_known_to_equal(old) and not is_needed:
-                continue
-            if is_same_object and new.inner_rows and not is_needed and new.digest() == old.digest():
-                is_committed = None  # the relationship is as it was, but one of its rows has an uncommitted change
-        yield _Difference([*path, name], after.value, old, new, is_same_object, is_committed)
+        if old and new and is_same_object and old.members is not None and new.members is not None:
+            yield from _differences(old, new, [*path, name], persisted)
+            continue
+        found = _Difference([*path, name], after.value, old, new, is_same_object, None)
+        outdates_copies = old and new and new.inner_rows != old.inner_rows and found.path[:2] in persisted
+        is_equal = bool(old and new and new.is_known_to_equal(old) and not outdates_copies)
+        if after.row is not None and name in after.row.mapped:
+            yield from _row_differences(found, before.row, after.row, is_equal=is_equal)
+        elif not is_equal:
+            yield found
+
+
+def _row_differences(found: _Difference, before: Row | None, after: Row, *, is_equal: bool) -> Iterator[_Difference]:
+    """Yield what a replay must know of a mapped attribute, if anything. A new row has no ``before``."""
+    name, old, new = found.path[-1], found.old, found.new
+    is_committed = None if after.uncommitted is None else after.is_committed(name)
+    ends_transaction = is_committed and before and not before.is_committed(name)
+    is_only_loaded_or_expired = before and not (old and new) and is_committed is not False
+    if ends_transaction:
+        yield found._replace(is_committed=True)
+    elif not (is_equal or is_only_loaded_or_expired):
+        if old is None and name in after.originals:  # the tool has loaded it, and then changed it
+            old = _Snapshot.of(after.originals[name], len(found.path))
+        is_in_related_row = old and new and found.is_same_object and new.inner_rows and new.digest() == old.digest()
+        yield found._replace(old=old, is_committed=None if is_in_related_row else is_committed)
 
 
 def _record_of(difference: _Difference, changed_objects: ChangedObjects, *, is_persisted: bool) -> dict[str, Any]:

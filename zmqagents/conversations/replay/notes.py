@@ -59,7 +59,7 @@ class TurnNotes(RecordedSteps):
     """The number of messages in each model call of a recorded function."""
     has_differences: bool = False
     """Whether a step or the log may store a value as a difference, which release 0.7.0 would misread."""
-    escapes_data: bool = False
+    predates_0_9_0: bool = False
     """Whether a release before 0.9.0 has begun the turn. Three of its adapters escaped non-ASCII characters in data.
 
     They still do in such a turn, since the keys of its steps and the texts of its requests may contain the prompt.
@@ -93,7 +93,7 @@ class TurnNotes(RecordedSteps):
             read_refusals=list(stored.get("read_refusals", stored["answers"])),  # earlier releases don't say
             prompt_sizes=dict(stored.get("prompt_sizes", {})),
             has_differences=stored.get("has_differences", False),
-            escapes_data=stored.get("escapes_data", True),
+            predates_0_9_0=stored.get("predates_0_9_0", True),
         )
         notes.newest_answers = frozenset(answers)
         notes.messages = stored.get("messages", [])
