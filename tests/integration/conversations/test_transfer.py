@@ -209,6 +209,31 @@ async def test_loaded_messages_of_pydantic_ai_still_reach_the_model(open_chat, b
     assert [message["content"] for message in json.loads(provider.prompts[-1])["messages"]] == ["Old", ANSWER, "New"]
 
 
+async def test_loaded_graph_refuses_other_values(open_chat, here):
+    source, chat = await open_chat(graph_of()), Conversation(here, "shop", "bob")
+    await source.send("Hi")
+    state = await here.agent_save_state(await source.agent_id())
+    await here.agent_load_state(await chat.agent_id(), {"agent": state["agent"]})
+    with pytest.raises(JobConflictError):
+        await chat.import_messages({"messages": await chat.export_messages(), "plan": "pro"})
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+async def test_chat_of_a_versioned_factory_restarts_without_a_migration(cluster, store, build, provider, framework):
+    migrations = []
+    options = {"version": 3, "migrate": lambda state, version: migrations.append(version)}
+    if key := {"pydantic_ai": "deps", "openai_agents": "context"}.get(framework):
+        options |= {"persisted_fields": ["cart"], "options": lambda _: {key: {"cart": []}}}
+    old = await run_unhosted(build(framework), [], "Old")
+    for act in (lambda chat: chat.import_messages(old), lambda chat: chat.send("New")):
+        worker = await cluster.host(state=store)
+        await host(worker, lambda: build(framework), name="shop", **options)
+        await act(Conversation(worker, "shop", "ann"))
+        await worker.close()
+    prompt = [message["content"] for message in json.loads(provider.prompts[-1])["messages"]]
+    assert (prompt, migrations) == (["Old", ANSWER, "New"], [])
+
+
 async def test_only_its_user_sees_a_chat_and_can_erase_but_not_import_it(open_chat, here):
     chat = await open_chat(graph_of())
     call = lc.AIMessage("", tool_calls=[{"id": "1", "name": "pay", "args": {}}])

@@ -62,7 +62,8 @@ class MessageTransfer:
             return False
         # A state from `agent_load_state` has no history, which importing its own messages adds.
         known = self._load((await self.export()).messages)
-        is_used = bool(old.revision or old.failure) or known not in ([], messages)
+        has_other_state = known and (known != messages or given.values)
+        is_used = bool(old.revision or old.failure or has_other_state)
         with suppress(StateError):  # without a store there are no jobs
             is_used = is_used or bool([job async for job in cluster.jobs(self._snapshot.id, state=UNFINISHED)])
         if is_used:
@@ -77,7 +78,8 @@ class MessageTransfer:
         """Return the framework's messages. Raises ValueError, which names the position of an invalid one."""
         messages: list[Any] = []
         try:
-            messages.extend(map(self._format.load, data))
+            for item in data:
+                messages.append(self._format.load(item))  # noqa: PERF401 - its length is the position of an error
         except (ValueError, TypeError, KeyError, AttributeError, NotImplementedError) as error:
             cause = "its role, type or content is missing or unknown"
             if isinstance(error, ValidationError):
