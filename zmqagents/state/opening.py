@@ -12,7 +12,6 @@ from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state import urls
 from zmqagents.state.group_commit import TIMEOUT_S, GroupCommit
 from zmqagents.state.store import Store
-from zmqagents.state.url_dialects import for_libpq, for_redis_py
 from zmqagents.state.urls import default_url, file_of
 
 __all__ = ["default_url", "describe_store", "file_of", "open_store"]
@@ -74,6 +73,8 @@ def _from_url(text: str, name: str) -> Store:
 
 
 def _server(url: str, name: str) -> Store:
+    from zmqagents.state.url_dialects import for_libpq, for_redis_py  # noqa: PLC0415 - only servers need it
+
     if re.match(r"(host|hostaddr|port|dbname|user|password|service|sslmode) *=", url):
         raise ValueError("instead of key=value pairs, write postgresql://user:password@host:port/dbname?sslmode=...")
     engine = _ENGINES.get(url.partition(":")[0])
