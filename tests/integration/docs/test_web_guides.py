@@ -53,7 +53,7 @@ async def web(agent_cluster: AgentCluster) -> AsyncIterator[httpx.AsyncClient]:
     """A client of the guide's web.py."""
     await agent_cluster.runtime().start()  # the seed
     names: dict[str, Any] = {"__name__": "web"}
-    exec(block("http.md", "python", "chat_page("), names)
+    exec(block("back-end.md", "python", "chat_page("), names)
     async with (
         names["lifespan"](names["app"]),
         running(names["app"]) as url,
