@@ -61,7 +61,7 @@ async def run_with(returned: Any, turn: TurnContext, work: Callable[[], Awaitabl
                         await asyncio.sleep(0)
                 raise
     except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - raised or logged below
-        errors.append(error)
+        errors.append(_unwrapped(error))
     raise _failure_of(errors[0], errors[-1], turn, token)
 
 
@@ -86,13 +86,12 @@ def _checked(options: object, turn: TurnContext) -> Mapping[str, Any]:
 def _failure_of(first: BaseException, last: BaseException, turn: TurnContext, token: TurnToken) -> BaseException:
     """Return the attempt's error, which is the first one: a clean-up can neither swallow nor replace it."""
     subject = f"the options= function of {turn.identity.agent!r}"
-    cause = _unwrapped(last)
     if isinstance(first, asyncio.CancelledError) and not token.is_aborted:
         failure = ConnectionError(f"a connection in {subject}, such as an MCP client, has cancelled the turn")
-        failure.__cause__ = cause
+        failure.__cause__ = last
         return failure
-    if isinstance(cause, Exception) and cause is not _unwrapped(first):
-        logger.warning("the clean-up in %s has failed", subject, exc_info=cause)
+    if isinstance(last, Exception) and last is not _unwrapped(first):
+        logger.warning("the clean-up in %s has failed", subject, exc_info=last)
     if type(first) is RuntimeError and first.args in _MISCOUNTS:
         return TypeError(f"{subject} has to yield exactly once: {first}")
     return first
