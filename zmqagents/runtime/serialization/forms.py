@@ -107,8 +107,23 @@ def _in_form(data: bytes, codec: Any, classes: list[_OwnClass], release: str, *,
         return members
 
     try:
-        form = reduced(codec.decode(data))
+        whole = codec.decode(data)
+        form = reduced(whole)
+        if has_instance and type(form) is dict and form.keys() == {"value", "types"}:  # tagged JSON
+            _drop_types(form["types"], whole["value"], form["value"])
     except (ValueError, RecursionError):  # the payload of another serializer, or a lone surrogate
         return data
     # The application's data keeps its bytes, which another encoder may have written.
     return codec.encode(form) if has_instance else data
+
+
+def _drop_types(table: Any, whole: Any, form: Any) -> None:
+    """Remove the fields that ``form`` omits from a type table. That names each tuple of a dataclass's ``asdict``."""
+    children = table[-1] if type(table) is list and table else table  # a list begins with the value's own class
+    if type(children) is not dict or type(form) not in (dict, list):
+        return
+    for key, member in whole.items() if type(form) is dict else enumerate(whole):
+        if type(form) is dict and key not in form:
+            children.pop(key, None)
+        else:
+            _drop_types(children.get(str(key)), member, form[key])

@@ -1,6 +1,6 @@
 """A field that one of our own classes gains is hashed only if it is set."""
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 import msgspec
 import pytest
@@ -39,3 +39,10 @@ def test_new_field_changes_a_hash_only_if_it_is_set(hash_of):
 @pytest.mark.parametrize("data", [b'{"notes": [], "text": "tea", "price": 1e0}', b'{"notes": []}', b"notes"])
 def test_other_data_keeps_its_bytes(data):
     assert forms.current_form(data, msgspec.json) is data
+
+
+def test_new_tuple_leaves_no_trace_in_the_type_table_of_a_dictionary():
+    def nested(instance):
+        return payload_of({"orders": [(1, asdict(instance))]})
+
+    assert nested(Released(("tea",))) == nested(Extended(("tea",))) != nested(Extended(("tea",), ("hot",)))
