@@ -16,6 +16,7 @@ from pydantic import create_model
 from tests.integration.conversations import real_clients, shops
 from tests.integration.conversations.conformance.script import Log, call, plan, work
 from tests.integration.conversations.shops import as_job
+from tests.support.citing_provider import URL
 from tests.support.clusters import within
 from tests.support.strict_provider import AT_LIMIT, StrictProvider
 from zmqagents import ConfigError
@@ -161,13 +162,14 @@ async def record_a_run(subject):
     assert await answer(chat, plan("hi", [WORK]), "yes") == "model hi 0, start tea, end tea, model hi 1"
 
 
-async def through_a_real_client(subject, *replies, **given):
+async def through_a_real_client(subject, *replies, api="completions", citations=False, **given):
     """Return a turn's response, and its prompt."""
     provider = StrictProvider()
     provider.replies += replies
+    provider.citing_replies = int(citations)
     build, tools = getattr(real_clients, subject.framework), real_clients.Shop(None, provider).tools()
     try:
-        chat = await subject.host(lambda: subject.around(build("completions", provider.url, *tools)))
+        chat = await subject.host(lambda: subject.around(build(api, provider.url, *tools)), citations=citations)
         return await as_job(chat, **given), str(json.loads(provider.prompts[-1]))
     finally:
         await provider.close()
@@ -176,6 +178,12 @@ async def through_a_real_client(subject, *replies, **given):
 async def meet_the_token_limit(subject):
     response, _ = await through_a_real_client(subject, AT_LIMIT, text="Hi")
     assert response.cut_off, "it looks complete"
+
+
+async def cite_a_page(subject):
+    api = "messages" if subject.framework == "agentchat" else "responses"
+    response, _ = await through_a_real_client(subject, api=api, citations=True, text="Hi")
+    assert URL in [citation.url for citation in response.citations], "it cites nothing"
 
 
 async def send_data(subject):
@@ -212,6 +220,7 @@ FEATURES = {
     "shared_state": (share_state, ConfigError, "shared_state=.*no key"),
     "frontend_tools": (call_a_frontend_tool, ConfigError, "frontend_tools="),
     "cut_off": (meet_the_token_limit, AssertionError, "it looks complete"),
+    "citations": (cite_a_page, AssertionError, "it cites nothing"),
     "data": (send_data, AssertionError, "city"),
     "Images": (attach_an_image, AssertionError, "image/png"),
     "Text files": (attach_text, AssertionError, "it is a file part"),
