@@ -53,6 +53,8 @@ class Mutant:
     function: str
     wrap: Wrapper
     faults: str = "all"
+    seed: int = 0
+    """One that is known to catch it. Trying it first saves the tests' time."""
 
     def __str__(self) -> str:
         return self.name
@@ -117,9 +119,9 @@ LINKS = [
     Mutant("what is missing is acknowledged", Link, "_deliver", acknowledge_what_is_missing),
     Mutant("frames are delivered ahead of a gap", Link, "_deliver", deliver_ahead_of_a_gap),
     Mutant("nothing is sent again", Link, "resend", forget_what_is_unacknowledged),
-    Mutant("a PONG proves no loss", Link, "pong", nothing()),
+    Mutant("a PONG proves no loss", Link, "pong", nothing(), seed=4),
     Mutant("the window is ignored", Link, "_fitting", lambda _: lambda self: self._queued[: self._limits.batch_frames]),
-    Mutant("a newer session is adopted without a reset", Link, "hello", adopt_without_reset),
+    Mutant("a newer session is adopted without a reset", Link, "hello", adopt_without_reset, seed=2),
 ]
 
 
@@ -163,12 +165,12 @@ MESSAGES = [
     Mutant("calls to a lost peer wait on", PendingCalls, "lose_peer", nothing([])),
     Mutant("a call ends twice", PendingCalls, "end", end_twice),
     Mutant("deadlines are forgotten", PendingCalls, "begin", forget_deadline),
-    Mutant("no handler hears that its caller is gone", ServedCalls, "lose_peer", nothing([])),
-    Mutant("a deadline cancels no handler", Traffic, "_send_cancel", nothing()),
+    Mutant("no handler hears that its caller is gone", ServedCalls, "lose_peer", nothing([]), seed=1),
+    Mutant("a deadline cancels no handler", Traffic, "_send_cancel", nothing(), seed=5),
     Mutant("whatever was lost is undeliverable", NodeState, "reset_link", take_all_for_unread),
     Mutant("unfinished events are dropped with their link", EventOutbox, "drain", drop_events),
     Mutant("a finished event is not told of", Receipt, "finish", nothing()),
-    Mutant("an event that is sent again is handled again", DuplicateFilter, "is_copy", nothing(False)),
+    Mutant("an event that is sent again is handled again", DuplicateFilter, "is_copy", nothing(False), seed=3),
     Mutant("an agent's events take several ways at once", EventOrder, "_count", nothing(), "moves"),
 ]
 
@@ -208,14 +210,15 @@ MEMBERS = [
     ),
     Mutant("tombstones are ignored", Membership, "merge", ignore_tombstones),
     Mutant("a death is not refuted", Membership, "mark_dead", refute_nothing),
-    Mutant("digests are not compared", Sync, "heartbeat", nothing()),
-    Mutant("nobody is ever out of reach", detector, "is_out_of_reach", nothing(False), "lives"),
+    Mutant("digests are not compared", Sync, "heartbeat", nothing(), seed=3),
+    Mutant("nobody is ever out of reach", detector, "is_out_of_reach", nothing(False), "lives", seed=12),
     Mutant(
         "others are not asked about a suspect",
         detector.FailureDetector,
         "check",
         lambda original: bury_at_once,
         "gentle",
+        seed=1,
     ),
 ]
 
@@ -252,14 +255,14 @@ def stay_closed(original: Function) -> Function:
 
 
 AGENTS = [
-    Mutant("agents are activated without a census", CensusTaker, "is_complete", nothing(True), "moves"),
+    Mutant("agents are activated without a census", CensusTaker, "is_complete", nothing(True), "moves", seed=12),
     Mutant("claims are forgotten", Claims, "_claimed", nothing()),
     Mutant("a second activation does not give way", MigrationManager, "evict", nothing()),
     Mutant("held messages are forgotten", ActivationDirectory, "take_held", forget_held),
     Mutant("an agent's state is lost as it moves", MigrationManager, "packed", lose_state, "moves"),
-    Mutant("an agent that drains holds what it waits for", Chains, "is_at", nothing(False), "moves"),
-    Mutant("an agent that drains stays closed", MigrationManager, "_toggle_window", stay_closed, "moves"),
-    Mutant("a node that leaves keeps its agents", MigrationManager, "leave", nothing(), "moves"),
+    Mutant("an agent that drains holds what it waits for", Chains, "is_at", nothing(False), "moves", seed=9),
+    Mutant("an agent that drains stays closed", MigrationManager, "_toggle_window", stay_closed, "moves", seed=4),
+    Mutant("a node that leaves keeps its agents", MigrationManager, "leave", nothing(), "moves", seed=1),
     Mutant("what is said of an agent's place is not learned", LocationCache, "learn", nothing()),
     Mutant("an agent serves while its state arrives", Arrivals, "_arrived", nothing(), "moves"),
 ]
@@ -324,15 +327,15 @@ STORE = [
     Mutant("an activation does not claim its row", MemoryStore, "claim", claim_nothing, "kept-all"),
     Mutant("a refused write is taken for kept", StateManager, "_committed", take_all_for_kept, "kept-all"),
     Mutant("a lost answer is taken for kept", StateManager, "_committed", take_lost_answers_for_kept, "kept-all"),
-    Mutant("nothing is checked after a freeze", StateManager, "is_fresh", nothing(True), "pause,slow-store"),
-    Mutant("outcomes are not looked for", Deduplicator, "_lookup", know_no_outcome, "kept-lives"),
+    Mutant("nothing is checked after a freeze", StateManager, "is_fresh", nothing(True), "pause,slow-store", seed=4),
+    Mutant("outcomes are not looked for", Deduplicator, "_lookup", know_no_outcome, "kept-lives", seed=2),
 ]
 
 CAUSALITY = [
     Mutant("no message waits for its causes", CausalOrder, "_missing", nothing([]), "gentle,cascades"),
     Mutant("events in transit count as settled", CausalOrder, "_is_settled", nothing(True), "gentle,cascades"),
     Mutant("no trail is recorded", Activity, "sent", nothing(None), "gentle,cascades"),
-    Mutant("events in transit keep nobody busy", Traffic, "_unfinished", nothing(()), "gentle,cascades"),
+    Mutant("events in transit keep nobody busy", Traffic, "_unfinished", nothing(()), "gentle,cascades", seed=3),
 ]
 
 MUTANTS = [*LINKS, *MESSAGES, *MEMBERS, *AGENTS, *STORE, *CAUSALITY]

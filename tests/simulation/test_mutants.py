@@ -5,15 +5,16 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.mutants import MUTANTS, Mutant, hunt
-from tests.support.effort import soak
 
 SEEDS = range(30)
 """Each mutant is hunted in these, until one run notices it; test_soak.py proves that the core itself passes."""
 
 
-@pytest.mark.parametrize("mutant", [MUTANTS[0], *soak(*MUTANTS[1:])], ids=str)
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant: Mutant) -> None:
-    assert hunt(mutant.name, SEEDS) is not None, f"none of {len(SEEDS)} seeds notices that {mutant.name}"
+    seeds = sorted(SEEDS, key=lambda seed: seed != mutant.seed)
+    assert hunt(mutant.name, seeds) is not None, f"none of {len(SEEDS)} seeds notices that {mutant.name}"
 
 
 def test_mutants_leave_the_core_unchanged() -> None:
