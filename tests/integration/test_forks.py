@@ -39,6 +39,12 @@ def test_fork_has_the_surroundings_and_the_end_of_a_new_interpreter(tmp_path, ar
     assert (status, output, errors) == run(sys.executable, *arguments, "a", **options)
 
 
+@pytest.mark.parametrize(("setting", "output"), [("1", "tea"), ("", "")])
+def test_output_is_buffered_as_the_environment_says(setting, output):
+    program = "import os; print('tea'); os._exit(0)"
+    assert run(FORKED, "-c", program, env=os.environ | {"PYTHONUNBUFFERED": setting})[1] == output
+
+
 def test_exception_and_signal_show_in_the_exit_status():
     status, _, errors = run(FORKED, "-c", "1 / 0")
     assert (status, errors.splitlines()[-1]) == (1, "ZeroDivisionError: division by zero")

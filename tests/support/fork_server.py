@@ -83,9 +83,10 @@ def take_on(request, streams):
         os.dup2(stream, number)
         os.close(stream)
         old = getattr(sys, name)
-        buffering = 0 if number and old.write_through else -1
+        is_unbuffered = bool(os.environ.get("PYTHONUNBUFFERED"))
+        buffering = 0 if number and is_unbuffered else -1
         file = os.fdopen(number, "wb" if number else "rb", buffering, closefd=False)
-        new = io.TextIOWrapper(file, old.encoding, old.errors, "\n", old.line_buffering, old.write_through)
+        new = io.TextIOWrapper(file, old.encoding, old.errors, "\n", name == "stderr", is_unbuffered)
         setattr(sys, name, new)
         setattr(sys, f"__{name}__", new)
     if request["network"]:
@@ -125,6 +126,7 @@ if __name__ == "__main__":
     for module in sys.argv[1:]:
         importlib.import_module(module)
     gc.freeze()
+    gc.set_threshold(5_000)  # as in conftest.py; it speeds up the import of a framework
     gc.enable()
     own_request, own_streams = serve()
     take_on(own_request, own_streams)

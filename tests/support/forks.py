@@ -5,9 +5,9 @@ process, with its own streams, folder and environment, so signals and exit statu
 come from two servers in turn, so that their hash seeds differ. The servers import no agent framework, since the package
 patches those that it finds loaded.
 
-A fork has more modules loaded than its program imports, and doesn't free them at its exit. Mark a test ``real_start``
-if that matters. Programs also start afresh with ``--all``, outside Linux, and whenever a fork can't imitate the
-command, as with an option of the interpreter.
+A fork has more modules loaded than its program imports, doesn't free them at its exit, and collects garbage less often.
+Mark a test ``real_start`` if that matters. Programs also start afresh with ``--all``, outside Linux, and whenever a
+fork can't imitate the command, as with an option of the interpreter.
 """
 
 import contextlib
@@ -41,6 +41,7 @@ LIBRARIES = [
 PACKAGE = ["zmqagents.runtime.runtime", "zmqagents.state.sqlite", "zmqagents.discovery.mdns", "zmqagents.cli.main"]
 _PR_SET_CHILD_SUBREAPER = 36
 _IN_NETWORK = ["ip", "netns", "exec"]
+_MAY_DIFFER = ("PYTHON", "PYTHONPATH", "PYTHONUNBUFFERED")  # only our scripts read the first; a fork applies the others
 _UNSUPPORTED = ("executable", "pass_fds", "preexec_fn", "shell", "start_new_session", "uid")
 
 _execute_child = subprocess.Popen._execute_child
@@ -124,7 +125,7 @@ class ForkServers:
 def _interpreter_settings(environment):
     """The variables that only a starting interpreter reads."""
     prefixes = ("PYTHON", "LANG=", "LC_", "LD_", "MALLOC_")
-    settings = {f"{name}={value}" for name, value in environment.items() if name != "PYTHONPATH"}
+    settings = {f"{name}={value}" for name, value in environment.items() if name not in _MAY_DIFFER}
     return {setting for setting in settings if setting.startswith(prefixes)}
 
 

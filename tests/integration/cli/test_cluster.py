@@ -20,7 +20,7 @@ from tests.support.timeouts import NEVER_S
 from zmqagents import persistent
 from zmqagents.keys import make_key
 
-pytestmark = [pytest.mark.integration, pytest.mark.real_start]
+pytestmark = pytest.mark.integration
 
 REACHED = {"direct", "accepted"}  # whichever of the two connections of a pair was there first
 LOOK = ("--wait", "10")  # at most: who has been found ends it
@@ -109,6 +109,7 @@ async def test_key_file_option_overrides_a_broken_one_in_the_environment(tmp_pat
     assert broken.stderr.startswith("ConfigError: ZMQAGENTS_CLUSTER_KEY_FILE='/nowhere' can't be read")
 
 
+@pytest.mark.real_start
 async def test_doctor_finds_nothing_wrong_in_a_cluster_that_works(cluster: Cluster) -> None:
     host = await cluster.host(Echo, Counter)
     done = await run("doctor", *at(cluster, endpoint_of(host)), *LOOK, "--json")
@@ -214,6 +215,7 @@ async def test_doctor_fails_for_a_setting_that_this_host_cannot_satisfy(option: 
     assert value in findings_of(done)[check]["seen"]
 
 
+@pytest.mark.real_start
 async def test_peers_and_top_show_a_draining_host_that_lags_behind(cluster, tmp_path):
     @persistent(version=2, migrate=lambda state, _: state)
     class Newer(Analyst):

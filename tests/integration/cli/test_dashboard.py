@@ -12,7 +12,7 @@ from tests.support.clusters import new_name, within
 from tests.support.commands import command, run
 from tests.support.processes import DEADLINE_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.real_start]
+pytestmark = pytest.mark.integration
 
 
 async def status(address: str, **headers: str) -> int:
@@ -28,6 +28,7 @@ async def status(address: str, **headers: str) -> int:
     return await asyncio.to_thread(get)
 
 
+@pytest.mark.real_start
 async def test_page_requires_its_token_and_an_allowed_host() -> None:
     async with command("dashboard", "--cluster", new_name(), "--listen", "loopback") as process:
         assert process.stdout is not None

@@ -14,7 +14,7 @@ from tests.support.commands import run
 from tests.support.databases import contents_of
 from tests.support.processes import ROOT
 
-pytestmark = [pytest.mark.integration, pytest.mark.real_start, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 APP = "tests.integration.cli.deployed_jobs"
 
@@ -79,6 +79,7 @@ def test_changed_arguments_can_be_allowed(store):
     assert (ended.status, ended.stdout.split()[0]) == (0, "note")
 
 
+@pytest.mark.real_start
 def test_export_is_checked(store, tmp_path):
     export = asyncio.run(run("state", "export", "--state", store)).stdout
     (file := tmp_path / "backup.jsonl").write_text(export)

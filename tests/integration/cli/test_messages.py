@@ -17,7 +17,7 @@ from tests.support.internals import registry_of
 from tests.support.messages import Number, Text
 from zmqagents import MsgpackSerializer, ZmqAgentRuntime
 
-pytestmark = [pytest.mark.integration, pytest.mark.real_start]
+pytestmark = pytest.mark.integration
 
 
 class OddError(Exception):
@@ -56,6 +56,7 @@ def at(runtime: ZmqAgentRuntime) -> list[str]:
     return ["--cluster", runtime.config.cluster, "--seed", endpoint_of(runtime), "--discovery", "none"]
 
 
+@pytest.mark.real_start
 async def test_call_prints_the_response_as_json(cluster: Cluster) -> None:
     host = await cluster.host(Echo)
     done = await run("call", "echo/one", '{"content": "grüße"}', "--message-type", "Text", *at(host))
@@ -133,6 +134,7 @@ async def test_call_fails_on_timeout(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
+@pytest.mark.real_start
 async def test_call_that_is_interrupted_cancels_the_handler_leaves_and_says_so(
     cluster: Cluster, number: signal.Signals, status: int
 ) -> None:
@@ -202,6 +204,7 @@ async def test_call_prints_null_for_a_handler_that_returns_nothing(cluster: Clus
     }  # fmt: skip
 
 
+@pytest.mark.real_start
 async def test_publish_reaches_a_subscriber_and_says_so(cluster: Cluster) -> None:
     host = await cluster.host(Counter)
     await host.add_subscription(TypeSubscription("numbers", "counter"))

@@ -21,7 +21,7 @@ from zmqagents import StateError, ZmqAgentRuntime
 from zmqagents.cli.backup import BATCH_ROWS
 from zmqagents.errors import ConfigError
 
-pytestmark = [pytest.mark.integration, pytest.mark.real_start]
+pytestmark = pytest.mark.integration
 
 COUNTER = agent("counter")
 
@@ -49,6 +49,7 @@ async def test_running_agent_continues_with_the_imported_state(cluster: Cluster,
     assert await add(host, 2) == 42
 
 
+@pytest.mark.real_start
 async def test_running_agent_starts_fresh_after_forget(cluster: Cluster, store: str) -> None:
     host = await cluster.host(Counter, state=store)
     assert await add(host, 5) == 5
@@ -81,6 +82,7 @@ async def test_claim_is_made_exported_and_released(cluster: Cluster, store: str)
     assert json.loads((await claim("--json")).stdout)["owner"] == "misspelt"
 
 
+@pytest.mark.real_start
 async def test_import_that_waits_for_its_input_is_ended_by_ctrl_c(store: str, tmp_path: Path) -> None:
     async with command("state", "import", "-", "--state", store) as process:
         assert process.stdin is not None

@@ -9,7 +9,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from playwright.async_api import Page, Route, async_playwright, expect
+import pytest_asyncio
+from playwright.async_api import Browser, Page, Route, async_playwright, expect
 
 from tests.support import phases
 from tests.support.accessibility import contrast_violations
@@ -25,7 +26,7 @@ from zmqagents.runtime.inspection.stored import summary_of
 from zmqagents.runtime.inspection.timeline import timeline_of
 from zmqagents.runtime.telemetry.stats import Backlog, Lag, Queue, Run, Runs, Stats, StatsRow, Waiting
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 
 ADDRESS = "http://dashboard.test/"
 BEGAN_MS = int(time.time() * 1_000) - 60_000
@@ -33,14 +34,18 @@ BEGAN_MS = int(time.time() * 1_000) - 60_000
 Show = Callable[[Iterable[ClusterSample]], Awaitable[Page]]
 
 
-@pytest.fixture
-async def show() -> AsyncIterator[Show]:
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser() -> AsyncIterator[Browser]:
+    async with async_playwright() as playwright, await launch_chromium(playwright) as launched:
+        yield launched
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def show(browser: Browser) -> AsyncIterator[Show]:
     """Opens the page with these samples. Then its stream ends, as that of a dashboard that has started anew."""
     expect.set_options(timeout=60_000)  # on a busy machine
     errors: list[str] = []
-    async with async_playwright() as playwright:
-        browser = await launch_chromium(playwright)
-        page = await browser.new_page(viewport={"width": 1440, "height": 1200})
+    async with await browser.new_page(viewport={"width": 1440, "height": 1200}) as page:
         page.on("pageerror", lambda error: errors.append(str(error)))
 
         async def shown(samples: Iterable[ClusterSample]) -> Page:
@@ -65,7 +70,6 @@ async def show() -> AsyncIterator[Show]:
 
         yield shown
         violations = await contrast_violations(page)
-        await browser.close()
     assert errors == []
     assert violations == []
 

@@ -10,7 +10,7 @@ import httpx
 import psutil
 
 from tests.support.clusters import eventually
-from tests.support.processes import ROOT
+from tests.support.processes import FORKED, ROOT
 from tests.support.timeouts import DEADLINE_S
 
 
@@ -37,7 +37,7 @@ class DevProject:
         self.write(name, text.replace(old, new))
 
     async def start(self, *options):
-        command = [sys.executable, "-m", "zmqagents", "dev", "app:setup", "--bind", "127.0.0.1:0", *options]
+        command = [FORKED, "-m", "zmqagents", "dev", "app:setup", "--bind", "127.0.0.1:0", *options]
         with self._log.open("w") as log:
             self.process = subprocess.Popen(command, cwd=self.folder, env=self.environment, stdout=log, stderr=log)  # noqa: ASYNC220
         [self.url] = await self.printed(r"(?m)^(http://\S+)\n")

@@ -19,7 +19,7 @@ from tests.support.timeouts import DEADLINE_S
 from zmqagents.cli.main import app
 from zmqagents.devserver.project import open_project
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 PARROT = Path(__file__).with_name("parrot.py").read_text()
 CHAT = "Polly Parrot/ann/turns"

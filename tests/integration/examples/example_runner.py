@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 import uuid
@@ -13,6 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from tests.support import timeouts
+from tests.support.processes import FORKED
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -32,7 +32,7 @@ class Program:
         self._ended = False
         self._changed = threading.Condition()
         self._process = subprocess.Popen(
-            [sys.executable, "-m", module, *arguments],
+            [FORKED, "-m", module, *arguments],
             cwd=folder,
             env=environment,
             stdout=subprocess.PIPE,

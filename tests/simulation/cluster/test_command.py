@@ -2,12 +2,12 @@
 
 import re
 import subprocess
-import sys
 
 import pytest
 
 from tests.simulation.cluster.plan import Plan
 from tests.simulation.cluster.runner import ROOT
+from tests.support.processes import FORKED
 
 pytestmark = pytest.mark.slow
 
@@ -16,7 +16,7 @@ MUTANT = ("--mutant", "outcome_follows_state")
 
 
 def simulate(*arguments):
-    command = [sys.executable, ROOT / "tools/simulate", "--jobs", "1", *arguments]
+    command = [FORKED, ROOT / "tools/simulate", "--jobs", "1", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
 
 
