@@ -142,7 +142,7 @@ async def compare(pattern):
     async with new_cluster() as cluster:
         runtime = await cluster.host(state=MemoryRecordStore(RecordData()), drain_timeout_s=0.1)
         with warnings_logged() as log:
-            for method in ("send", "stream", "submit"):
+            for method in (*sample(("send", "stream"), 1, pattern), "submit"):
                 unfailed = await _run_here(runtime, pattern, method)
                 assert_same(pattern, expected, unfailed)
             counts = range(1, len(expected.calls) + 1)

@@ -15,6 +15,7 @@ from tests.dotnet.programs import HERE, MARKS, RUNTIMES, built, shared
 from tests.support.clusters import within
 from tests.support.forwarders import clean_environment
 from tests.support.processes import ROOT
+from tests.support.sampling import reduced
 from tests.support.timeouts import DEADLINE_S
 
 pytestmark = MARKS
@@ -34,7 +35,8 @@ async def test_dotnet_unit_tests_pass(runtime: str, tmp_path_factory: pytest.Tem
     assert re.search(r"^[1-9]\d* passed, 0 failed$", output.decode(), flags=re.MULTILINE)
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])  # the library has moved between them
+# The library has moved between these. Since 0.4.0, it is where test_example.py finds it.
+@pytest.mark.parametrize("version", reduced(["0.3.0", "0.4.0"], to=["0.3.0"]))
 def test_project_of_a_release_builds_with_its_reference_unchanged(tmp_path: Path, version: str) -> None:
     checkout(RELEASES[version], tmp_path, ["examples/dotnet/Analytics"])
     for folder in ("dotnet", "examples/dotnet/ZmqAgents"):

@@ -11,6 +11,7 @@ from readme_renderer.markdown import render
 
 from tests.support.cache import ROOT, cached, declared_requirements, upper_bounds, uv
 from tests.support.requirements import require_tool
+from tests.support.sampling import reduced
 from tools.lib import release
 from zmqagents import __version__
 
@@ -70,7 +71,7 @@ def test_only_an_intel_mac_is_kept_on_the_cbor2_that_has_a_wheel_for_it():
     assert "cbor2<6" not in declared_requirements((), sys_platform="darwin", platform_machine="arm64")
 
 
-@pytest.mark.parametrize("python", PYTHONS)
+@pytest.mark.parametrize("python", reduced(PYTHONS, to=[PYTHONS[0], PYTHONS[-1]]))
 def test_dependencies_of_the_tests_resolve_for_each_supported_python(python, tmp_path):
     requirements = declared_requirements(["test"], python_version=python, python_full_version=f"{python}.0")
     (tmp_path / "requirements.txt").write_text("\n".join(requirements))

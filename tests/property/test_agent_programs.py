@@ -26,6 +26,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.support.clusters import within
+from tests.support.sampling import reduced
 from tests.twins.clock import run_in_virtual_time
 from tests.unit.runtime.wired import delay, wired_cluster
 
@@ -130,7 +131,7 @@ async def on_cluster(program, places, slow, intervened):
         return text, observed.copy()
 
 
-@pytest.mark.parametrize("examples", [25, pytest.param(250, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("examples", [reduced(25, to=10), pytest.param(250, marks=pytest.mark.soak)])
 def test_program_gives_the_same_result_when_its_agents_are_spread_out(examples):
     @settings(max_examples=examples)
     @given(

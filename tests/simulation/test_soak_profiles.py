@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.test_soak import CHUNK, check_hash_seed, check_runs
+from tests.support.sampling import reduced
 
 RUNS = {
     "gentle": 25,
@@ -24,7 +25,7 @@ RUNS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("profile", RUNS)
 def test_invariants_hold_in_the_first_runs_of_each_profile(profile):
-    check_runs(profile, 0, count=3)
+    check_runs(profile, 0, count=reduced(3, to=1))
 
 
 @pytest.mark.parametrize(

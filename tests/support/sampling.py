@@ -1,4 +1,4 @@
-"""``--sample``: a fixed subset of the large grids and of the kill points, for CI.
+"""``--sample``: a fixed subset of the large grids, kill points, seeds and generated examples, for CI.
 
 ``GRIDS`` names the parameters that take turns. A test runs once for each combination of its other parameters, with one
 choice of these. Cases are then added until each of their values occurs somewhere in the file. A hash of the case's name
@@ -6,6 +6,7 @@ makes the choice, so every run makes the same one, and a new test doesn't change
 """
 
 import hashlib
+import re
 
 # For a folder, file or test in tests/. The longest prefix applies, so an empty entry keeps a test's grid whole.
 GRIDS = {
@@ -41,17 +42,34 @@ GRIDS = {
     "simulation/test_slow_links.py": "route",
 }
 
+IGNORE_GAP = r"ignore:only \d+ of \d+ runs with faults"
+"""The filter for the warning of a ``crash_test`` that has tried only a sample."""
+
 is_on = False
 """Whether this run takes samples. conftest.py sets it before tests are collected."""
 
 
+def reduced(whole, *, to):
+    """``whole``, or less in a sample: for a count of runs, or for cases that overlap, such as seeds."""
+    return to if is_on else whole
+
+
 def kill_points(count=4):
     """The ``max_runs`` of an expensive ``crash_test``, which then draws a sample from a fixed seed."""
-    return count if is_on else 200
+    return reduced(200, to=count)
+
+
+def with_kill_points(source):
+    """The source of an example's test, whose ``crash_test`` tries only ``kill_points()``."""
+    if not is_on:
+        return source
+    limited, calls = re.subn(r"\bcrash_test\([\w., ]+(?=\))", rf"\g<0>, max_runs={kill_points()}", source)
+    assert calls, "the example has no plain call of crash_test"
+    return f"{limited}\nimport pytest\npytestmark = pytest.mark.filterwarnings({IGNORE_GAP!r})\n"
 
 
 def sample(points, count, name):
-    """The kill points for a test's own loop: ``count`` of them, which ``name`` chooses."""
+    """The kill points or variants for a test's own loop: ``count`` of them, which ``name`` chooses."""
     return sorted(points, key=lambda point: _rank(f"{name} {point}"))[:count] if is_on else points
 
 

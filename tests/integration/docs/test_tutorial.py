@@ -17,6 +17,7 @@ import pytest
 
 from tests.support.effort import soak
 from tests.support.requirements import require_network_namespaces, require_tool
+from tests.support.sampling import with_kill_points
 from tests.support.timeouts import DEADLINE_S
 
 ROOT = Path(__file__).parents[3]
@@ -102,6 +103,10 @@ def test_tutorial_refunds_once_after_a_kill(installation: str, tmp_path: Path, e
         run_shell(install, tmp_path, environment, isolated=False)  # pip needs the network
         commands.insert(0, ". .venv/bin/activate\n")
     write_files(text, folder)
+    # Only the last run of the test may take a sample: the first has to find the second payment.
+    [test] = folder.glob("test_*.py")
+    (tmp_path / test.name).write_text(with_kill_points(test.read_text()))
+    commands.insert(-1, f"cp ../{test.name} .\n")
     commands[commands.index(DEV)] = DEV_IN_ANOTHER_TERMINAL + CHAT_AND_STOP_DEV
 
     printed = run_shell("".join(commands).replace("  # fails", " 2>&1 && exit 1"), folder, environment)

@@ -17,6 +17,8 @@ import pytest
 from tests.integration.devserver.projects import dev_project
 from tests.integration.examples.example_runner import DEADLINE_S, ROOT, Stage
 from tests.support.effort import soak
+from tests.support.processes import FORKED
+from tests.support.sampling import with_kill_points
 
 pytestmark = pytest.mark.integration
 
@@ -69,7 +71,8 @@ def copy_app(app: str, folder: Path) -> None:
 def run_pytest(folder: Path) -> subprocess.CompletedProcess[str]:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     environment["PYDANTIC_AI_NO_VERSION_CHECK"] = "1"
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+    unused = ["-p", "no:cacheprovider", "-p", "no:langsmith_plugin", "-p", "no:schemathesis"]
+    command = [FORKED, "-m", "pytest", "-q", *unused]
     return subprocess.run(
         command, cwd=folder, env=environment, capture_output=True, text=True, timeout=2 * DEADLINE_S, check=False
     )
@@ -98,8 +101,11 @@ async def test_copy_of_an_app_pays_only_approved_refunds_under_the_dev_server(ap
 
 
 @pytest.mark.parametrize("app", [*APPS, *soak("research")])  # test_research.py tries some of its crashes
-def test_crash_test_of_an_app_passes(app: str) -> None:
-    done = run_pytest(EXAMPLES / app)
+def test_crash_test_of_an_app_passes(app: str, tmp_path: Path) -> None:
+    copy_app(app, tmp_path)
+    [test] = tmp_path.glob("test_*.py")
+    test.write_text(with_kill_points(test.read_text()))
+    done = run_pytest(tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "CrashTestWarning" not in done.stdout
     assert "ReplayWarning" not in done.stdout
@@ -126,6 +132,7 @@ async def test_copy_of_the_research_app_mails_its_report_under_the_dev_server(tm
 
 
 @pytest.mark.parametrize("first", ["worker", *soak("coordinator")])
+@pytest.mark.real_start
 def test_coordinator_gets_its_job_done_whoever_starts_first(stage: Stage, first: str) -> None:
     programs = {}
     for name in sorted(["worker", "coordinator"], key=lambda name: name != first):

@@ -22,14 +22,17 @@ from tests.simulation.cluster.plan import (
 )
 from tests.simulation.cluster.runner import ROOT, Simulator
 from tests.support.effort import soak
+from tests.support.sampling import reduced
 
 FIXED_SEEDS = (*range(19), 20, 21, 22, 26, 27, 28, 31, 41, 48, 49, 52, 58, 62, 87, 90, 102)
 """Together they have every story, move, policy and fault."""
+SAMPLED_SEEDS = (4, 5, 6, 9, 11, 13, 14, 15, 16, 17, 20, 26, 27, 31, 41, 48, 49, 62, 87, 90, 102)
+"""So do these, and none of them can be spared."""
 FRESH_SEEDS = 100  # in each test of ``--all``
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", FIXED_SEEDS)
+@pytest.mark.parametrize("seed", reduced(FIXED_SEEDS, to=SAMPLED_SEEDS))
 def test_seed(simulator, seed):
     assert simulator.run(plan_of(seed)).violations == {}, f"see tools/simulate --seed {seed} --trace"
 
@@ -72,8 +75,9 @@ def test_saved_plan(simulator, path):
     assert simulator.run(plan).violations == {}, plan.about
 
 
-def test_fixed_seeds_have_every_story_and_fault():
-    plans = [plan_of(seed) for seed in FIXED_SEEDS]
+@pytest.mark.parametrize("seeds", [FIXED_SEEDS, SAMPLED_SEEDS], ids=["all", "sampled"])
+def test_fixed_seeds_have_every_story_and_fault(seeds):
+    plans = [plan_of(seed) for seed in seeds]
     assert {story.kind for plan in plans for story in plan.stories} == set(STORIES)
     assert {story.variant for plan in plans for story in plan.stories} >= set().union(POLICIES, *WORKFLOWS.values())
     moves = {move for plan in plans for story in plan.stories for move in story.moves}
@@ -84,7 +88,7 @@ def test_fixed_seeds_have_every_story_and_fault():
 @pytest.mark.slow
 def test_run_is_the_same_in_another_interpreter(simulator):
     """Forks of one interpreter share their addresses, which would hide an order that depends on those."""
-    plans = [plan_of(seed) for seed in range(3)]
+    plans = [plan_of(seed) for seed in range(reduced(3, to=2))]
     with Simulator() as other:
         fingerprints = [report.fingerprint for report in other.run_all(reversed(plans))]
     assert [report.fingerprint for report in simulator.run_all(plans)] == fingerprints[::-1]

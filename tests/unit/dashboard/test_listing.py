@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.support import phases
+from tests.support.sampling import reduced
 from zmqagents import User
 from zmqagents.http import user_key
 from zmqagents.runtime.context import add_user
@@ -124,7 +125,7 @@ async def test_finished_runs_are_listed_by_time_whatever_their_retention(retenti
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(reduced(5, to=2)))
 async def test_each_run_is_listed_once_when_a_long_queue_has_more_retentions_than_lanes(seed):
     draw = random.Random(seed)
     jobs = finished_with([draw.choice([DAY_MS, draw.randrange(1, 30 * DAY_MS)]) for _ in range(3_000)], seed)

@@ -63,6 +63,12 @@ def test_only_a_sample_omits_kill_points(monkeypatch, is_on, points, runs):
     assert (len(set(sampling.sample(range(9), 2, "refund"))), sampling.kill_points(3)) == (points, runs)
 
 
+@pytest.mark.parametrize(("is_on", "call"), [(True, "(app.setup, pay, max_runs=4)"), (False, "(app.setup, pay)")])
+def test_only_a_sample_limits_the_crash_test_of_an_example(monkeypatch, is_on, call):
+    monkeypatch.setattr(sampling, "is_on", is_on)
+    assert sampling.with_kill_points("run(crash_test(app.setup, pay))").splitlines()[0] == f"run(crash_test{call})"
+
+
 @pytest.mark.parametrize("prefix", sampling.GRIDS)
 def test_grid_names_tests_that_exist(prefix):
     path, _, test = prefix.partition("::")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import time
 import tracemalloc
 from collections.abc import Callable, Sequence
@@ -426,13 +425,9 @@ def test_memory_stays_in_proportion_when_a_header_is_made_of_small_values(item: 
     ids=[*CLAIMS, *SMALL_VALUES],
 )
 def test_largest_hostile_header_is_refused_quickly(header: bytes) -> None:
-    gc.freeze()  # what other tests have left in memory is not this one's to look through
-    try:
-        started_s = time.process_time()
-        refusal_of([header])
-        took_s = time.process_time() - started_s
-    finally:
-        gc.unfreeze()
+    started_s = time.process_time()
+    refusal_of([header])
+    took_s = time.process_time() - started_s
 
     assert took_s < 2, "under 0.3 s where this was written"
 

@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 from tests.support import effort
 from tests.support.clusters import within
 from tests.support.internals import lifecycle_of
+from tests.support.sampling import reduced
 from tests.twins.clock import run_in_virtual_time
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.steps import programs
@@ -301,7 +302,7 @@ def _no_pauses(monkeypatch):
 
 
 searching = settings(
-    max_examples=600 if effort.thorough else 35,
+    max_examples=600 if effort.thorough else reduced(35, to=10),
     suppress_health_check=list(HealthCheck),
     phases=(Phase.explicit, Phase.generate),  # a failure depends on timing, so shrinking it would only take long
 )
