@@ -33,3 +33,13 @@ async def test_graph_gets_the_latest_context_or_the_host_warns_once(worker, serv
     await Conversation(worker, "copilot", user_key("ann", "c")).send("It is in stock.", notice=True)
     assert seen == ([TEAPOT, [], CUP, CUP] if input_keys else [None] * 4)
     assert caplog.text.count("input_keys=['copilotkit']") == (0 if input_keys else 1)
+
+
+async def test_key_in_the_data_wins_and_the_host_says_that_it_does_not_last(worker, caplog):
+    seen = []
+    graph = graphs.StateGraph(State).add_node("answer", lambda state: seen.append(state["copilotkit"]))
+    await host(worker, graph.set_entry_point("answer").compile(), name="copilot", input_keys=["copilotkit"])
+    chat = Conversation(worker, "copilot", "c")
+    await chat.send("Hello", data={"copilotkit": {"context": CUP}}, context={"context": TEAPOT})
+    assert seen == [{"context": CUP}]
+    assert "put it into every message's data" in caplog.text
