@@ -37,7 +37,7 @@ from zmqagents.conversations.replay.changed_objects import (
 )
 from zmqagents.conversations.replay.large_changes import LargeChanges
 from zmqagents.conversations.replay.recording import Recording
-from zmqagents.conversations.replay.rows import ROW_REMEDY, Row, is_lazy, is_mapped, row_of, without_committed
+from zmqagents.conversations.replay.rows import ROW_REMEDY, RowState, is_lazy, is_mapped, row_of, without_committed
 from zmqagents.conversations.replay.values import (
     MAX_ITEMS,
     MUTABLE_CONTAINERS,
@@ -80,7 +80,7 @@ class _Snapshot:
     """The number of snapshots in a row that have found the value unchanged."""
     fingerprint: Fingerprint | None = None
     """A cheaper check than packing, for a value that tools leave alone. Taking it costs as much as packing."""
-    row: Row | None = None
+    row: RowState | None = None
     inner_rows: Any = None
     """The packed attributes of the rows in ``packed``, also the committed ones."""
 
@@ -409,7 +409,9 @@ def _differences(
             yield found
 
 
-def _row_differences(found: _Difference, before: Row | None, after: Row, *, is_equal: bool) -> Iterator[_Difference]:
+def _row_differences(
+    found: _Difference, before: RowState | None, after: RowState, *, is_equal: bool
+) -> Iterator[_Difference]:
     """Yield what a replay must know of a mapped attribute, if anything. A new row has no ``before``."""
     name, old, new = found.path[-1], found.old, found.new
     is_committed = None if after.uncommitted is None else after.is_committed(name)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 ROW_REMEDY = "the database may have it already; commit or save a row in the tool that changes it"
 
 
-class Row(NamedTuple):
+class RowState(NamedTuple):
     """The state of an object that stands for a row in a database, at one moment."""
 
     key: Any
@@ -31,16 +31,18 @@ class Row(NamedTuple):
         return self.uncommitted is not None and name in self.mapped and name not in self.uncommitted
 
 
-def row_of(value: Any) -> Row | None:
+def row_of(value: Any) -> RowState | None:
     """Return the state of a mapped object; None for any other value, and for one that was never stored."""
     cls = type(value)
     if hasattr(cls, "_sa_class_manager") and (state := vars(value).get("_sa_instance_state")) and state.has_identity:
         originals = dict(state.committed_state)
         # A flush forgets which attributes it has written.
-        return Row(state.identity, state.manager, {*originals, *(vars(value) if _is_flushed(state) else ())}, originals)
+        return RowState(
+            state.identity, state.manager, {*originals, *(vars(value) if _is_flushed(state) else ())}, originals
+        )
     if issubclass(cls, getattr(sys.modules.get("django.db.models"), "Model", ())) and not value._state.adding:
         fields = {field.attname for field in value._meta.concrete_fields}
-        return Row(vars(value).get(value._meta.pk.attname), fields, None, {})
+        return RowState(vars(value).get(value._meta.pk.attname), fields, None, {})
     return None
 
 
