@@ -93,11 +93,11 @@ RELEASE_ROWS = (
             MORE,
             (own, f"{own}-{LATEST}"),
             partial(job_measures.jobs, in_flight=in_flight),
-            goals=(Goal(own, f"{own}-{LATEST}", must=0.95, aim=1.0),),
+            goals=(Goal(own, f"{own}-{LATEST}", must=must, aim=aim),),
         )
-        for name, title, own, in_flight in (
-            ("latest-jobs", "jobs that change a state", _ON_POSTGRESQL, IN_FLIGHT),
-            ("latest-steps", f"jobs of {STEPS} steps", "zmqagents-steps", STEP_JOBS_IN_FLIGHT),
+        for name, title, own, in_flight, must, aim in (
+            ("latest-jobs", "jobs that change a state", _ON_POSTGRESQL, IN_FLIGHT, 0.95, 1.0),
+            ("latest-steps", f"jobs of {STEPS} steps", "zmqagents-steps", STEP_JOBS_IN_FLIGHT, 1.15, 1.25),
         )
     ),
     _time_row(

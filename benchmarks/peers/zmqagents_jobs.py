@@ -16,9 +16,9 @@ class JobServer(ZmqServer):
         """See Side."""
         settings = {"state": address["store"], "idle_s": self.options.get("idle_s")}
         self._runtime = make_runtime({"settings": settings}, address)
-        freeze_as_worker()
         await Echo.register(self._runtime, ECHO.type, Echo)
         await Counting.register(self._runtime, "kept", Counting)
+        freeze_as_worker()
         await self._runtime.start()
         return address
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-
 from starlette.types import ASGIApp
 
 from benchmarks.pauses import PauseTimer
@@ -52,14 +50,12 @@ class TokenHost(Server):
 
     async def start(self, address: Address) -> Address:
         """See Side."""
-        if self.options.get("framework"):
-            import_module("pydantic_ai.models.function")  # as an application does at the top of its module
         self._runtime = make_runtime({"settings": {"state": address["store"], "drain_timeout_s": 1}}, address)
-        freeze_as_worker()
         if self.options.get("framework"):
             await conversations.host(self._runtime, MODEL.pydantic_agent(), name=NAME)
         else:
             await conversations.host(self._runtime, object(), name=NAME, adapter=ModelAdapter)
+        freeze_as_worker()
         await self._runtime.start()
         return address
 

@@ -22,7 +22,7 @@ RUNTIME_LIBRARIES = {"ifaddr", "msgspec", "orjson", "psutil", "pydantic", "zmq",
 if sys.version_info < (3, 11):
     RUNTIME_LIBRARIES.add("exceptiongroup")  # the backport, if it is installed
 RUNTIME_PACKAGES = {"discovery", "protocol", "runtime", "state", "transport"}
-MAX_RUNTIME_MODULES = 320
+MAX_RUNTIME_MODULES = 319
 LAZY_MODULES = {
     "sqlite3",
     "zmqagents.discovery.mdns",

@@ -2,7 +2,7 @@
 
 A full garbage collection visits every open turn. To make collections rarer, a worker raises the collector's first
 threshold to 5,000 (``zmqagents serve`` uses 20,000), unless the application has changed it or called ``gc.disable``.
-To make them shorter, it freezes its imports. That precedes the set-up, whose objects the application may drop later.
+To make them shorter, it freezes its imports. That follows the set-up, since creating an agent imports its client.
 """
 
 from __future__ import annotations
@@ -47,8 +47,6 @@ async def serve(
         runtime = await runtime
     if not isinstance(runtime, ZmqAgentRuntime) or runtime.config.instance_id != launch.settings["instance_id"]:
         raise ConfigError(f"{launch.application.factory} must return create_distributed_runtime(**settings, ...)")
-    if recorder is None:  # a worker of `dev` has frozen its frameworks, and a collection would delay its reload
-        freeze_imports()
     async with AsyncExitStack() as stack:
         await enter_setup(stack, setup, runtime, launch.application.setup)
         # After the set-up, so that the application's own configuration wins.
@@ -59,6 +57,8 @@ async def serve(
             recorder.finish(_inventory_of(runtime))
             if not launch.application.verbose:
                 fold_logged_tracebacks()
+        else:  # a worker of `dev` has frozen its frameworks, and a collection would delay its reload
+            freeze_imports()
         if has_default_collector():
             gc.set_threshold(YOUNG_OBJECTS)
         await _Worker(runtime, send, monitored=launch.application.monitored).run(stop_requested)

@@ -351,13 +351,15 @@ class Cycle:
 lasting, temporary = Cycle("at the exit"), Cycle("from the import")
 del temporary
 
-async def drop(cycles):
-    cycles.clear()
+async def drop(imported):
+    Cycle("from later")
     gc.collect()
-    os.write(2, f"imports are frozen: {not any(one is Cycle for one in gc.get_objects())}\\n".encode())
+    os.write(2, f"imports are frozen: {not any(one is imported for one in gc.get_objects())}\\n".encode())
 
 async def setup(runtime):
-    runtime.dropping = asyncio.create_task(drop([Cycle("from the set-up")]))
+    import wave
+    Cycle("from the set-up")
+    runtime.dropping = asyncio.create_task(drop(wave.Error))
 """
 
 
@@ -368,5 +370,6 @@ async def test_worker_freezes_its_imports_and_still_collects_the_applications_ga
     await runner.logs("imports are frozen: True")
     assert "freed from the import" in runner.log
     assert "freed from the set-up" in runner.log
+    assert "freed from later" in runner.log
     runner.process.terminate()
     await runner.logs("freed at the exit")
