@@ -32,8 +32,8 @@ def parts_of(messages: list[Any]) -> Iterator[ShownPart]:
             yield ToolCall(item["call_id"], item["name"], parsed(item["arguments"]))
         elif kind.endswith("_call") and item.get("call_id"):
             yield ToolCall(item["call_id"], "")
-        elif kind.endswith("_output"):
-            yield ToolResult(item.get("call_id"), "", item.get("output"), str(item.get("output")).startswith(_FAILED))
+        elif kind.endswith("_output") and item.get("call_id"):
+            yield ToolResult(item["call_id"], "", item.get("output"), str(item.get("output")).startswith(_FAILED))
 
 
 async def state_of(adapter: OpenAIAgentsAdapter, messages: list[Any], _values: object) -> Any:

@@ -35,7 +35,7 @@ def parts_of(messages: list[Any]) -> Iterator[ShownPart]:
                 items = [part.content] if isinstance(part.content, str) else part.content
                 texts = (item.content if isinstance(item, TextContent) else item for item in items)
                 yield TurnInput("\n\n".join(text for text in texts if isinstance(text, str)))
-            elif part.part_kind in ("tool-return", "retry-prompt"):
+            elif part.part_kind in ("tool-return", "retry-prompt") and part.tool_name:
                 yield ToolResult(part.tool_call_id, "", part.content, getattr(part, "outcome", "") != "success")
 
 

@@ -381,10 +381,6 @@ class Conversation:
 
         This waits for a running turn. It also imports a chat again that was deleted after an earlier import.
 
-        In the history, a structured output of Pydantic AI is a call of its output tool. The ``content`` of a
-        ``ToolReturn`` appears as the user's if the call was approved, or the messages have no ``run_id``. With OpenAI's
-        SDK, only its default text marks a tool's result as an error, which HTTP clients don't get.
-
         Args:
             messages: The framework's messages, as objects or JSON data. Or a graph's values, whose keys other than
                 ``messages`` must hold JSON data.
@@ -395,8 +391,8 @@ class Conversation:
 
         Raises:
             JobConflictError: The conversation has other turns, finished or not.
-            ValueError: The messages are empty or invalid, a tool call has no result, a key is unknown, or an agent of
-                Pydantic AI would lose its ``system_prompt``.
+            ValueError: The messages are empty or invalid, a tool's call or result lacks the other, a key is unknown, or
+                an agent of Pydantic AI would lose its ``system_prompt``.
             MessageTooLargeError: The messages are over ``max_message_bytes``.
             StateError: Their stored form is over that limit, or the store failed.
             UnsupportedError: The framework isn't supported, or the agent's worker runs a release before 0.9.0.

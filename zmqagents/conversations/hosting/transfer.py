@@ -111,7 +111,7 @@ def _turns_of(parts: Iterable[ShownPart], time: str) -> list[StoredTurn]:
 
 
 def _response_of(parts: list[ShownPart]) -> dict[str, Any]:
-    """Return a turn's stored response. Raises ValueError for a call without a result, which providers refuse."""
+    """Return a turn's stored response. Raises ValueError for an unpaired call or result, which providers refuse."""
     errors = ToolErrors()
     log = MessageLog(errors)
     waiting: list[ToolCall] = []
@@ -122,7 +122,10 @@ def _response_of(parts: list[ShownPart]) -> dict[str, Any]:
             log.add(part)
         elif isinstance(part, ToolCall):
             waiting.append(part)
-        elif isinstance(part, ToolResult) and (call := next((one for one in waiting if one.id == part.id), None)):
+        elif isinstance(part, ToolResult):
+            call = next((one for one in waiting if one.id == part.id), None)
+            if call is None:
+                raise ValueError(f"a tool result has no call ({part.id!r}): if you trim a chat, begin with the user")
             waiting.remove(call)
             errors.add(part.result if part.is_error else None)
             if call.name:
