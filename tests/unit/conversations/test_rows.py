@@ -11,7 +11,15 @@ from django.conf import UserSettingsHolder, global_settings, settings
 from django.db import models
 from django.utils.functional import SimpleLazyObject
 from sqlalchemy import ForeignKey, create_engine, event, text
-from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column, relationship
+from sqlalchemy.orm import (
+    DeclarativeBase,
+    Mapped,
+    MappedAsDataclass,
+    Session,
+    make_transient_to_detached,
+    mapped_column,
+    relationship,
+)
 
 from tests.support.rows import Member
 from zmqagents.conversations.replay.deps import DepsWatcher
@@ -125,6 +133,15 @@ class TestUncommittedChange:
     def test_yields_to_another_writer(self, db, warnings, cls, then):
         journal = journal_of(Deps(row := db.get(cls, 1)), grant(row, getattr(db, then)))
         assert (credit_after_replay(db, cls, journal, stored=7), len(warnings)) == (7, 1)
+
+
+@pytest.mark.parametrize("db", [False], indirect=True)
+@pytest.mark.parametrize(("cached", "warning_count"), [(0, 1), (10, 0), (7, 0)])
+def test_row_from_a_cache_that_lacks_a_committed_change_gives_a_warning(db, warnings, cached, warning_count):
+    journal = journal_of(Deps(row := db.get(Member, 1)), grant(row, db.commit))
+    make_transient_to_detached(copy := Member(id=1, credit=cached))
+    DepsWatcher({"deps": Deps(copy)}).apply(journal)
+    assert (copy.credit, len(warnings)) == (cached, warning_count)
 
 
 def test_uncommitted_change_after_a_committed_one_is_restored(db, warnings):

@@ -320,8 +320,11 @@ class DepsWatcher:
         path = tuple(change["path"])
         current = _member(row, path[-1])
         if change.get("is_committed"):
+            may_be_cached = (state := row_of(row)) is not None and state.is_detached
             if path in self._loaded:
                 setattr(row, path[-1], self._loaded.pop(path))
+            elif may_be_cached and change["before"] in set(_digests_of(current, len(path))) - {change["after"], None}:
+                raise LookupError("it was committed, but the row has its old value; don't take the row from a cache")
             return
         has_survived = self._changed_objects.has_survived(change["object"], current if change["is_in_place"] else row)
         if has_survived or change["after"] in _digests_of(current, len(path)):

@@ -25,6 +25,8 @@ class RowState(NamedTuple):
     """Those that a rollback might change; None for Django, which doesn't track that."""
     originals: Mapping[str, Any]
     """The values that unflushed changes have replaced."""
+    is_detached: bool = False
+    """Whether it has left its SQLAlchemy session, as a row from a cache has."""
 
     def is_committed(self, name: str) -> bool:
         """Return whether the database is known to have this attribute's value."""
@@ -37,9 +39,8 @@ def row_of(value: Any) -> RowState | None:
     if hasattr(cls, "_sa_class_manager") and (state := vars(value).get("_sa_instance_state")) and state.has_identity:
         originals = dict(state.committed_state)
         # A flush forgets which attributes it has written.
-        return RowState(
-            state.identity, state.manager, {*originals, *(vars(value) if _is_flushed(state) else ())}, originals
-        )
+        uncommitted = {*originals, *(vars(value) if _is_flushed(state) else ())}
+        return RowState(state.identity, state.manager, uncommitted, originals, state.detached)
     if issubclass(cls, getattr(sys.modules.get("django.db.models"), "Model", ())) and not value._state.adding:
         fields = {field.attname for field in value._meta.concrete_fields}
         return RowState(vars(value).get(value._meta.pk.attname), fields, None, {})
