@@ -9,8 +9,6 @@ from zmqagents import __version__
 
 __all__ = ["cluster", "launch"]
 
-pytest.register_assert_rewrite("tests.integration.http.stories")
-
 
 @pytest.fixture(scope="session")
 def package_of(tmp_path_factory):

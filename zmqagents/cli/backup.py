@@ -13,7 +13,7 @@ import sys
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import IO, BinaryIO
 
 import typer
 
@@ -107,7 +107,7 @@ def _open(path: str) -> BinaryIO:
         raise CommandError(f"{path} can't be read: {error.strerror}") from None
 
 
-def _spool() -> BinaryIO:
+def _spool() -> IO[bytes]:
     """Open a temporary file for the checked lines, or a buffer in memory if the file system is read-only."""
     try:
         return tempfile.TemporaryFile()

@@ -61,7 +61,7 @@ class Passfile:
 
 
 def _default_path() -> Path:
-    if sys.platform == "win32":
+    if os.name == "nt":
         return Path(os.environ.get("APPDATA", ""), "postgresql", "pgpass.conf")
     return Path.home() / ".pgpass"
 

@@ -10,8 +10,6 @@ from tests.support.timeouts import DEADLINE_S
 from zmqagents.http import create_app
 from zmqagents.state.clock import StoreClock
 
-pytest.register_assert_rewrite("tests.integration.http.stories")
-
 
 @pytest.fixture
 def stored(tmp_path, worker):
