@@ -17,6 +17,7 @@ from pydantic import BaseModel
 
 import zmqagents
 from zmqagents import ZmqAgentRuntime
+from zmqagents.conversations import Conversation, FunctionAdapter, host
 
 CART = AgentId("cart", "a")
 MODULES = {
@@ -141,6 +142,14 @@ async def check_mcp(_):
         assert [tool.name for tool in (await session.list_tools()).tools] == ["cart-Add"]
 
 
+async def check_conversation(runtime):
+    async def shout(text: str) -> str:
+        return text.upper()
+
+    await host(runtime, shout, name="crier", adapter=FunctionAdapter)
+    assert (await (await Conversation(runtime, "crier", "a").submit("tea")).result(60)).text == "TEA"
+
+
 CHECKS = {
     "prometheus": check_prometheus,
     "otel": check_otel,
@@ -161,6 +170,7 @@ async def main(extras):
         await caller.stop_when_idle()
         for extra in extras & CHECKS.keys():
             await CHECKS[extra](host)
+        await check_conversation(host)
     async with ZmqAgentRuntime() as restarted:
         await setup(restarted)
         call = "call", "cart/a", '{"count": 8}', "--message-type=Add", "--json", "--wait=60"

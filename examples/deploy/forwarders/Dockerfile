@@ -6,7 +6,7 @@ COPY pyproject.toml setup.cfg README.md LICENSE ./
 COPY zmqagents zmqagents
 RUN python -m venv /opt/zmqagents \
     && /opt/zmqagents/bin/pip install --no-cache-dir --no-deps . \
-    && /opt/zmqagents/bin/pip install --no-cache-dir "msgspec>=0.18.6" "pyzmq>=26"
+    && /opt/zmqagents/bin/pip install --no-cache-dir "msgspec>=0.21" "pyzmq>=26"
 
 FROM python:3.13-slim
 COPY --from=build /opt/zmqagents /opt/zmqagents
