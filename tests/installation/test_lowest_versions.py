@@ -40,6 +40,7 @@ def test_suite_passes(suite, tmp_path):
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     command = [python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", "--basetemp", tmp_path]
     command += ["-W", "ignore:unclosed <socket:ResourceWarning"]  # redis 5.0 leaks one when it fails to connect
+    command += ["-W", "ignore:'click.:DeprecationWarning"]  # an old typer imports what a new click deprecates
     done = subprocess.run(
         [*command, *SUITES[suite]], cwd=ROOT, env=environment | {"PYTHONPATH": str(ROOT)}, check=False
     )
