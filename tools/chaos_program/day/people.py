@@ -215,9 +215,7 @@ async def approve(browser: Browser, journal: Journal, inbox: Path) -> None:
             mail.unlink()  # first, since a failed turn mails the same request again
             path = f"/approvals/{approval}"
             response = await browser.request("GET", path, accepted=NOT_FOUND)
-            # A mail can come twice, and a request that was decided after the first one no longer has its message.
-            text = response.is_success and response.json()["message"]
-            if text and (verdict := text.split()[-1]) != "ignore":
+            if response.is_success and (verdict := response.json()["message"].split()[-1]) != "ignore":
                 response = await browser.request("POST", path, {"answer": verdict == "approve"}, accepted=NOT_FOUND)
             is_late = time.time() >= float(expires_s)
             journal.write("opened", message=message, status=response.status_code, is_late=is_late)

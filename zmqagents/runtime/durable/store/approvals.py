@@ -336,10 +336,11 @@ async def _open_among(records: MessageStore, approvals: Sequence[Approval]) -> l
 
 
 async def _with_contents(store: RecordStore, approvals: Sequence[Approval]) -> list[OpenRequest]:
-    """Read the requests' contents, omitting requests that have since been deleted or replaced."""
+    """Read the requests' contents, omitting requests that have since been closed, deleted or replaced."""
     found = await read_requests(store, [approval.key for approval in approvals])
-    # A record that has changed meanwhile may hold another request.
-    return [new for old, new in zip(approvals, found, strict=True) if new is not None and new.approval.id == old.id]
+    # A record that has changed meanwhile may hold another request. If it was closed, it has lost its content.
+    same = (new for old, new in zip(approvals, found, strict=True) if new is not None and new.approval.id == old.id)
+    return [request for request in same if request.approval.stage == "inbox"]
 
 
 async def read_inbox(

@@ -22,7 +22,7 @@ from zmqagents.runtime.durable.attempt.handler import AttemptHandler
 from zmqagents.runtime.durable.core.message import DAY_MS, RetryPolicy
 from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
 from zmqagents.runtime.durable.retention import purge
-from zmqagents.runtime.durable.store.approvals import Answer
+from zmqagents.runtime.durable.store.approvals import Answer, read_requests
 from zmqagents.runtime.runtime import internals_of
 from zmqagents.runtime.schema import OWNED
 
@@ -135,6 +135,18 @@ async def test_user_reaches_no_factory_event_reminder_or_task_that_outlives_its_
 
 
 # -- approvers -----------------------------------------------------------------------------------------------------
+
+
+async def test_request_that_is_decided_while_the_inbox_is_read_is_not_listed(host, monkeypatch):
+    async def decide_and_read(*arguments):
+        monkeypatch.setattr(reader, read_requests)
+        await decide(host, request, True)
+        return await read_requests(*arguments)
+
+    await waiting(host, claim)
+    [request] = await inbox(host)
+    monkeypatch.setattr(reader := f"{read_requests.__module__}.read_requests", decide_and_read)
+    assert await inbox(host) == []
 
 
 async def test_only_a_member_other_than_the_requester_ends_the_wait(host):
