@@ -86,8 +86,12 @@ def langgraph():
     from langchain_core.tools import StructuredTool, ToolException
 
     class Model(BaseChatModel):
-        _llm_type = "scripted"
-        _generate = None
+        @property
+        def _llm_type(self):
+            return "scripted"
+
+        def _generate(self, *args, **options):
+            raise NotImplementedError
 
         def bind_tools(self, tools, **options):
             return self

@@ -2,7 +2,6 @@
 
 import asyncio
 import operator
-import sys
 from dataclasses import replace
 from typing import Annotated, TypedDict
 
@@ -216,8 +215,9 @@ async def test_text_that_a_guardrail_has_removed_is_not_recorded(hosted):
     assert await recorded(await hosted(create_agent(saying("Ask bob@example.com"), middleware=[remove]))) == []
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs LangChain 1.7, whose PIIMiddleware sets nostream")
 async def test_personal_data_that_middleware_redacts_is_not_recorded(hosted):
+    pytest.importorskip("langchain", minversion="1.7")  # whose PIIMiddleware sets nostream
+
     def owner() -> str:
         """Finds the owner."""
         return "bob@example.com"
