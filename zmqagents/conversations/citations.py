@@ -27,7 +27,7 @@ def listed_citations(turn: TurnContext, response: TurnResponse, *, is_enabled: b
         turn.warn_once(
             "unread citations",
             "citations=True can't find the sources of this agent's responses: return them in"
-            " TurnResponse(citations=...), which needs no option",
+            " TurnResponse(citations=...), which needs no option, or upgrade an old Pydantic AI",
         )
     cited = _distinct(turn.cited or ())
     if cited and not is_enabled:

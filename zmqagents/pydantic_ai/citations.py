@@ -11,6 +11,8 @@ from pydantic_ai.messages import ModelMessage, TextPart, ToolReturnPart
 from zmqagents.conversations import Citation
 from zmqagents.conversations.citations import citation_of
 
+READS_CITATIONS = hasattr(TextPart, "citations")  # version 2.54 drops those of a model
+
 
 def citations_in(messages: Sequence[ModelMessage]) -> Iterator[Citation]:
     """Yield the sources of the accepted texts, and those that tools have returned for the page."""

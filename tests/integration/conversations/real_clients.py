@@ -27,11 +27,18 @@ def google_at(url):
     return pytest.importorskip("google.genai").Client(api_key="unused", vertexai=False, http_options=options)
 
 
+def require_recent(framework):
+    """Skip for an old Pydantic AI, which lacks citations and error classes, and fails with Anthropic's present SDK."""
+    if framework is pydantic_ai:
+        pytest.importorskip("pydantic_ai", minversion="2.82")
+
+
 def pydantic_ai(api, url, tools, guarded, **fields):
     framework = pytest.importorskip("pydantic_ai")
     name = {"messages": "anthropic", "contents": "google"}.get(api, "openai")
     models, providers = (pytest.importorskip(f"pydantic_ai.{kind}.{name}") for kind in ("models", "providers"))
     if api == "messages":
+        require_recent(pydantic_ai)
         model = models.AnthropicModel(CLAUDE, provider=providers.AnthropicProvider(anthropic_client=anthropic_at(url)))
     elif api == "contents":
         model = models.GoogleModel(GEMINI, provider=providers.GoogleProvider(client=google_at(url)))

@@ -36,6 +36,7 @@ def citing(title, role="ai", **fields):
 @pytest.mark.parametrize("stream", [True, False])
 @pytest.mark.parametrize(("framework", "api"), [*CLIENTS, *COMPLETIONS])
 async def test_only_the_turn_that_cites_lists_each_source_once(shop, there, framework, api, stream):
+    real_clients.require_recent(framework)
     await host(there, agent_of(shop, framework, api), name="shop", stream=stream, citations=True)
     cited = CITED[1:] if api == "completions" else CITED
     assert [(await response_to(shop)).citations for _ in range(2)] == [cited, ()]
@@ -44,6 +45,8 @@ async def test_only_the_turn_that_cites_lists_each_source_once(shop, there, fram
 
 @pytest.mark.parametrize(("framework", "api"), CLIENTS)
 async def test_sources_of_a_replayed_call_are_listed_once_across_a_question(shop, there, framework, api):
+    real_clients.require_recent(framework)
+
     async def confirm() -> str:
         """Asks."""
         return await ask("Sure?")
@@ -55,6 +58,7 @@ async def test_sources_of_a_replayed_call_are_listed_once_across_a_question(shop
 
 
 async def test_sources_stay_private_without_the_option_and_the_log_says_so_once(shop, there, caplog):
+    real_clients.require_recent(real_clients.pydantic_ai)
     await host(there, agent_of(shop, api="responses"), name="shop")
     shop.provider.citing_replies = 2
     seen = [await response_to(shop), await response_to(shop), await shop.chat.history()]
@@ -66,6 +70,13 @@ async def test_option_warns_if_it_cannot_find_sources(shop, there, caplog):
     await host(there, agent_of(shop, real_clients.agentchat, "messages"), name="shop", citations=True)
     assert (await response_to(shop)).citations == ()
     assert "TurnResponse(citations=" in caplog.text
+
+
+async def test_option_warns_if_pydantic_ai_is_too_old_to_have_citations(shop, there, caplog, monkeypatch):
+    monkeypatch.setattr("zmqagents.pydantic_ai.adapter.READS_CITATIONS", False)
+    await host(there, pytest.importorskip("pydantic_ai").Agent("test"), name="shop", citations=True)
+    assert (await response_to(shop)).citations == ()
+    assert "can't find the sources" in caplog.text
 
 
 async def test_text_that_a_validator_rejects_cites_nothing(shop, there):

@@ -77,7 +77,8 @@ async def is_retried(shop, event, classes):
     ("build", "api", "module"),
     [(build, api, module) for build, api in PAIRS for module in (SDKS.get(api), WRAPPERS.get(build)) if module],
 )
-async def test_recipe_retries_all_but_a_bad_request(shop, api, module):
+async def test_recipe_retries_all_but_a_bad_request(shop, build, api, module):
+    real_clients.require_recent(build)
     for status in (400, 429, 500):
         for event in events(api, status):
             assert await is_retried(shop, event, recipe(module)) == (status != 400), event

@@ -39,6 +39,8 @@ REPLIES = {
 
 def recipe(module):
     """The classes in the row of the manual's table that names this module."""
+    if module.startswith("pydantic_ai"):
+        pytest.importorskip("pydantic_ai", minversion="2.82")
     manual = (ROOT / "docs/failed-turns.md").read_text()
     [names] = re.findall(rf"^\|[^|]*\|[^|]*`{re.escape(module)}`[^|]*\|(.*)\|$", manual, re.MULTILINE)
     return tuple(getattr(importlib.import_module(module), name) for name in re.findall(r"`(\w+)`", names))
