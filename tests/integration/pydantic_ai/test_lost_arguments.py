@@ -48,6 +48,8 @@ async def call(there, ran):
     [(["ring", "refund"], None), (["discount"], None), (["refund"], WrapperModel), (["refund"], FallbackModel)],
 )
 async def test_turn_fails_before_any_tool_or_approval(call, ran, tools, wrapper):
+    if len(tools) > 1:  # an old version raises IndexError for these calls itself
+        real_clients.require_recent(real_clients.pydantic_ai)
     with pytest.raises(Exception, match=f"'{tools[-1]}' was not run.*stream=False"):
         await call(tools, {"percent": 10}, wrapper=wrapper)
     assert ran == []
