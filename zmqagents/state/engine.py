@@ -86,6 +86,9 @@ class SeveralIdentitiesError(GoneError):
 class Engine(Store, RecordStore):
     """The base of the built-in stores. Subclasses read and write rows and records as they are stored."""
 
+    overlaps_steps = False
+    """Whether ``Overlap`` applies. SQLite's thread needs the interpreter's lock, and Redis leaves little to hide."""
+
     def __init__(self) -> None:
         self.clock = StoreClock()
         self.is_read_only = False

@@ -147,6 +147,8 @@ class PostgresqlStore(ServerEngine):
     The tables are created in the first schema of its ``search_path``, unless a later one has them.
     """
 
+    overlaps_steps = True
+
     def __init__(self, url: str, name: str = "PostgreSQL") -> None:
         super().__init__(name)
         url, replicas = take_option(url, "replicas")

@@ -1,4 +1,4 @@
-"""Callers that write again at once form two groups only while a server's commits are short beside their work."""
+"""Callers that write again at once form two groups only while PostgreSQL's commits are short beside their work."""
 
 import asyncio
 
@@ -30,8 +30,8 @@ class Callers:
             self.committed.update(keys)
         return applied
 
-    def write(self, key, *, has_sequel=True):
-        return self.store.submit([Transaction([Write(key, None, None)])], has_sequel=has_sequel)
+    def write(self, key, *, is_step=True):
+        return self.store.submit([Transaction([Write(key, None, None)])], has_sequel=True, is_step=is_step)
 
     async def usual_batch(self, callers):
         async def run(caller):
@@ -54,7 +54,7 @@ async def callers(engine_url, monkeypatch):
 
 
 async def test_many_callers_form_two_groups_only_while_their_server_is_near(callers, engine_url):
-    near = 16 if engine_url.startswith("sqlite") else 9
+    near = 9 if engine_url.startswith("postgresql") else 16
     assert await callers.usual_batch(16) == near
     callers.commit_us = FAR_US
     assert await callers.usual_batch(16) == 16
@@ -68,5 +68,5 @@ async def test_few_callers_stay_one_group(callers):
 
 async def test_groups_do_not_split_up_a_backlog_of_other_writes(callers):
     await callers.usual_batch(16)
-    await asyncio.gather(*(callers.write(f"key/{number}", has_sequel=number >= 500) for number in range(516)))
+    await asyncio.gather(*(callers.write(f"key/{number}", is_step=number >= 500) for number in range(516)))
     assert max(callers.sizes) > 500

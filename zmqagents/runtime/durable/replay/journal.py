@@ -333,7 +333,7 @@ class Journal:
             self._writer = create_task(self._write_patiently(changes, callbacks))
         else:
             # The common case avoids the cost of an asyncio task. ``_submitted`` creates one if the write fails.
-            self._writer = self._records.submit(changes.writes)
+            self._writer = self._records.submit(changes.writes, is_step=True)
             self._writer.add_done_callback(partial(self._submitted, changes, callbacks))
 
     def _submitted(self, changes: _Changes, callbacks: _Callbacks, write: asyncio.Future[Sequence[bool]]) -> None:
