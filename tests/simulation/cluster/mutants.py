@@ -209,7 +209,7 @@ def add_task_hop(original):
     async def awaited(future):
         return await future
 
-    return lambda *arguments: asyncio.ensure_future(awaited(original(*arguments)))
+    return lambda *arguments, **options: asyncio.ensure_future(awaited(original(*arguments, **options)))
 
 
 MUTANTS = {
