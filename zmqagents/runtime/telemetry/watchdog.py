@@ -38,6 +38,7 @@ MAX_PLACES = 100
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
 _OURS = f"{Path(__file__).parents[2]}{os.sep}"
 _AUTOGEN = str(Path(autogen_core.__file__).parent)
+_LOOP_RUNNERS = {("asyncio.base_events", "run_forever"), ("asyncio.runners", "run"), ("uvloop", "run")}
 
 
 class Watchdog:
@@ -192,7 +193,8 @@ def _blocker(innermost: FrameType) -> Held | None:
 
 
 def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
+    """Yield the frames inside the event loop. The script that has started the loop is on every stack, and blameless."""
+    while frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) not in _LOOP_RUNNERS:
         yield frame
         frame = frame.f_back
 

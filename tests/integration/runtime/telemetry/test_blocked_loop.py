@@ -69,6 +69,26 @@ async def test_slow_import_is_reported_at_the_line_of_the_application(cluster: C
     assert held.place.startswith("test_blocked_loop.py:")
 
 
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+def test_blocking_task_is_named_instead_of_the_code_that_started_the_loop(loop):
+    async def refresh():
+        compute(HELD_S)
+
+    async def main():
+        host = await Cluster().host(Researcher)
+        try:
+            watchdog = registry_of(host).counts.watchdog
+            waiting = asyncio.ensure_future(host.send_message(Text("hi"), agent("researcher")))
+            await eventually(lambda: watchdog._thread)  # it watches only while a handler runs
+            await within(asyncio.gather(refresh(), waiting))
+            await eventually(lambda: any(held.longest_s >= HELD_S - 0.1 for held in watchdog.found()))
+            return [held.handler for held in watchdog.found()]
+        finally:
+            await host.close()
+
+    assert "refresh" in pytest.importorskip(loop).run(main())
+
+
 async def test_handler_that_awaits_is_not_reported(cluster: Cluster) -> None:
     host = await cluster.host(Researcher)
     await within(host.send_message(Text("hi"), agent("researcher")))
