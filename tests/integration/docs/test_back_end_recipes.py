@@ -110,6 +110,23 @@ async def test_failed_turn_is_kept_in_its_short_form_during_an_mcp_outage(ann, s
     assert "keeps only the names of the tools" in caplog.text
 
 
+@pytest.mark.parametrize("outage", ["503", "reset"])
+async def test_pydantic_ai_continues_after_an_mcp_outage_with_its_users_token(runtime, shop, outage):
+    names = await recipe("MCPToolset", URL=shop.url, token_of=lambda user: asyncio.sleep(0, user.id))
+    await host(runtime, shops.pydantic_ai([]), name="shop", options=names["options"])
+    turn = await Conversation(runtime, "shop", "ann").submit(buying("tea", "jam", hold=1), user="ann")
+    await eventually(lambda: "model tea 1" in Log(Log.folder / "ann").lines())
+    shop.outage = outage
+    Log(Log.folder / "ann").add("go")
+    with pytest.raises((RemoteCallError, ConnectionError), match=r"503|ReadError|disconnected"):
+        await within(turn.result())
+
+    shop.outage = None
+    await turn.retry()
+    assert (await within(turn.result())).text == "Heard tea <jam for ann> <tea for ann>"
+    assert shop.sold == ["tea", "jam"]
+
+
 async def test_agent_from_options_remembers_its_hand_off(runtime, caplog):
     hosted, speakers = shops.openai_agents([]), []
 
