@@ -23,12 +23,21 @@ def parse(text):
     return int(found[1]), int(found[2])
 
 
+def lacks_file(file, number, count):
+    """Whether the part has none of this file's tests, so that pytest needn't import it."""
+    return not file.startswith(DIVIDED) and _number_of(file, 0, count) != number
+
+
+def _number_of(file, position, count):
+    return (zlib.crc32(file.encode()) + position) % count + 1
+
+
 def part_of(items, number, count):
     """Yields the tests of a part. A file's name decides its part; the tests of a divided file are dealt out in turn."""
     dealt = Counter()
     for item in items:
         file = item.nodeid.partition("::")[0]
-        if (zlib.crc32(file.encode()) + dealt[file]) % count == number - 1:
+        if _number_of(file, dealt[file], count) == number:
             yield item
         if file.startswith(DIVIDED):
             dealt[file] += 1

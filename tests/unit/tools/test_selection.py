@@ -83,6 +83,13 @@ def test_each_test_is_in_one_part_and_only_long_files_are_divided():
     assert sorted(map(len, thirds)) == [2, 2, 12]
 
 
+@pytest.mark.parametrize("number", [1, 2, 3])
+@pytest.mark.parametrize("file", ["simulation/a.py", "unit/a.py"])
+def test_part_imports_only_the_files_that_it_has_tests_of(file, number):
+    chosen = list(parts.part_of(grid(f"{file}::test", seed=range(6)), number, 3))
+    assert parts.lacks_file(f"tests/{file}", number, 3) == (not chosen)
+
+
 @pytest.mark.parametrize("text", ["0/3", "4/3", "3", "a/b"])
 def test_invalid_part_is_refused(text):
     with pytest.raises(argparse.ArgumentTypeError, match="is not K/N"):
