@@ -21,6 +21,7 @@ from zmqagents.conversations.messages import (
 from zmqagents.errors import (
     CallTimeoutError,
     JobNotFoundError,
+    PeerLost,
     SerializationError,
     StateError,
     ZmqAgentsError,
@@ -59,6 +60,8 @@ async def query(runtime: ZmqAgentRuntime, agent: AgentId, message: ConversationQ
     for _ in range(MAX_QUERIES - 1):
         try:
             return cast("ConversationView", await runtime.send_message(message, agent))
+        except PeerLost:  # its worker has died, and a query is safe to repeat at the next one
+            continue
         except StateError as error:  # a turn was rolled back meanwhile, with the instance that has responded
             if not error.executed:
                 raise
