@@ -55,6 +55,15 @@ def await_stack(task: asyncio.Task[Any]) -> list[StackFrame]:
     return [_describe(frame) for frame in frames[first:][-MAX_FRAMES:]]
 
 
+def _application_stack(tasks: Iterable[asyncio.Task[Any] | None]) -> list[StackFrame]:
+    """Return the first of these tasks' stacks that has the application's code, or else the first of all.
+
+    Frameworks run a tool in a task that the handler awaits only through a queue, so that its stack lacks the tool.
+    """
+    stacks = [await_stack(task) for task in islice(tasks, MAX_STEPS) if task is not None]
+    return min(stacks, key=lambda stack: all(frame.is_library for frame in stack), default=[])
+
+
 def _frames(awaitable: Any) -> Iterator[FrameType]:
     frame, followed = None, set()
     while awaitable is not None:
@@ -153,7 +162,8 @@ class Inspector:
         queue = [contender for contender in (pool.queued if pool else ()) if contender.key == agent]
         handlers = []
         for handler, (_, message_class, context, started_s) in running[:MAX_HANDLERS]:
-            task = activation or handler.task
+            steps = handler.parts if isinstance(handler.parts, StepRunner) else None
+            tasks = [activation or handler.task, *(reversed(steps.tasks.values()) if steps else ())]
             handlers.append(
                 HandlerReport(
                     message_class.__name__,
@@ -161,8 +171,8 @@ class Inspector:
                     round(now_s - started_s, 3),
                     context.message_id,
                     None if context.sender is None else printable(str(context.sender)),
-                    [] if task is None else await_stack(task),
-                    _running_steps(handler.parts) if isinstance(handler.parts, StepRunner) else [],
+                    _application_stack(tasks),
+                    _running_steps(steps) if steps else [],
                 )
             )
         return LiveReport(

@@ -10,6 +10,8 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from typer.testing import CliRunner
 
+from tests.integration.conversations import shops
+from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.support.analysts import Analyst, Ask
 from tests.support.clusters import endpoint_of, within
@@ -96,6 +98,25 @@ async def test_stack_follows_tasks_and_generators(cluster, host, url, via):
     async with inspector_of(cluster, url) as inspector:
         view = await view_when(inspector, lambda view: "await self.gate.wait()" in awaited_lines(view), str(ANN))
     assert view.hosts[0].live.handlers[0].stack[0].function.endswith("on_ask")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("build", [*shops.FRAMEWORKS, shops.openai_agents])
+async def test_stack_shows_the_line_of_a_hosted_agents_tool(cluster, host, url, monkeypatch, tmp_path, build):
+    async def refund() -> str:
+        """Refund the order."""
+        has_begun.set()
+        await Analyst.gate.wait()
+        return "paid"
+
+    has_begun = asyncio.Event()
+    monkeypatch.setattr(Log, "folder", tmp_path)
+    await conversations.host(host, lambda: build([refund]), name="shop")
+    chat = conversations.Conversation(host, "shop", "ann")
+    await chat.submit(plan("a", [call("refund")]))
+    await within(has_begun.wait())
+    async with inspector_of(cluster, url) as inspector:
+        assert awaited_lines(await inspector.view(str(await chat.agent_id()))) == ["await Analyst.gate.wait()"]
 
 
 async def test_factory_that_hangs_is_named(cluster, host, url):
