@@ -156,7 +156,7 @@ class RequestGuard:
         found = _HOST.fullmatch(host.decode("latin-1").lower())
         name = "" if found is None else found[1] or found[2]
         if not name or not (name in self._hosts or name.endswith(self._domains) or ip_or_none(name)):
-            raise ProblemError("unknown-host", "the Host header is not among the server's allowed hosts")
+            raise ProblemError("unknown-host", "the Host header is not in the server's allowed_hosts (--allowed-host)")
         self._last_allowed_host = host
 
     def _check_origin(self, headers: _Headers) -> None:

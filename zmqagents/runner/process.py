@@ -106,8 +106,8 @@ class WorkerProcess:
             return describe_exit(status)
         size = f" (it last used {self._memory_bytes >> 20:,} MiB)" if self._memory_bytes else ""
         return (
-            f"{describe_exit(status)}, probably for lack of memory{size}: raise its memory limit, or lower its"
-            " concurrency or max_idle_bytes"
+            f"{describe_exit(status)}. Unless you did that, it probably ran out of memory{size}: raise its memory"
+            " limit, or lower its concurrency or max_idle_bytes"
         )
 
     def release(self) -> None:

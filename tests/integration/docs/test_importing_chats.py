@@ -13,6 +13,8 @@ from langgraph.checkpoint.postgres.aio import AsyncPostgresSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 
+from tests.integration.conversations import shops
+from tests.integration.docs.test_conversation_guides import run_block
 from tests.support.clusters import endpoint_of, within
 from zmqagents import ZmqAgentRuntime
 from zmqagents.conversations import Conversation, host
@@ -64,6 +66,17 @@ async def old_graph(postgresql_server, there, monkeypatch):
             await saver.conn.execute("INSERT INTO chats VALUES (%s, %s, 'Old')", [thread, user])
             await graph.ainvoke({"messages": [thread], "plan": "pro"}, {"configurable": {"thread_id": thread}})
         yield graph
+
+
+@pytest.mark.parametrize("build", [shops.pydantic_ai, shops.langgraph, shops.openai_agents])
+async def test_table_of_texts_is_imported_with_its_greeting_and_its_unanswered_message(there, build):
+    names = await run_block(PAGE.name, "def for_pydantic_ai")
+    convert = names["for_pydantic_ai" if build is shops.pydantic_ai else "for_langgraph_or_openai"]
+    rows = [("assistant", "Welcome."), ("user", "Where is my tea?"), ("assistant", "On its way."), ("user", "Thanks.")]
+    await host(there, build([]), name="support")
+    chat = Conversation(there, "support", "ann")
+    await chat.import_messages([convert(*row) for row in rows])
+    assert [(entry.role, entry.text) for entry in await chat.history()] == [("user", ""), *rows, ("assistant", "")]
 
 
 async def test_script_resumes_and_leaves_continued_and_deleted_chats_alone(old_graph, there, capsys):

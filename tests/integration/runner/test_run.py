@@ -240,7 +240,7 @@ async def test_sigkill_from_elsewhere_names_memory_and_the_last_size(run):
     [pid] = await runner.ready()
     os.kill(pid, signal.SIGKILL)
     await runner.logs("restarting worker 1")
-    said = rf"\(pid {pid}\) was killed by SIGKILL, probably for lack of memory \(it last used (\d+) MiB\)"
+    said = rf"\(pid {pid}\) was killed by SIGKILL.* probably ran out of memory \(it last used (\d+) MiB\)"
     assert 200 < int(re.search(said, runner.log)[1]) < 400
 
 
