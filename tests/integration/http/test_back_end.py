@@ -53,7 +53,8 @@ async def server(db, cluster, log):
     }
     command = [require_tool("setpriv"), "--pdeathsig=TERM", sys.executable, "-m", "uvicorn", f"--app-dir={ROOT}"]
     command += ["--factory", "tests.integration.programs.back_end:build", "--port=0", "--workers=2"]
-    command += [f"--timeout-worker-healthcheck={DEADLINE_S:.0f}"]
+    # If uvicorn pings a worker just as it is killed, it notices the death only after this timeout.
+    command += [f"--timeout-worker-healthcheck={DEADLINE_S / 2:.0f}"]
     with log.open("ab") as output:
         process = await asyncio.create_subprocess_exec(
             *command, cwd=log.parent, env=env, stdout=output, stderr=subprocess.STDOUT, start_new_session=True
