@@ -163,7 +163,7 @@ class Inspector:
         handlers = []
         for handler, (_, message_class, context, started_s) in running[:MAX_HANDLERS]:
             steps = handler.parts if isinstance(handler.parts, StepRunner) else None
-            tasks = [activation or handler.task, *(reversed(steps.tasks.values()) if steps else ())]
+            step_tasks = [scope.owner for scope in reversed(steps.running)] if steps else []
             handlers.append(
                 HandlerReport(
                     message_class.__name__,
@@ -171,7 +171,7 @@ class Inspector:
                     round(now_s - started_s, 3),
                     context.message_id,
                     None if context.sender is None else printable(str(context.sender)),
-                    _application_stack(tasks),
+                    _application_stack([activation or handler.task, *step_tasks]),
                     _running_steps(steps) if steps else [],
                 )
             )
