@@ -41,43 +41,43 @@ from zmqagents.state.group_commit import GroupCommit
 # Finds the line at which a task awaits.
 #
 # ``Task.get_stack`` returns only the outermost coroutine, so this follows ``cr_await`` inwards, and into a task that is
-# awaited directly or through ``wait_for``, ``wait``, ``gather`` or ``shield``. Of several such tasks it follows one.
+# awaited directly or through ``wait_for``, ``wait``, ``gather`` or ``shield``. Of several such tasks it shows one.
 
 MAX_FRAMES = 30
+MAX_TASKS = 100  # that are followed for one handler, which bounds the time and the depth of the recursion
 
 _AWAITS = {"cr_frame": "cr_await", "ag_frame": "ag_await", "gi_frame": "gi_yieldfrom"}
 
 
-def await_stack(task: asyncio.Task[Any]) -> list[StackFrame]:
-    """Return a task's coroutines from its handler inwards, or without a handler, where the runtime itself waits."""
-    frames = [frame for frame in _frames(task) if not _is_asyncio(frame)]
+def await_stack(task: asyncio.Task[Any] | None, *step_tasks: asyncio.Task[Any] | None) -> list[StackFrame]:
+    """Return a task's coroutines from its handler inwards, or without a handler, where the runtime itself waits.
+
+    Some frameworks await a tool's task only through a queue. The stack is then taken from a running step's task.
+    """
+    frames = [frame for frame in _best_frames([task, *step_tasks], set()) if not _is_asyncio(frame)]
     first = next((index for index, frame in enumerate(frames) if not is_runtime_file(frame.f_code.co_filename)), -1)
     return [_describe(frame) for frame in frames[first:][-MAX_FRAMES:]]
 
 
-def _application_stack(tasks: Iterable[asyncio.Task[Any] | None]) -> list[StackFrame]:
-    """Return the first of these tasks' stacks that has the application's code, or else the first of all.
-
-    Frameworks run a tool in a task that the handler awaits only through a queue, so that its stack lacks the tool.
-    """
-    stacks = [await_stack(task) for task in islice(tasks, MAX_STEPS) if task is not None]
-    return min(stacks, key=lambda stack: all(frame.is_library for frame in stack), default=[])
+def _best_frames(tasks: Iterable[asyncio.Task[Any] | None], followed: set[asyncio.Task[Any]]) -> list[FrameType]:
+    """Return the frames of the first task that is in the application's code, or else those of the first of all."""
+    stacks = [list(_frames(task, followed)) for task in islice(tasks, MAX_TASKS)]
+    return min(stacks, key=lambda stack: all(is_library_file(frame.f_code.co_filename) for frame in stack), default=[])
 
 
-def _frames(awaitable: Any) -> Iterator[FrameType]:
-    frame, followed = None, set()
+def _frames(awaitable: Any, followed: set[asyncio.Task[Any]]) -> Iterator[FrameType]:
+    frame = None
     while awaitable is not None:
         if isinstance(awaitable, asyncio.Task):
-            if awaitable in followed:  # tasks may await each other in a circle
+            if awaitable in followed or len(followed) >= MAX_TASKS:  # tasks may await each other in a circle
                 return
             followed.add(awaitable)
             awaitable = awaitable.get_coro()
         elif isinstance(awaitable, asyncio.Future):
             waited = frame.f_locals.values() if frame is not None and _is_asyncio(frame) else ()
-            awaitable, frame = (
-                _pending_task([getattr(awaitable, "_children", None), _shielded(awaitable), *waited]),
-                None,
-            )
+            tasks = _pending_tasks([getattr(awaitable, "_children", None), _shielded(awaitable), *waited])
+            yield from _best_frames(tasks, followed)
+            return
         elif name := next((name for name in _AWAITS if getattr(awaitable, name, None) is not None), None):
             frame = getattr(awaitable, name)
             yield frame
@@ -90,12 +90,11 @@ def _is_awaitable(value: object) -> bool:
     return isinstance(value, asyncio.Future) or inspect.isasyncgen(value) or inspect.iscoroutine(value)
 
 
-def _pending_task(values: Iterable[object]) -> asyncio.Task[Any] | None:
+def _pending_tasks(values: Iterable[object]) -> Iterator[asyncio.Task[Any]]:
     for value in values:
         for candidate in value if isinstance(value, (set, list)) else (value,):
             if isinstance(candidate, asyncio.Task) and not candidate.done():
-                return candidate
-    return None
+                yield candidate
 
 
 def _shielded(future: asyncio.Future[Any]) -> list[object]:
@@ -171,7 +170,7 @@ class Inspector:
                     round(now_s - started_s, 3),
                     context.message_id,
                     None if context.sender is None else printable(str(context.sender)),
-                    _application_stack([activation or handler.task, *step_tasks]),
+                    await_stack(activation or handler.task, *step_tasks),
                     _running_steps(steps) if steps else [],
                 )
             )

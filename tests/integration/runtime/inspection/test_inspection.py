@@ -116,7 +116,8 @@ async def test_stack_shows_the_line_of_a_hosted_agents_tool(cluster, host, url, 
     await chat.submit(plan("a", [call("refund")]))
     await within(has_begun.wait())
     async with inspector_of(cluster, url) as inspector:
-        assert awaited_lines(await inspector.view(str(await chat.agent_id()))) == ["await Analyst.gate.wait()"]
+        view = await view_when(inspector, lambda view: view.hosts, str(await chat.agent_id()))
+    assert awaited_lines(view) == ["await Analyst.gate.wait()"]
 
 
 async def test_factory_that_hangs_is_named(cluster, host, url):
