@@ -167,3 +167,8 @@ class Tasks:
         for outcome in await asyncio.gather(*tasks, return_exceptions=True):
             if isinstance(outcome, Exception):
                 logger.warning("a task ended with an error while the runtime stopped: %r", outcome)
+
+
+def count_cancellations(task: asyncio.Task[Any] | None) -> int:
+    """Return how often the task was cancelled without an ``uncancel``. Python 3.10 doesn't count that, and gives 0."""
+    return task.cancelling() if HAS_TASK_CANCELLING and task is not None else 0  # type: ignore[attr-defined]

@@ -18,6 +18,9 @@ handler's asyncio tasks can react. These fields of an entry let a replay do the 
 ``outlasts_timeout``
     The handler's ``asyncio.wait`` or ``wait_for(shield(...))`` timed out while this step kept running. Such a timeout
     has no entry, so a replay withholds the step's outcome until the timeout has expired again.
+``outlasts_cancellation``
+    The handler cancelled this step, but its function caught that, and returned or raised something else. A replay calls
+    no function, so it absorbs the cancellation itself.
 
 Skipped entries keep their relative order if the handler requests them later: a deploy that adds a step before a race
 must not change the race's winner. When a failed step runs again, its new outcome doesn't wait for the entries that
@@ -139,10 +142,11 @@ class Order:
         if not self.is_sequential:
             self._settle()
 
-    async def replay(self, entry: Entry) -> None:
+    async def replay(self, entry: Entry, may_absorb: Callable[[], bool] | None = None) -> None:
         """Wait until the handler may receive a stored outcome.
 
-        If the handler cancelled it in an earlier attempt, it gets time to do so again before this returns.
+        If the handler cancelled it in an earlier attempt, it gets time to do so again before this returns. The wait
+        goes on after a first cancellation if ``may_absorb`` then returns True.
         """
         slot = self._unasked.pop(entry.index, None)
         if slot is None:
@@ -160,7 +164,7 @@ class Order:
             self._deliver([slot])
             return
         self._settle()
-        await self._await_delivery(slot)
+        await self._await_delivery(slot, may_absorb)
 
     def record(self, entry: Entry, body: bytes = b"", *, must_write: bool = True) -> Awaitable[None]:
         """Append a new outcome, and return an awaitable that resolves when the handler may receive it.
@@ -215,10 +219,10 @@ class Order:
         self._slots.append(slot)
         return slot
 
-    async def _await_delivery(self, slot: _Slot) -> None:
+    async def _await_delivery(self, slot: _Slot, may_absorb: Callable[[], bool] | None = None) -> None:
         try:
             if slot.delivery is not None:
-                await slot.delivery
+                await (slot.delivery if may_absorb is None else _absorbing_cancellation(slot.delivery, may_absorb))
         except asyncio.CancelledError:
             if slot.entry.outcome == "abandoned":
                 self.saw(slot.entry)
@@ -352,6 +356,16 @@ class Order:
         if self._pause is not None:
             self._pause.cancel()
             self._pause = None
+
+
+async def _absorbing_cancellation(delivery: asyncio.Future[None], may_absorb: Callable[[], bool]) -> None:
+    try:
+        await asyncio.shield(delivery)  # a cancelled delivery would lose its place in the order
+    except asyncio.CancelledError:
+        if not may_absorb():
+            delivery.cancel()
+            raise
+    await delivery
 
 
 def _has_place(entry: Entry) -> bool:

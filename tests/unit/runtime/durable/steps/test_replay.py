@@ -304,6 +304,29 @@ async def test_step_that_timed_out_in_the_handler_neither_runs_nor_ends_in_a_rep
     assert (first, replayed, calls["slow"]) == (("TimeoutError()", "fallback 1"), first, 1)
 
 
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs Task.cancelling")
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("outcome", ["half a draft", "ConnectionError('closing')"])
+async def test_step_that_catches_its_cancellation_has_the_same_outcome_in_a_replay(host, outcome, is_nested):
+    async def write():
+        calls["write"] += 1
+        with suppress(asyncio.CancelledError):
+            await gates["never"].wait()
+        if "Error" in outcome:
+            raise ConnectionError("closing")
+        return outcome
+
+    async def interrupting(_):
+        draft = asyncio.ensure_future(step("outer", step, "write", write) if is_nested else step("write", write))
+        await step("review", eventually, lambda: calls["write"])
+        draft.cancel()
+        await asyncio.wait([draft])
+        return "cancelled" if draft.cancelled() else await caught(draft)
+
+    assert await after_a_wait(host, interrupting) == (outcome, outcome)
+    assert calls["write"] == 1
+
+
 async def test_abandoned_step_runs_once_changed_code_no_longer_cancels_it(host):
     async def changed(_):
         if calls["twice"] == 1:
