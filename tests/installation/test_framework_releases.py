@@ -35,6 +35,7 @@ def doctor(python, path, *options):
     """The finding on the only framework that it tests."""
     alone = ["--cluster", new_name(), "--discovery", "none", "--wait", "0"]
     done = run([python, "-m", "zmqagents", "doctor", *alone, "--json", *options], path)
+    assert done.stdout, done.stderr
     [finding] = [one for one in json.loads(done.stdout)["findings"] if one["check"] in EXTRAS]
     return finding
 

@@ -18,12 +18,17 @@ MAIL, REFUND = "receipt-mail", "receipt-refund"
         ("began began", False),
         ("began ended began", False),
         ("began ended SIGTERM began", False),
+        ("began SIGTERM ended began", False),
+        ("began SIGTERM pause ended began", True),
         ("began ended prompted SIGKILL began", False),
     ],
 )
 def test_only_a_tool_that_was_cut_off_may_repeat(events, is_excused):
     facts = {"by": "w", "worker": "w", "tool": "mail", "message": "m", "receipt": MAIL, "results": [MAIL]}
-    entries = [{"what": "fault" if "SIG" in one else one, "signal": one, **facts} for one in events.split()]
+    entries = [
+        {"what": "fault" if "SIG" in one else one, "signal": one, "at": at, "drain_s": 1.5, **facts}
+        for at, one in enumerate(events.split())
+    ]
     assert len(list(repeated_tools(entries))) == (0 if is_excused else 1)
 
 
@@ -86,7 +91,7 @@ def test_violated_guarantee_is_reported(name, change, violation):
 def test_streamed_result_may_be_replaced_only_if_its_tool_may_repeat(events, is_excused):
     entries, named = approved_refund()
     named["saw"]["receipts"] = ["receipt-lost", MAIL]
-    facts = named["mail"] | {"worker": "w", "receipt": "receipt-lost", "results": ["receipt-lost"]}
+    facts = named["mail"] | {"worker": "w", "receipt": "receipt-lost", "results": ["receipt-lost"], "drain_s": 1}
     earlier = [facts | {"what": "fault" if "SIG" in event else event, "signal": event} for event in events.split()]
     assert (list(audit(earlier + entries)) == []) == is_excused
 

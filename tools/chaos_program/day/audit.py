@@ -48,17 +48,17 @@ def _exchanges_in(history: Sequence[Entry]) -> dict[str, list[Entry]]:
 def repeated_tools(entries: Iterable[Entry]) -> Iterator[str]:
     """A tool may run again only if a fault has cut it off, or a kill has come before the model had its result.
 
-    A worker that drains cancels its unfinished tools, but must store the results of the others. Once the store has had
-    an outage, any result that the model has not had may have failed to commit.
+    A worker that drains cancels its unfinished tools, but must store the results of those that end within its drain
+    time. Once the store has had an outage, any result that the model has not had may have failed to commit.
     """
     latest: dict[tuple[str, str], Entry] = {}
-    signals: dict[str, str] = {}
+    faults: dict[str, Entry] = {}
     delivered: set[str] = set()
     has_had_outage = False
     for entry in entries:
         has_had_outage |= entry["what"] == "outage"
         if entry["what"] == "fault":
-            signals[entry["worker"]] = entry["signal"]
+            faults[entry["worker"]] = entry
         elif entry["what"] == "prompted":
             delivered.update(entry["results"])
         elif entry["what"] in ("began", "ended"):
@@ -66,10 +66,16 @@ def repeated_tools(entries: Iterable[Entry]) -> Iterator[str]:
             before, latest[run] = latest.get(run), entry
             if entry["what"] == "ended" or before is None:
                 continue
-            excuses = ("SIGKILL",) if before["what"] == "ended" else ("SIGKILL", "SIGTERM")
-            is_excused = has_had_outage or signals.get(before["by"]) in excuses
+            is_excused = has_had_outage or (before["by"] in faults and _is_cut_off(before, faults[before["by"]]))
             if not is_excused or before["receipt"] in delivered:
                 yield f"{' of '.join(run)} ran again on {entry['by']}, after it {before['what']} on {before['by']}"
+
+
+def _is_cut_off(run: Entry, fault: Entry) -> bool:
+    if fault["signal"] == "SIGKILL" or run["what"] == "began":
+        return True
+    # A tool can still end while the cancellation is on its way through the framework's tasks.
+    return bool(run["at"] >= fault["at"] + fault["drain_s"])
 
 
 def wrong_history(history: Sequence[Entry], sights: Sequence[Entry], index: Index) -> Iterator[str]:

@@ -28,7 +28,7 @@ from tools.chaos_program.day.terms import APPROVER, INBOX
 from tools.chaos_program.journal import Journal, read
 from tools.chaos_program.pipeline.conductor import FINISH_S
 from tools.chaos_program.pipeline.network import Host
-from tools.chaos_program.pipeline.worker import Setup, Worker
+from tools.chaos_program.pipeline.worker import DRAIN_S, Setup, Worker
 from tools.chaos_program.site import ChaosError
 from tools.chaos_program.soak.growth import Growth
 from zmqagents.runtime.durable.store.storage import MessageStore
@@ -160,7 +160,7 @@ class Day:
 
     async def _end(self, process: Worker, number: signal.Signals) -> None:
         logger.info("FAULT %s %s", number.name, process.name)
-        self._journal.write("fault", worker=process.name, signal=number.name)
+        self._journal.write("fault", worker=process.name, signal=number.name, drain_s=DRAIN_S)
         await process.end(number)
         self._running.remove(process)
 
