@@ -50,12 +50,14 @@ _AWAITS = {"cr_frame": "cr_await", "ag_frame": "ag_await", "gi_frame": "gi_yield
 
 
 def await_stack(task: asyncio.Task[Any] | None, *step_tasks: asyncio.Task[Any] | None) -> list[StackFrame]:
-    """Return a task's coroutines from its handler inwards, or without a handler, where the runtime itself waits.
+    """Return a task's coroutines from the application's code inwards, or else from its handler or the runtime's wait.
 
     Some frameworks await a tool's task only through a queue. The stack is then taken from a running step's task.
     """
     frames = [frame for frame in _best_frames([task, *step_tasks], set()) if not _is_asyncio(frame)]
-    first = next((index for index, frame in enumerate(frames) if not is_runtime_file(frame.f_code.co_filename)), -1)
+    files = [frame.f_code.co_filename for frame in frames]
+    handler = next((index for index, file in enumerate(files) if not is_runtime_file(file)), -1)
+    first = next((index for index, file in enumerate(files) if not is_library_file(file)), handler)
     return [_describe(frame) for frame in frames[first:][-MAX_FRAMES:]]
 
 

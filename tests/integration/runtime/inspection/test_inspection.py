@@ -117,7 +117,7 @@ async def test_stack_shows_the_line_of_a_hosted_agents_tool(cluster, host, url, 
     await within(has_begun.wait())
     async with inspector_of(cluster, url) as inspector:
         view = await view_when(inspector, lambda view: view.hosts, str(await chat.agent_id()))
-    assert awaited_lines(view) == ["await Analyst.gate.wait()"]
+    assert [frame.code for frame in view.hosts[0].live.handlers[0].stack] == ["await Analyst.gate.wait()"]
 
 
 async def test_factory_that_hangs_is_named(cluster, host, url):
