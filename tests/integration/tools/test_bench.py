@@ -23,7 +23,7 @@ from tests.support.timeouts import DEADLINE_S
 ROOT = Path(__file__).resolve().parents[3]
 
 QUICK_DEADLINE_S = 10 * DEADLINE_S
-ROWS_PER_RUN = 8  # each starts its own processes, so one run of all rows would outlast that deadline
+ROWS_PER_RUN = 8  # each starts its own processes, so one run of all rows may outlast that deadline
 BATCHES = [list(ROWS)[start : start + ROWS_PER_RUN] for start in range(0, len(ROWS), ROWS_PER_RUN)]
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

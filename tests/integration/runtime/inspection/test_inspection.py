@@ -113,10 +113,12 @@ async def test_stack_shows_the_line_of_a_hosted_agents_tool(cluster, host, url, 
     monkeypatch.setattr(Log, "folder", tmp_path)
     await conversations.host(host, lambda: build([refund]), name="shop")
     chat = conversations.Conversation(host, "shop", "ann")
-    await chat.submit(plan("a", [call("refund")]))
+    turn = await chat.submit(plan("a", [call("refund")]))
     await within(has_begun.wait())
     async with inspector_of(cluster, url) as inspector:
         view = await view_when(inspector, lambda view: view.hosts, str(await chat.agent_id()))
+    Analyst.gate.set()
+    await within(turn.result())
     assert [frame.code for frame in view.hosts[0].live.handlers[0].stack] == ["await Analyst.gate.wait()"]
 
 
