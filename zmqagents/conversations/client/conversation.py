@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Mapping
-from contextlib import aclosing, asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Iterator, Mapping
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timezone
 from typing import Any, ClassVar, TypeAlias, overload
@@ -14,7 +14,7 @@ from typing_extensions import Unpack
 
 from zmqagents._platform import environment
 from zmqagents.conversations.admission import TurnRequest, checked_input, conflict, needs_upgrade
-from zmqagents.conversations.client.handles import TurnHandle, answering_job, check_can_keep, is_hosted, query
+from zmqagents.conversations.client.handles import TurnHandle, answering_job, check_can_keep, is_hosted, query, read
 from zmqagents.conversations.client.labels import Labels, checked_metadata, checked_title
 from zmqagents.conversations.formats import ConversationExport, ConversationImport, format_of
 from zmqagents.conversations.history.stored_turns import entries_of, is_same_request
@@ -374,7 +374,9 @@ class Conversation:
         """
         if await self._is_new():
             return False
-        return bool(await self._call(ConversationReset(), "reset()", "0.8.0", timeout_s))
+        with self._needing("0.8.0", "reset()", ConversationReset):
+            agent = await self.agent_id()
+            return bool(await self._runtime.send_message(ConversationReset(), agent, timeout_s=timeout_s))
 
     async def import_messages(self, messages: list[Any] | Mapping[str, Any], *, time: datetime | None = None) -> bool:
         """Begin the conversation with a chat from elsewhere. One commit stores its state and history; no agent runs.
@@ -399,7 +401,8 @@ class Conversation:
         """
         message = _import_of(messages, time)
         await self._hosted_key()
-        return bool(await self._call(message, "import_messages()", "0.9.0"))
+        with self._needing("0.9.0", "import_messages()", ConversationImport):
+            return bool(await self._runtime.send_message(message, await self.agent_id()))
 
     async def export_messages(self) -> list[Any]:
         """Return the framework's messages that the agent remembers; none if the conversation doesn't exist.
@@ -411,7 +414,8 @@ class Conversation:
         """
         if await self._is_new():
             return []
-        export = await self._call(ConversationExport(), "export_messages()", "0.9.0")
+        with self._needing("0.9.0", "export_messages()", ConversationExport):
+            export = await read(self._runtime, await self.agent_id(), ConversationExport())
         return list(map(format_of(export.framework).load, export.messages))
 
     async def _is_new(self) -> bool:
@@ -419,12 +423,13 @@ class Conversation:
         await self._hosted_key()
         return not await internals_of(self._runtime).may_exist(await self.agent_id())
 
-    async def _call(self, message: object, feature: str, release: str, timeout_s: float | None = None) -> Any:
-        """Send a message whose class is unknown to workers before this release."""
+    @contextmanager
+    def _needing(self, release: str, feature: str, message_class: type) -> Iterator[None]:
+        """Raise UnsupportedError if a worker before this release refuses a message because it lacks the class."""
         try:
-            return await self._runtime.send_message(message, await self.agent_id(), timeout_s=timeout_s)
+            yield
         except SerializationError as error:
-            if type(message).__name__ in str(error):
+            if message_class.__name__ in str(error):
                 raise needs_upgrade(feature, self.name, release) from error
             raise
 

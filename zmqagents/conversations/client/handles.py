@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, Generic, TypeVar, cast
 
 from autogen_core import AgentId
+from autogen_core.exceptions import UndeliverableException
 
 from zmqagents.conversations import order
 from zmqagents.conversations.admission import cannot_keep, needs_upgrade
@@ -57,15 +58,25 @@ async def is_hosted(runtime: ZmqAgentRuntime, type_name: str) -> bool:
 
 async def query(runtime: ZmqAgentRuntime, agent: AgentId, message: ConversationQuery) -> ConversationView:
     """Ask a conversation, without waiting for its running turn."""
+    return cast("ConversationView", await read(runtime, agent, message))
+
+
+async def read(runtime: ZmqAgentRuntime, agent: AgentId, message: object) -> Any:
+    """Send a message that is safe to repeat, and repeat it if the conversation's worker or instance is lost."""
+    lost = None
     for _ in range(MAX_QUERIES - 1):
         try:
-            return cast("ConversationView", await runtime.send_message(message, agent))
-        except PeerLost:  # its worker has died, and a query is safe to repeat at the next one
-            continue
+            return await runtime.send_message(message, agent)
+        except PeerLost as error:
+            lost = error
+        except UndeliverableException as error:
+            if lost is not None:  # no other worker has taken over, so the caller learns of the crash
+                raise lost from error
+            raise
         except StateError as error:  # a turn was rolled back meanwhile, with the instance that has responded
             if not error.executed:
                 raise
-    return cast("ConversationView", await runtime.send_message(message, agent))
+    return await runtime.send_message(message, agent)
 
 
 async def answering_job(runtime: ZmqAgentRuntime, agent: AgentId, view: ConversationView) -> Job | None:
