@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 
 from zmqagents.http.problems import ProblemError
+from zmqagents.runtime.api.client import validation
 from zmqagents.runtime.api.users import User, user_prefix
 
 USER = "zmqagents.user"
@@ -33,7 +34,10 @@ def user_key(user: User | str | None, key: str) -> str:
         user: What ``authenticate`` returns; None for an app without it.
         key: The key or id in the URL.
     """
-    return key if user is None else user_prefix(str(user)) + key
+    if user is None:
+        return key
+    validation.check("key", key, str, "a string, as in the URL; for a row's id, str(row.id)")
+    return user_prefix(str(user)) + key
 
 
 def check_id(what: str, text: str) -> str:
