@@ -1,6 +1,7 @@
 """Release 0.8.0 records no local tool of OpenAI's SDK, and knows nothing of what a step's result has lost."""
 
 import json
+import sys
 import uuid
 
 import pytest
@@ -57,6 +58,40 @@ async def main(store, cluster, votes):
 asyncio.run(main(*sys.argv[1:]))
 """
 
+DRAFT = """
+import asyncio, contextlib, sys
+from tests.support.clusters import eventually
+from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, reach, script
+from zmqagents import ZmqAgentRuntime, step, wait_for_signal
+
+begun = []
+
+async def write():
+    begun.append(True)
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.Event().wait()
+    return "half a draft"
+
+async def interrupt(_):
+    draft = asyncio.ensure_future(step("write", write))
+    await step("review", eventually, lambda: begun)
+    draft.cancel()
+    await asyncio.wait([draft])
+    await wait_for_signal("go")
+
+async def main(store, cluster, action):
+    async with ZmqAgentRuntime(cluster=cluster, discovery="none", state=store) as runtime:
+        await Actor.register(runtime, "actor", Actor)
+        job = await runtime.submit(script(interrupt), ACTOR, job_id="draft")
+        await reach(job, "waiting")
+        if action == "finish":
+            await job.signal("go")
+            await job.result()
+            print(len(begun), [(entry.name, entry.result) for entry in await job.steps()])
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
 
 @pytest.fixture
 def run(python, tmp_path):
@@ -81,3 +116,9 @@ def test_rollback_finishes_a_waiting_turn_and_repeats_its_commands(run):
 def test_rollback_reads_nested_values_and_results_with_a_loss(run):
     run(__version__, VOTES, "5")
     assert run("0.8.0", VOTES, "0").strip() == "([Counter({'tea': 5})], {})"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs Task.cancelling")
+def test_rollback_finishes_a_job_whose_step_has_caught_its_cancellation(run):
+    run(__version__, DRAFT, "wait")
+    assert run("0.8.0", DRAFT, "finish").strip() == "0 [('review', None), ('write', 'half a draft')]"
