@@ -60,8 +60,7 @@ namespace ZmqAgents.Nodes
             bool isStranger = id != _node.Id && _node.Table.Find(id) == null && _node.Peers.Find(id) == null;
             if (isStranger && _dials.Count + _waiting.Count < MaxDialled)
             {
-                Open(new Dial { Node = id, Endpoints = endpoints, Since = _node.Now });
-                _node.Peers.Get(id);
+                DialPeer(_node.Peers.Get(id), endpoints);
             }
         }
 
@@ -77,7 +76,7 @@ namespace ZmqAgents.Nodes
             var others = endpoints.Where(endpoint => !_node.Own.Endpoints.Contains(endpoint)).ToList();
             if (endpoints.Count > 0)
             {
-                Open(new Dial { Node = peer.Id, Endpoints = others.Count > 0 ? others : endpoints, Since = _node.Now });
+                DialPeer(peer, others.Count > 0 ? others : endpoints);
             }
         }
 
@@ -133,9 +132,7 @@ namespace ZmqAgents.Nodes
                 Close(dial);
                 return;
             }
-            dial.Node = id;
-            peer.Dialled = by;
-            _node.Peers.PathChanged(peer, isNew: true);
+            Assign(dial, peer);
         }
 
         /// <summary>Another process has the endpoint now.</summary>
@@ -163,6 +160,32 @@ namespace ZmqAgents.Nodes
             {
                 Close(dial);
             }
+        }
+
+        /// <summary>
+        /// Dials a peer, or takes over the connection to a seed at its endpoint that has not responded yet. A second
+        /// connection would take our routing id from the first, which would take it back when libzmq reconnects it.
+        /// </summary>
+        private void DialPeer(Peer peer, List<string> endpoints)
+        {
+            Func<Dial, bool> isItsSeed = dial => dial.Node == null && endpoints.Contains(dial.Endpoints[dial.Place]);
+            _waiting.RemoveAll(dial => isItsSeed(dial));
+            var seed = _dials.Values.FirstOrDefault(isItsSeed);
+            if (seed == null)
+            {
+                Open(new Dial { Node = peer.Id, Endpoints = endpoints, Since = _node.Now });
+                return;
+            }
+            seed.Endpoints = endpoints;
+            seed.Place = endpoints.IndexOf(seed.Connection.Endpoint);
+            Assign(seed, peer);
+        }
+
+        private void Assign(Dial seed, Peer peer)
+        {
+            seed.Node = peer.Id;
+            peer.Dialled = seed.Connection;
+            _node.Peers.PathChanged(peer, isNew: seed.Connection.IsUp);
         }
 
         private void DialSeed(string endpoint)

@@ -1,11 +1,11 @@
 using System;
 using System.Collections.Concurrent;
 using System.Linq;
-using System.Reflection;
 using System.Threading.Tasks;
 using ZmqAgents.Messages;
 using ZmqAgents.Nodes;
 using ZmqAgents.Wire;
+using static ZmqAgents.Tests.Internals;
 
 namespace ZmqAgents.Tests
 {
@@ -17,7 +17,7 @@ namespace ZmqAgents.Tests
             var scene = await Scene.Start(hasNextHost: true);
             await scene.Publish("slow");
             await scene.Publish("slower", "other");
-            var stopped = scene.Old.StopAsync(Scene.Deadline);
+            var stopped = scene.Old.StopAsync(Deadline);
             await scene.Until(node => Private<bool>(node.Traffic.Host, "_isClosed"));
             await scene.Publish("first");
             scene.Gate.SetResult(true);
@@ -40,7 +40,7 @@ namespace ZmqAgents.Tests
         {
             var scene = await Scene.Start(hasNextHost: false);
             await scene.Publish("slow", "other");
-            var stopped = scene.Old.StopAsync(Scene.Deadline);
+            var stopped = scene.Old.StopAsync(Deadline);
             await scene.Until(node => node.Own.Phase == Phase.Leaving);
             await scene.Publish("first");
             await scene.AddNextHost();
@@ -63,9 +63,6 @@ namespace ZmqAgents.Tests
             scene.Gate.SetResult(true);
             await scene.Finish(Task.CompletedTask, "blocking", "first", "second");
         }
-
-        private static T Private<T>(object owner, string name) =>
-            (T)owner.GetType().GetField(name, BindingFlags.Instance | BindingFlags.NonPublic).GetValue(owner);
 
         private sealed class Reader : RoutedAgent
         {
@@ -92,8 +89,6 @@ namespace ZmqAgents.Tests
         /// <summary>Two hosts, and a publisher whose thread is frozen, so it keeps sending to the old one.</summary>
         private sealed class Scene
         {
-            public static readonly TimeSpan Deadline = TimeSpan.FromSeconds(30);
-
             public readonly ConcurrentQueue<string> Started = new ConcurrentQueue<string>();
             public readonly TaskCompletionSource<bool> Gate = Signal(), Thawed = Signal();
             public DistributedRuntime Old;
@@ -114,15 +109,9 @@ namespace ZmqAgents.Tests
                 }
                 scene._publisher = await scene.Join(scene.Old, scene._next);
                 var old = NodeOf(scene.Old).Id;
-                await Until(scene._publisher, node =>
+                await Internals.Until(scene._publisher, node =>
                     node.Homes.Find("reader/a") == old && node.Peers.Get(old).Link.IsUp);
-                var frozen = Signal();
-                NodeOf(scene._publisher).Post(() =>
-                {
-                    frozen.SetResult(true);
-                    scene.Thawed.Task.Wait(Deadline);
-                });
-                await frozen.Task;
+                await Freeze(scene._publisher, scene.Thawed.Task);
                 return scene;
             }
 
@@ -149,36 +138,15 @@ namespace ZmqAgents.Tests
             }
 
             /// <summary>Waits until a condition holds on the old host, or until it stops.</summary>
-            public Task Until(Func<Node, bool> condition) => Until(Old, condition);
+            public Task Until(Func<Node, bool> condition) => Internals.Until(Old, condition);
 
             public async Task Finish(Task stopped, params string[] expected)
             {
                 Thawed.SetResult(true);
                 await stopped;
-                await Until(_publisher, node => node.Traffic.Publishing.Count == 0);
+                await Internals.Until(_publisher, node => node.Traffic.Publishing.Count == 0);
                 await Task.WhenAll(new[] { _publisher, _next, Old }.Select(one => one.StopAsync(TimeSpan.Zero)));
                 Expect.Equal(string.Join(" ", expected), string.Join(" ", Started));
-            }
-
-            private static TaskCompletionSource<bool> Signal() =>
-                new TaskCompletionSource<bool>(TaskCreationOptions.RunContinuationsAsynchronously);
-
-            private static Node NodeOf(DistributedRuntime runtime) => Private<Node>(runtime, "_node");
-
-            private static async Task Until(DistributedRuntime runtime, Func<Node, bool> condition)
-            {
-                var node = NodeOf(runtime);
-                for (var end = DateTime.UtcNow + Deadline; DateTime.UtcNow < end;)
-                {
-                    await Task.Delay(5);
-                    var holds = Signal();
-                    node.Post(() => holds.SetResult(condition(node)), () => holds.SetResult(true));
-                    if (await holds.Task)
-                    {
-                        return;
-                    }
-                }
-                throw new FailedException("the condition never held");
             }
 
             private async Task<DistributedRuntime> Join(params DistributedRuntime[] seeds)

@@ -1,6 +1,9 @@
 using System;
+using System.Collections.Generic;
 using System.Linq;
 using System.Threading.Tasks;
+using ZmqAgents.Transport;
+using static ZmqAgents.Tests.Internals;
 
 namespace ZmqAgents.Tests
 {
@@ -50,6 +53,31 @@ namespace ZmqAgents.Tests
 
             await caller.StopAsync();
             await host.StopAsync();
+        }
+
+        public static async Task SlowSeedIsNotDialledAgainAsAMember()
+        {
+            string cluster = "test-" + Guid.NewGuid().ToString("N");
+            var slow = await Start(cluster, null, "counting");
+            var quick = await Start(cluster, slow.Endpoints[0], null);
+            await Until(quick, node => node.Homes.Find("counting/default") != null);
+            var thawed = Signal();
+            await Freeze(slow, thawed.Task);
+
+            var caller = await Start(cluster, slow.Endpoints[0] + "," + quick.Endpoints[0], null);
+            int dialled = 0;
+            await Until(caller, node =>
+            {
+                var connections = Private<HashSet<Connection>>(node.Sockets, "_connections");
+                dialled = connections.Count(connection => connection.Endpoint == slow.Endpoints[0]);
+                return node.Table.Find(NodeOf(slow).Id) != null;
+            });
+            thawed.SetResult(true);
+            int length = await caller.SendMessageAsync<int>(new Word { Text = "hello" }, new AgentId("counting"));
+            await Task.WhenAll(caller.StopAsync(), quick.StopAsync(), slow.StopAsync());
+
+            Expect.Equal(1, dialled, "connections");
+            Expect.Equal(5, length);
         }
 
         public static async Task CallAfterStopIsRejected()
