@@ -12,7 +12,8 @@ from tests.support.clusters import eventually, within
 from tests.support.timeouts import NEVER_S
 from zmqagents import ConfigError, JobCancelledError, ReplaceRefusedError, Retry, is_replaying
 from zmqagents.conversations import Conversation, host
-from zmqagents.errors import UnsupportedError
+from zmqagents.conversations.hosting.snapshot import ConversationSnapshot
+from zmqagents.errors import StateError, StateStoreError, UnsupportedError
 from zmqagents.pydantic_ai import PydanticAIAdapter
 
 pytestmark = pytest.mark.integration
@@ -170,6 +171,25 @@ async def test_attempt_that_times_out_is_kept(open_chat, log):
     await fail(chat, "<m1 mail hold>", attempt_timeout_s=1)
     await say(chat, "<m2 mail>")
     assert log.lines().count("did mail") == 1
+
+
+@pytest.mark.parametrize(
+    ("text", "timeout_s", "refusal"),
+    [("<m1 mail hold>", 1, StateStoreError("the store is down")), ("<m1 mail fail>", None, StateError("too large"))],
+)
+async def test_log_names_a_failed_turn_whose_note_is_lost(open_chat, caplog, monkeypatch, text, timeout_s, refusal):
+    chat, commit = await open_chat(), ConversationSnapshot.commit
+    await say(chat, "<m0>")  # so that the attempt spends no time on imports
+
+    async def refuse_notes(snapshot, state, transcript):
+        if transcript.failure is not None:
+            raise refusal
+        await commit(snapshot, state, transcript)
+
+    monkeypatch.setattr(ConversationSnapshot, "commit", refuse_notes)
+    await fail(chat, text, attempt_timeout_s=timeout_s)
+    [warning] = [message for message in caplog.messages if "could not store that turn 'm1' has failed" in message]
+    assert warning.endswith(str(refusal))
 
 
 async def awaiting_retry(chat, text, backoff_s=NEVER_S):
