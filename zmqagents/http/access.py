@@ -8,11 +8,16 @@ An ownership check could be missing from one route, and would need a stored owne
 
 from __future__ import annotations
 
+import functools
+import logging
 import re
+from uuid import UUID
 
 from zmqagents.http.problems import ProblemError
 from zmqagents.runtime.api.client import validation
 from zmqagents.runtime.api.users import User, user_prefix
+
+logger = logging.getLogger("zmqagents")
 
 USER = "zmqagents.user"
 """The member of the ASGI scope that holds the user's id; None without authentication."""
@@ -27,17 +32,32 @@ ID_PATTERN = r"^[^/\x00-\x1f\x7f]+$"
 _ID = re.compile(ID_PATTERN)
 
 
-def user_key(user: User | str | None, key: str) -> str:
+def user_key(user: User | str | int | UUID | None, key: str) -> str:
     """Return the agent key or conversation id that a user's HTTP requests reach under ``key``.
 
     Args:
-        user: What ``authenticate`` returns; None for an app without it.
+        user: What ``authenticate`` returns; None for an app without it. A number or a UUID stands for its text.
         key: The key or id in the URL.
     """
     if user is None:
         return key
     validation.check("key", key, str, "a string, as in the URL; for a row's id, str(row.id)")
-    return user_prefix(str(user)) + key
+    return user_prefix(_id_of(user)) + key
+
+
+def _id_of(user: object) -> str:
+    if not isinstance(user, User | str | int | UUID):  # such as an ORM's row; not refused, since its text may be the id
+        _warn_of_user_class(type(user).__qualname__)
+    return str(user)
+
+
+@functools.cache
+def _warn_of_user_class(name: str) -> None:
+    logger.warning(
+        "user_key() takes the str() of a %s for its user's id. If `authenticate` returns another id, that user can't"
+        " reach the conversation. Pass the id itself",
+        name,
+    )
 
 
 def check_id(what: str, text: str) -> str:

@@ -4,6 +4,7 @@ import uuid
 
 import pytest
 
+from zmqagents import User
 from zmqagents.http import user_key
 
 
@@ -13,5 +14,22 @@ def test_key_that_is_no_string_is_refused_with_the_way_out(key):
         user_key("ann", key)
 
 
-def test_user_may_be_a_number():
-    assert user_key(7, "c") == user_key("7", "c") != user_key("8", "c")
+@pytest.mark.parametrize("user", [7, uuid.UUID(int=7), User("7")])
+def test_user_may_be_a_number_or_a_uuid(caplog, user):
+    assert user_key(user, "c") == user_key(str(user), "c") != user_key("8", "c")
+    assert not caplog.messages
+
+
+def test_row_as_the_user_keeps_its_key_and_warns_once(caplog):
+    class Customer:
+        def __str__(self):
+            return "ann"
+
+    assert {user_key(Customer(), "c") for _ in range(2)} == {user_key("ann", "c")}
+    [warning] = caplog.messages
+    assert "Customer" in warning
+
+
+@pytest.mark.parametrize("user", [User("ann"), None])
+def test_key_of_an_empty_id_is_the_prefix(user):
+    assert user_key(user, "chat.1").removeprefix(user_key(user, "")) == "chat.1"
