@@ -348,6 +348,15 @@ async def test_first_message_that_meets_an_outage_does_not_try_the_short_form(op
     assert log.lines().count("refused") == 1
 
 
+async def test_outage_after_the_provider_has_accepted_the_kept_turn_is_not_held_against_it(open_chat, log, outage):
+    chat = await open_chat(keep_failed=None)
+    await (await fail(chat)).cancel(keep=True)
+    await fail(chat, "<m3 charge fail>", "m3")
+    outage.append(ConnectionError("the provider is down"))
+    await fail(chat, "<m2>", "m2")
+    assert log.lines().count("refused") == 1
+
+
 @pytest.mark.slow
 async def test_outage_behind_a_graphs_earlier_node_loses_no_result(open_chat, log, outage):
     chat = await open_chat(graph_with_a_node_before_its_model())
