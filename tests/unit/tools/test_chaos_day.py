@@ -2,7 +2,7 @@
 
 import pytest
 
-from tools.chaos_program.day.audit import audit, repeated_tools
+from tools.chaos_program.day.audit import audit, may_be_summarized, repeated_tools
 
 MAIL, REFUND = "receipt-mail", "receipt-refund"
 
@@ -105,3 +105,23 @@ def test_discarded_turn_stays_if_and_only_if_its_approved_tool_has_finished():
     assert "a history has ['m'] instead of []" in audit(entries)
     named["reloaded"]["turns"] = []
     assert list(audit(entries)) == [f"m lacks {[REFUND]} in the history, which its model saw"]
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "results_at_failures", "is_excused"),
+    [
+        ("kept discarded succeeded", [[[MAIL]], [[]], [[]]], True),
+        ("kept discarded succeeded", [[[]], [[MAIL]], [[]]], False),
+        ("kept discarded succeeded", [[[]], [[]], []], False),
+        ("kept discarded succeeded", [[], [[]], [[]]], False),
+        ("kept succeeded succeeded", [[[]], [[]], [[]]], False),
+        ("succeeded discarded succeeded", [[[]], [[]], [[]]], False),
+    ],
+)
+def test_model_may_forget_a_kept_failure_only_after_two_refusals(outcomes, results_at_failures, is_excused):
+    sights = [{"message": number, "outcome": outcome} for number, outcome in enumerate(outcomes.split())]
+    index = {
+        ("model failed", number): [{"results": results} for results in failures]
+        for number, failures in enumerate(results_at_failures)
+    }
+    assert may_be_summarized(sights, index) == is_excused

@@ -28,7 +28,8 @@ def audit(entries: Sequence[Entry]) -> Iterator[str]:
             sights = [seen for seen in index["saw", user] if seen["at"] < reload["at"]]
             yield from wrong_history(reload["turns"], sights, index)
         history = index["reloaded", user][-1]["turns"]
-        yield from wrong_memory(history, index)
+        if not may_be_summarized(index["saw", user], index):
+            yield from wrong_memory(history, index)
         yield from (f"on_turn_ended has missed {one['id']}" for one in history if not index["notified", one["id"]])
         exchanges = _exchanges_in(history)
         for seen in index["saw", user]:
@@ -100,6 +101,22 @@ def wrong_history(history: Sequence[Entry], sights: Sequence[Entry], index: Inde
             yield f"{message} lacks {lost} in the history, which its user saw"
         if not is_whole and not exchanges[message][-1]["stopped"]:  # a late Stop hits the turn with the answer
             yield f"{message} is not stopped in the history, but its user saw it {seen['outcome']}"
+
+
+def may_be_summarized(sights: Sequence[Entry], index: Index) -> bool:
+    """Return whether the model has failed at once on both messages after a kept failure.
+
+    The provider then seems to refuse the kept turn, so the host gives the model only a summary of it.
+    """
+
+    def has_failed_at_once(seen: Entry) -> bool:
+        return any(not failure["results"] for failure in index["model failed", seen["message"]])
+
+    for kept, first, second in zip(sights, sights[1:], sights[2:], strict=False):
+        is_suspect = kept["outcome"] == "kept" and index["model failed", kept["message"]]
+        if is_suspect and first["outcome"] != "succeeded" and has_failed_at_once(first) and has_failed_at_once(second):
+            return True
+    return False
 
 
 def wrong_memory(history: Sequence[Entry], index: Index) -> Iterator[str]:
