@@ -33,4 +33,5 @@ async def windows(python_exe, tmp_path):
             process.kill()
         process.stdin.close()
         _, log = await process.communicate()
-        print(log.decode(errors="replace"))  # noqa: T201 - shown if the test has failed
+        # Shown if the test has failed. A crash of Wine itself leaves only the status.
+        print(f"exit status {process.returncode}:", log.decode(errors="replace"))  # noqa: T201
