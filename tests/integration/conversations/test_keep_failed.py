@@ -15,6 +15,7 @@ from zmqagents.conversations import Conversation, host
 from zmqagents.conversations.hosting.snapshot import ConversationSnapshot
 from zmqagents.errors import StateError, StateStoreError, UnsupportedError
 from zmqagents.pydantic_ai import PydanticAIAdapter
+from zmqagents.runtime.durable.attempt.handler import AttemptHandler
 
 pytestmark = pytest.mark.integration
 
@@ -54,9 +55,21 @@ def outage(monkeypatch):
 
 async def fail(chat, text="<m1 mail fail>", turn_id="m1", **options):
     turn = await chat.submit(text, turn_id=turn_id, **options)
-    with pytest.raises(Exception, match=r"provider|window|cancelled after|limit"):
+    with pytest.raises(Exception, match=r"provider|window|limit"):
         await within(turn.result())
     return turn
+
+
+async def time_out(chat):
+    """The attempt's time begins to run only once its tool has finished, however slow the machine is."""
+    timers = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(AttemptHandler, "_time_out_in", lambda *arguments: timers.append(arguments))
+        turn = await chat.submit("<m1 mail hold>", turn_id="m1", attempt_timeout_s=0.05)
+        await eventually(lambda: "holding" in Log(Log.folder / "ann").lines())
+    AttemptHandler._time_out_in(*timers.pop())
+    with pytest.raises(TimeoutError, match="cancelled after"):
+        await within(turn.result())
 
 
 async def say(chat, text, **options):
@@ -167,19 +180,16 @@ async def test_retry_continues_the_turn_instead_of_keeping_it(open_chat, log):
 
 async def test_attempt_that_times_out_is_kept(open_chat, log):
     chat = await open_chat()
-    await say(chat, "<m0>")  # so that the attempt spends no time on imports
-    await fail(chat, "<m1 mail hold>", attempt_timeout_s=1)
+    await time_out(chat)
     await say(chat, "<m2 mail>")
     assert log.lines().count("did mail") == 1
 
 
 @pytest.mark.parametrize(
-    ("text", "timeout_s", "refusal"),
-    [("<m1 mail hold>", 1, StateStoreError("the store is down")), ("<m1 mail fail>", None, StateError("too large"))],
+    ("end_turn", "refusal"), [(time_out, StateStoreError("the store is down")), (fail, StateError("too large"))]
 )
-async def test_log_names_a_failed_turn_whose_note_is_lost(open_chat, caplog, monkeypatch, text, timeout_s, refusal):
+async def test_log_names_a_failed_turn_whose_note_is_lost(open_chat, caplog, monkeypatch, end_turn, refusal):
     chat, commit = await open_chat(), ConversationSnapshot.commit
-    await say(chat, "<m0>")  # so that the attempt spends no time on imports
 
     async def refuse_notes(snapshot, state, transcript):
         if transcript.failure is not None:
@@ -187,7 +197,7 @@ async def test_log_names_a_failed_turn_whose_note_is_lost(open_chat, caplog, mon
         await commit(snapshot, state, transcript)
 
     monkeypatch.setattr(ConversationSnapshot, "commit", refuse_notes)
-    await fail(chat, text, attempt_timeout_s=timeout_s)
+    await end_turn(chat)
     [warning] = [message for message in caplog.messages if "could not store that turn 'm1' has failed" in message]
     assert warning.endswith(str(refusal))
 
