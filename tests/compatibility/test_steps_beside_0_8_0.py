@@ -78,6 +78,7 @@ async def interrupt(_):
     draft.cancel()
     await asyncio.wait([draft])
     await wait_for_signal("go")
+    return "cancelled" if draft.cancelled() else draft.result()
 
 async def main(store, cluster, action):
     async with ZmqAgentRuntime(cluster=cluster, discovery="none", state=store) as runtime:
@@ -86,8 +87,11 @@ async def main(store, cluster, action):
         await reach(job, "waiting")
         if action == "finish":
             await job.signal("go")
-            await job.result()
-            print(len(begun), [(entry.name, entry.result) for entry in await job.steps()])
+            print(await job.result(), len(begun), [(entry.name, entry.result) for entry in await job.steps()])
+        else:
+            from zmqagents.runtime.runtime import internals_of
+            journal = await internals_of(runtime).journal_of(job)
+            print([entry.name for entry in journal.steps if entry.outlasts_cancellation])
 
 asyncio.run(main(*sys.argv[1:]))
 """
@@ -120,5 +124,6 @@ def test_rollback_reads_nested_values_and_results_with_a_loss(run):
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="needs Task.cancelling")
 def test_rollback_finishes_a_job_whose_step_has_caught_its_cancellation(run):
-    run(__version__, DRAFT, "wait")
-    assert run("0.8.0", DRAFT, "finish").strip() == "0 [('review', None), ('write', 'half a draft')]"
+    """0.8.0 ignores the mark, so its replay cancels the step, as it does with its own journals."""
+    assert run(__version__, DRAFT, "wait").strip() == "['write']"
+    assert run("0.8.0", DRAFT, "finish").strip() == "'cancelled' 0 [('review', None), ('write', 'half a draft')]"
