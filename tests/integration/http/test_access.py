@@ -9,8 +9,9 @@ from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.routing import Mount
 
-from tests.integration.http.servers import ASYNC, BOB, bearer_is_user, problem, stream, take_turn
-from zmqagents import ConfigError, User, ZmqAgentRuntime
+from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.integration.http.servers import ASYNC, BOB, all_events, bearer_is_user, problem, stream, take_turn
+from zmqagents import ConfigError, User, ZmqAgentRuntime, conversations, current_user
 from zmqagents.http import TokenFile, create_app, event_stream, user_key
 
 ORDER, TEA = "/agents/shop/k/calls/Order", {"article": "tea"}
@@ -55,6 +56,18 @@ async def test_user_reaches_nothing_of_another(serve):
     assert (await client.get("/conversations/support/c")).json()["requests"] == [request]
     assert (await client.get("/approvals", headers=manager)).json()["approvals"] == [approval]
     assert (await client.get("/agents/shop/k/jobs/j")).json()["state"] in ("running", "waiting")
+
+
+@pytest.mark.parametrize("chat", ["order-7", user_key("ann", "order-7")])
+async def test_tool_recovers_the_id_in_the_url(serve, worker, chat):
+    async def chat_id():
+        return conversations.current_turn().conversation.removeprefix(user_key(current_user(), ""))
+
+    agent = PlainAgent(lambda turn: turn.step("tool", chat_id))
+    await conversations.host(worker, agent, name="clerk", adapter=PlainAdapter)
+    client = await serve(conversations=["clerk"], authenticate=in_a_group_of_their_own)
+    accepted = await client.put(f"/conversations/clerk/{chat}/turns/m1", json={"text": "Hello"})
+    assert (await all_events(client, accepted.headers["location"] + "/events"))[-1].data["response"]["text"] == chat
 
 
 async def test_every_route_but_the_probes_and_the_cards_needs_a_user(serve):

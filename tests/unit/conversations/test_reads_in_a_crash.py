@@ -3,17 +3,18 @@
 import pytest
 
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
-from tests.support.clusters import within
-from tests.unit.runtime.activations.faulty_store import FaultyStore
+from tests.support.clusters import node_of, within
+from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import PeerLost
 from zmqagents.conversations import Conversation, host
 from zmqagents.conversations.formats import ConversationExport
 from zmqagents.conversations.hosting.agent import ConversationAgent
 from zmqagents.conversations.messages import ConversationQuery
+from zmqagents.runtime.inspection.summaries import StateSummaries
 
 
 async def begun_chat(wired, agent, hosts, **options):
-    store = FaultyStore()
+    store = MemoryRecordStore(RecordData())
     for _ in range(hosts):
         await host(await wired.host(state=store), agent, name="support", **options)
     caller = await wired.host()
@@ -58,6 +59,24 @@ async def test_next_host_exports_what_the_lost_one_would_have(wired, kill_first_
     undisturbed, asked = await chat.export_messages(), kill_first_reader()
 
     assert await within(chat.export_messages()) == undisturbed != []
+    assert len(set(asked)) == 2
+
+
+async def test_next_host_reads_the_title(wired, monkeypatch):
+    asked, read_labels = [], StateSummaries._labels
+
+    async def die_once(summaries, agents):
+        asked.append(workers[summaries._view.node])
+        if len(asked) == 1:
+            wired.kill(asked[0])
+        return await read_labels(summaries, agents)
+
+    monkeypatch.setattr(StateSummaries, "_labels", die_once)
+    chat = await begun_chat(wired, PlainAgent(), hosts=2, adapter=PlainAdapter)
+    workers = {node_of(runtime): runtime for runtime in wired._made}
+    await chat.update(title="Refund")
+
+    assert (await within(chat.labels())).title == "Refund"
     assert len(set(asked)) == 2
 
 
