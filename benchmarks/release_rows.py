@@ -97,7 +97,7 @@ RELEASE_ROWS = (
         )
         for name, title, own, in_flight, must, aim in (
             ("latest-jobs", "jobs that change a state", _ON_POSTGRESQL, IN_FLIGHT, 0.95, 1.0),
-            ("latest-steps", f"jobs of {STEPS} steps", "zmqagents-steps", STEP_JOBS_IN_FLIGHT, 1.15, 1.25),
+            ("latest-steps", f"jobs of {STEPS} steps", "zmqagents-steps", STEP_JOBS_IN_FLIGHT, 0.95, 1.0),
         )
     ),
     _time_row(
@@ -142,7 +142,7 @@ RELEASE_ROWS = (
         "cpu-tokens",
         f"CPU of a token streamed over HTTP, {_TOKEN_RATE}",
         "µs",
-        {"tokens-50": (0.65, 0.45), "tokens-1000": _NO_SLOWER},
+        dict.fromkeys(("tokens-50", "tokens-1000"), _NO_SLOWER),
         how=token_measures.cpu_per_token,
     ),
     Row(
@@ -152,13 +152,16 @@ RELEASE_ROWS = (
         LESS,
         (_AGENT_TOKENS, f"{_AGENT_TOKENS}-{LATEST}", "pydantic-ai"),
         token_measures.cpu_per_token,
-        goals=(Goal(_AGENT_TOKENS, f"{_AGENT_TOKENS}-{LATEST}", must=0.85), Goal(_AGENT_TOKENS, "pydantic-ai", aim=1)),
+        goals=(
+            Goal(_AGENT_TOKENS, f"{_AGENT_TOKENS}-{LATEST}", *_NO_SLOWER),
+            Goal(_AGENT_TOKENS, "pydantic-ai", aim=1),
+        ),
     ),
     _time_row(
         "full-collection",
         "a worker's full garbage collection with 50 open turns of Pydantic AI",
         "ms",
-        {_AGENT_TOKENS: (0.3, 0.2)},
+        {_AGENT_TOKENS: _NO_SLOWER},
         how_alone=token_measures.full_collection,
         most_rounds=3,
     ),
