@@ -12,6 +12,7 @@ TEST_PACKAGES=(chromium iproute2 libzmq5 mono-mcs nats-server nftables openssl p
 command -v npm >/dev/null 2>&1 || TEST_PACKAGES+=(nodejs npm) # for chat clients; Debian's may conflict with another
 TEST_PACKAGES+=(binutils-mingw-w64-x86-64 wine wine64) # for tests/windows
 TEST_PACKAGES+=(chromium-headless-shell) # faster than chromium, where a test drives a page
+TEST_PACKAGES+=(protobuf-compiler) # generates the classes that Python and C# share
 TEST_PACKAGES+=(sqlite3) # for the procedure that restores a backup
 TEST_PACKAGES+=(nginx) # its default site would listen on every interface: see disable_nginx
 
@@ -64,16 +65,16 @@ install_packages() {
 }
 
 # provide_dotnet: puts the .NET SDK on the PATH, which Debian doesn't have. Where it is missing, micromamba installs it
-# from conda-forge, once: 170 MB to download, 0.7 GB on disk.
+# from conda-forge with the ASP.NET Core runtime, once: 0.7 GB on disk.
 provide_dotnet() {
-  local folder=${XDG_CACHE_HOME:-~/.cache}/zmqagents/dotnet-sdk-10
+  local folder=${XDG_CACHE_HOME:-~/.cache}/zmqagents/dotnet-10
   have dotnet && return
   if [[ ! -d $folder ]]; then
     have micromamba || return 0
     say "installing the .NET SDK from conda-forge into $folder"
     rm -rf -- "$folder.new" # left by an interrupted run
     run_quietly micromamba create --yes --prefix "$folder.new" --override-channels --channel conda-forge \
-      'dotnet-sdk=10.*' || return
+      'dotnet-sdk=10.*' 'dotnet-aspnetcore=10.*' || return
     mv -- "$folder.new" "$folder"
   fi
   PATH=$folder/lib/dotnet:$PATH
