@@ -1,0 +1,70 @@
+"""Which agent types C# processes host, and what these types lack. Errors and commands take their words from here.
+
+A C# process is a quiet member (SPEC.md section 13). It hosts a plain agent under the agent's own type. For a
+``DurableAgent`` it announces only ``TYPE.handlers``, and ``TYPE`` itself has no host until a sidecar serves it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from zmqagents.protocol.wire.ids import agent_type_of, short
+from zmqagents.protocol.wire.records import Record
+
+HANDLERS_SUFFIX = ".handlers"
+"""The end of the type under which C# processes run the handlers of a ``DurableAgent``."""
+HANDLERS_POLICY = "handlers-1"
+"""The policy of that type. It names the format of an invocation."""
+SIDECAR_COMMAND = "zmqagents run zmqagents.sidecar:setup"
+
+PLAIN_LACKS = "stored state, jobs, reminders, `forget`, `inspect` and message schemas"
+
+
+@dataclass(frozen=True, slots=True)
+class CSharpType:
+    """An agent type whose handlers run in C#."""
+
+    name: str
+    hosts: tuple[str, ...]
+    """The names of its C# processes, sorted."""
+    is_durable: bool = False
+    lacks_sidecar: bool = False
+
+    def __str__(self) -> str:
+        where = f"{self.name} is hosted in C# by {', '.join(self.hosts)}"
+        if not self.is_durable:
+            return f"{where}, as a plain RoutedAgent: it lacks {PLAIN_LACKS}"
+        if self.lacks_sidecar:
+            return f"{where}, as a DurableAgent, but no sidecar serves it: start one with `{SIDECAR_COMMAND}`"
+        return f"{where}, as a DurableAgent"
+
+
+def is_csharp(record: Record) -> bool:
+    """Return whether the record is that of a C# process."""
+    return record.quiet > 0
+
+
+def csharp_types(records: Iterable[Record]) -> dict[str, CSharpType]:
+    """Return the types that C# processes host, by name.
+
+    A plain type that a Python process hosts too is left out, since that process is the home of all its agents.
+    """
+    in_python: set[str] = set()
+    plain: defaultdict[str, list[str]] = defaultdict(list)
+    durable: defaultdict[str, list[str]] = defaultdict(list)
+    for record in records:
+        if not is_csharp(record):
+            in_python.update(record.types, map(agent_type_of, record.pinned))
+            continue
+        host = record.instance_id or short(record.node_id)
+        for name, hosted in record.types.items():
+            if hosted.policy == HANDLERS_POLICY:
+                durable[name.removesuffix(HANDLERS_SUFFIX)].append(host)
+            else:
+                plain[name].append(host)
+    found = {name: CSharpType(name, tuple(sorted(hosts))) for name, hosts in plain.items() if name not in in_python}
+    for name, hosts in durable.items():
+        found[name] = CSharpType(name, tuple(sorted(hosts)), is_durable=True, lacks_sidecar=name not in in_python)
+    return found
