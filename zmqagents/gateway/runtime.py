@@ -11,11 +11,10 @@ from typing_extensions import Unpack
 
 from zmqagents.config import Settings
 from zmqagents.errors import ConfigError
-from zmqagents.gateway.opaque import OpaquePayload, OpaquePayloads
 from zmqagents.gateway.tracing import tracer_provider
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.serialization import JSON, PROTOBUF, PayloadRegistry
+from zmqagents.runtime.api.serialization import JSON, PROTOBUF, OpaquePayload, OpaquePayloads, PayloadRegistry
 
 __all__ = ["JSON", "PROTOBUF", "OpaquePayload", "OpaqueRuntime"]
 

@@ -1,4 +1,4 @@
-"""Payloads that pass through a process which doesn't know their classes, such as a gateway."""
+"""Payloads that pass through a process which doesn't know their classes, such as a gateway or a sidecar."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from autogen_core import UnknownPayload
 
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload
-from zmqagents.runtime.api.serialization import Accepts, LongText, PayloadRegistry
+from zmqagents.runtime.serialization.json_text import LongText
+from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
 
 
 class OpaquePayload(UnknownPayload):
@@ -27,16 +28,16 @@ class OpaquePayloads(PayloadRegistry):
         self._content_types = content_types
 
     def readable(self) -> dict[str, tuple[str, ...]]:
-        """Return the content types that the gRPC worker reads, which are the same for all message types."""
+        """Return the content types that the final reader knows, which are the same for all message types."""
         return {"*": self._content_types} if self._content_types else {}
 
     def name_of_message(self, message: Any) -> str:
         """Return a message's type name, which an opaque payload carries."""
-        return message.type_name if type(message) is OpaquePayload else super().name_of_message(message)
+        return message.type_name if isinstance(message, OpaquePayload) else super().name_of_message(message)
 
     def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, bytes | LongText]:
         """Encode a message, passing an opaque payload through unchanged."""
-        if type(message) is OpaquePayload:
+        if isinstance(message, OpaquePayload):
             message = UnknownPayload(message.type_name, message.data_content_type, message.payload)
         return super().encode(message, accepts)
 
