@@ -53,6 +53,11 @@ namespace ZmqAgents.Wire
         /// <summary>As <see cref="Chain"/>.</summary>
         public abstract void Losses(ref long value);
 
+        /// <summary>The token of an EVENT, which follows two fields that are skipped. It is only read.</summary>
+        public virtual void Token(ref string value)
+        {
+        }
+
         /// <summary>Throws BAD_FIELD for a received value that its type alone cannot validate.</summary>
         public static void Check(bool isLegal, string rule)
         {
@@ -364,6 +369,16 @@ namespace ZmqAgents.Wire
             if (_left > 0)
             {
                 Uint(ref value);
+            }
+        }
+
+        public override void Token(ref string value)
+        {
+            if (_left > 2)
+            {
+                Next().Skip();
+                Next().Skip();
+                value = Next().Nil() ? null : _from.Text();
             }
         }
 
