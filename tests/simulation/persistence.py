@@ -141,7 +141,7 @@ class PersistentProcess(Process):
             self._dispatcher = Dispatcher(
                 self._agents,
                 Causality(driver),
-                Limiter(self.node, {}),
+                Limiter(self.node, {}, is_late=lambda: False),
                 releases=ReleaseMonitor(driver),
                 deduplicator=Deduplicator(states, payloads, ExceptionRegistry()),
                 inbox=Inbox(

@@ -42,7 +42,8 @@ class Senders:
 
     def __init__(self, timeout_s: float = DEADLINE_S) -> None:
         self.link = Link()
-        self.queues = SendQueues(cast("Driver", self.link), timeout_s)
+        self.counts: dict[NodeId, int] = {}
+        self.queues = SendQueues(cast("Driver", self.link), timeout_s, self.counts)
         self.kind = QueueKind(lambda peer: self.link.room[peer] > 0, self._send)
         self.sent: list[str] = []
 
