@@ -71,7 +71,8 @@ def test_post_init_does_not_change_an_array_twice():
     [
         (np.ndarray, GRID.astype(object), "tolist"),
         (np.ndarray, np.zeros(2, [("x", "i4")]), "tolist"),
-        (np.ndarray, np.ma.masked_equal(GRID, 1), "asarray"),
+        (np.ndarray, np.ma.masked_equal(GRID, 1), "filled"),
+        (np.ndarray, GRID.view(np.recarray), "asarray"),
         (Any, GRID, "declared as plain numpy.ndarray"),
         (np.poly1d, np.poly1d([1]), "add_message_serializer"),
     ],
