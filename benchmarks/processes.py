@@ -24,6 +24,9 @@ from .wire import MAX_LINE_BYTES, BenchError, Json, line, parse
 
 ROOT = Path(__file__).resolve().parents[1]
 
+SHARED_FOLDER = "BENCH_FOLDER"
+"""The variable that names a temporary folder for what the processes of a run share, such as built programs."""
+
 # Leaving a cluster takes milliseconds; AutoGen's gRPC host gives its connections a few seconds.
 EXIT_S = 0.5  # for each further process that leaves at the same time: they share the cores
 LEAVE_TIMEOUT_S = 8.0
@@ -132,6 +135,7 @@ class Workers:
     def __init__(self) -> None:
         self._workers: list[Worker] = []
         self._extracted: tempfile.TemporaryDirectory[str] | None = None
+        self._shared = tempfile.TemporaryDirectory(prefix="zmqagents-bench-")
         self.left_badly: list[str] = []
         """Those that had to be killed or failed while exiting."""
 
@@ -140,7 +144,7 @@ class Workers:
         if not release:
             return ROOT
         if self._extracted is None:
-            command = ["git", "archive", LATEST_COMMIT, "zmqagents"]
+            command = ["git", "archive", LATEST_COMMIT, "zmqagents", "dotnet"]
             archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
             if archive.returncode:
                 raise BenchError(f"release {release} needs a clone with its history: {archive.stderr.decode()}")
@@ -149,10 +153,11 @@ class Workers:
         return Path(self._extracted.name)
 
     async def close(self) -> None:
-        """End all processes, and delete the extracted release."""
+        """End all processes, and delete the temporary folders."""
         try:
             await self.end(list(self._workers))
         finally:
+            self._shared.cleanup()
             if self._extracted:
                 self._extracted.cleanup()
 
@@ -165,6 +170,7 @@ class Workers:
             key: value for key, value in os.environ.items() if not key.startswith(("ZMQAGENTS_", "COVERAGE_"))
         }
         environment.setdefault("PYTHONHASHSEED", "0")  # AgentChat's cost of a turn depends on the order of a set
+        environment[SHARED_FOLDER] = self._shared.name
         if release:  # after the working directory, which has the release's package
             environment["PYTHONPATH"] = str(ROOT)
         process = await asyncio.create_subprocess_exec(
