@@ -173,6 +173,21 @@ async def test_no_call_fails_when_a_forwarder_shuts_down(lab: Lab, cluster: Clus
 
 
 @pytest.mark.usefixtures("nat")
+async def test_no_call_fails_when_the_only_forwarder_restarts_gracefully(lab: Lab, cluster: Cluster) -> None:
+    forwarder = await lab.program("--drain", "3600")  # so it ends only once its nodes have detached
+    await host(cluster, forwarder, classes=(Tally,))
+    caller = await host(cluster, forwarder)
+    async with Load(caller, KEYS).on(A_SECOND) as load:
+        await eventually(lambda: sum(load.answered.values()) > A_SECOND / 2)
+        forwarder.signal(signal.SIGTERM)
+        await eventually(node_of(caller).missing_forwarders)
+        assert await forwarder.exit_code() == 0
+        await lab.forwarder(bind=(forwarder.endpoint,), drain_s=0)
+    assert load.failures == []
+    assert {key: load.highest[key] for key in KEYS} == dict(load.answered), "each call was handled once"
+
+
+@pytest.mark.usefixtures("nat")
 async def test_forwarder_that_is_down_at_start_is_used_once_it_is_up(
     lab: Lab, cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
