@@ -1,0 +1,148 @@
+"""SQLModel's rows from a real session, as messages, as steps' results and in a state."""
+
+import datetime as dt
+import gc
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+from pydantic import ConfigDict
+from sqlalchemy import PickleType
+from sqlmodel import Field, Session, create_engine
+
+from tests.support.library_values import OPENAI_CHAT, Buyer, Invoice, Payment, Reminder, Table, chat, invoice
+from tests.unit.runtime.durable.steps.scripts import ACTOR, after_a_wait, script
+from zmqagents import CborSerializer, JsonSerializer, MsgpackSerializer, SerializationError, step
+from zmqagents.runtime.serialization import conversions, rows
+from zmqagents.runtime.serialization.state import decode_state, encode_state
+
+ID = UUID(int=7)
+FORMATS = [JsonSerializer, MsgpackSerializer, CborSerializer]
+
+
+class Colour:
+    """Pydantic has no schema for it."""
+
+
+class Swatch(Table, table=True):
+    model_config = ConfigDict(arbitrary_types_allowed=True)
+
+    id: int = Field(primary_key=True)
+    colour: Colour | str = Field(sa_type=PickleType)
+
+
+@pytest.fixture(autouse=True)
+def _warn_again():
+    rows._warn_once.cache_clear()
+
+
+@pytest.fixture
+def engine():
+    engine = create_engine("sqlite://")
+    Table.metadata.create_all(engine)
+    with Session(engine) as session:
+        session.add(invoice(buyer=Buyer(id=1)))
+        session.commit()
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def session(engine):
+    with Session(engine) as session:
+        yield session
+
+
+def arrived(message, serializer=JsonSerializer):
+    codec = serializer(type(message))
+    return codec.deserialize(codec.serialize(message))
+
+
+@pytest.mark.parametrize("serializer", FORMATS)
+def test_loaded_row_arrives_without_a_warning_and_can_be_merged(session, serializer, caplog):
+    copy = arrived(row := session.get(Invoice, ID), serializer)
+    assert copy == row
+    copy.price *= 2
+    session.merge(copy)
+    session.commit()
+    assert (row.price, row.payment, row.buyer.id, caplog.text) == (25, Payment.PAID, 1, "")
+
+
+@pytest.mark.parametrize("serializer", FORMATS)
+@pytest.mark.parametrize("wrap", [lambda row: row, lambda row: Reminder(invoices=[row], by_name={}, anything=None)])
+def test_expired_row_gets_one_warning(session, serializer, wrap, caplog):
+    row = session.get(Invoice, ID)
+    session.commit()
+    for _ in range(2):
+        arrived(wrap(row), serializer)
+    [warning] = caplog.messages
+    assert "Invoice is sent or stored without its fields id, price, payment" in warning
+    assert "session.refresh(row)" in warning
+
+
+def test_loaded_relationship_gets_a_warning(session, caplog):
+    buyer = session.get(Buyer, 1)
+    assert len(buyer.invoices) == 1
+    assert arrived(buyer).invoices == []
+    assert "Buyer is sent or stored without its relationships invoices" in caplog.text
+
+
+def test_row_that_was_filled_from_json_arrives_with_its_declared_types():
+    copy = arrived(Invoice(id=str(ID), price="12.50", payment="paid", due="2026-03-04"))
+    assert (copy.id, copy.price, copy.payment, copy.due) == (ID, Decimal("12.50"), Payment.PAID, dt.date(2026, 3, 4))
+
+
+def test_value_that_fits_no_declared_type_stays_with_a_warning(caplog):
+    copy = arrived(invoice(due="soon"))
+    assert (copy.due, copy.price) == ("soon", Decimal("12.50"))
+    assert "the field Invoice.due contradicts its annotation" in caplog.text
+
+
+def test_field_of_a_type_without_a_schema_stays():
+    assert arrived(Swatch(id=1, colour="red")).colour == "red"
+
+
+def test_conversions_are_forgotten_with_their_message():
+    messages = [arrived(invoice()), arrived(chat(), MsgpackSerializer)]
+    converted = [messages[0].price, messages[1].messages[1]["content"]]
+    assert list(map(conversions.original_of, converted)) == ["12.50", None]
+    messages.clear()
+    gc.collect()
+    assert list(map(conversions.original_of, converted)) == converted
+
+
+def test_state_keeps_a_rows_dump_and_a_received_chat_but_names_the_field_of_a_row():
+    state = {"invoice": arrived(invoice()).model_dump(), "chat": arrived(chat(), MsgpackSerializer).messages}
+    assert decode_state(encode_state(state)) == {"invoice": invoice().model_dump(), "chat": OPENAI_CHAT}
+    for unfit in (invoice(), chat().messages):
+        with pytest.raises(SerializationError, match=r"\['last'\].* convert it in save_state"):
+            encode_state({"last": unfit})
+
+
+async def test_step_that_returns_a_row_leaves_its_relationships_alone(host, session):
+    row = session.get(Invoice, ID)
+    assert row.buyer.invoices == [row]
+
+    async def load(_):
+        return (await step("load", lambda: row)).price
+
+    assert await after_a_wait(host, load) == (Decimal("12.50"),) * 2
+    assert not session.dirty
+    session.commit()
+    assert row.buyer_id == 1
+
+
+async def test_row_from_a_step_with_its_own_session_can_be_changed_and_saved(host, engine, session):
+    def load():
+        with Session(engine) as own:
+            return own.get(Invoice, ID)
+
+    async def discount(_):
+        row = await step("load", load)
+        gc.collect()
+        row.price = Decimal(10)
+        session.add(row)
+        session.commit()
+
+    await (await host.submit(script(discount), ACTOR)).result()
+    assert session.get(Invoice, ID).price == 10
