@@ -42,9 +42,9 @@ class FailingProvider(StrictProvider):
         return status, media_type, text.partition(_STALL)[0] + _framed(event) if event else text
 
 
-def events(api, status):
+def events(api, status, code=None):
     """Each form in which the API reports this status inside a stream."""
-    code = {400: "invalid_prompt", 429: "rate_limit_exceeded", 500: "server_error"}[status]
+    code = code or {400: "invalid_prompt", 429: "rate_limit_exceeded", 500: "server_error"}[status]
     kind = {400: "invalid_request_error", 429: "rate_limit_error", 500: "overloaded_error"}[status]
     error = {"code": code, "message": "Sorry"}
     failed = {"id": "r", "created_at": 1, "model": "m", "output": [], "status": "failed", "error": error}
@@ -108,3 +108,11 @@ async def test_outage_costs_a_kept_turn_no_result(shop, api, hangs_up):
         assert (await turn.status()).state == "failed"
     assert (await within((await shop.submit()).result())).text == ANSWER
     assert "Receipt 4711" in shop.provider.prompts[-1]
+
+
+@pytest.mark.parametrize(("build", "api"), [pair for pair in PAIRS if "responses" in pair])
+async def test_other_codes_for_429_and_503_are_retried_too(shop, build, api):
+    real_clients.require_recent(build)
+    for code in ("too_many_requests", "service_unavailable", "service_unavailable_error"):
+        for event in events(api, 429, code):
+            assert await is_retried(shop, event, recipe("openai")), event
