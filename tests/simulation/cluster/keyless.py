@@ -24,11 +24,17 @@ from zmqagents.runtime.limits.pool import RedirectedError
 
 SLOWDOWNS = (2, 0.25, 1)  # of the handlers, by the number of their process
 MAX_MOVES = 3
-MAX_FAILURES = 3  # after which a host takes no work from others
+MAX_FAILURES = 3  # after which a host takes no work from others for a while
+MAX_RUNS_IF_BROKEN = 14  # eight before it passes work on, and one after each rest
+BROKEN_PROCESS = 1
 IDLE_S = 1.5  # for which a host may idle beside another's queue
 LOST = Harm.KILLED | Harm.STOPPED | Harm.DISCONNECTED
 EVENTS = ("event", "durable event")
 JOBS = ("job", "workflow")
+
+
+class HostBrokenError(FlakyError):
+    pass
 
 
 @dataclass
@@ -57,6 +63,7 @@ class Host:
     process: object
     slowdown: float
     weight: int
+    is_broken: bool
     queued_s: dict = field(default_factory=dict)
     """By id: since when each message that could move has been waiting here."""
     started: list = field(default_factory=list)
@@ -81,6 +88,8 @@ class Queues:
         """By id: the hosts that have passed on a message that is now on its way."""
         self.handled = Counter()
         """By id: how often a handler has returned."""
+        self.broken = Counter()
+        """By id: how often a handler has failed on a broken host."""
 
     @contextmanager
     def waiting(self, agent, message):
@@ -146,7 +155,7 @@ class Queues:
             self._kernel.show(f"{prompt.id} fails with {error!r}")
             is_denied = getattr(error, "executed", None) is False
             is_late = isinstance(error, TimeoutError) and options.get("timeout_s")
-            is_planned = is_late or (prompt.flaky and "FlakyError" in repr(error))
+            is_planned = is_late or (prompt.flaky and "FlakyError" in repr(error)) or self.broken[prompt.id]
             oracle.check(is_planned or self._world.plan.faults, "call fails without a fault", f"{prompt.id}: {error!r}")
             return None
         is_its_own = response == prompt.id and self.handled[prompt.id]
@@ -182,6 +191,8 @@ class Model(RoutedAgent):
         host.handlers += 1
         try:
             check_user(self.oracle, ANN if prompt.move in JOBS else None, prompt.id)
+            if host.is_broken:
+                self.fail_as_broken(prompt)
             if prompt.flaky and runs == 1:
                 host.failures += 1
                 raise FlakyError
@@ -191,6 +202,16 @@ class Model(RoutedAgent):
             host.active_s = self.world.kernel.now_s
         self.world.queues.handled[prompt.id] += 1
         return prompt.id
+
+    def fail_as_broken(self, prompt):
+        host = self.host
+        host.failures += 1
+        self.world.queues.broken[prompt.id] += 1
+        # It can pass nothing on if the only other worker has a lower weight.
+        settings = self.world.plan.settings
+        may_keep_work = self.world.plan.faults or (settings.weighted and settings.workers == 2)
+        self.oracle.check(host.failures <= MAX_RUNS_IF_BROKEN or may_keep_work, "broken host keeps its work", prompt.id)
+        raise HostBrokenError
 
     async def work(self, prompt, work_s):
         replay = Replay(self.world, prompt.id, work_s, user=ANN)
@@ -224,7 +245,8 @@ def policy_of(story):
 
 def type_of(story):
     """Return the agent type of a burst, which is also the type of its topics."""
-    return policy_of(story) if story.shared else f"serial_{policy_of(story)}"
+    name = policy_of(story) if story.shared else f"serial_{policy_of(story)}"
+    return f"broken_{name}" if story.has_broken_host else name
 
 
 def weight_of_worker(world):
@@ -249,8 +271,9 @@ async def register(runtime, world):
         class LimitedModel(Model):
             pass
 
+        is_broken = story.has_broken_host and world.kernel.processes.index(process) == BROKEN_PROCESS
         host = world.queues.hosts[name, process] = Host(
-            story, process, _slowdown(world.kernel), weight_of_worker(world)
+            story, process, _slowdown(world.kernel), weight_of_worker(world), is_broken
         )
         await LimitedModel.register(runtime, name, partial(LimitedModel, world, host))
         await runtime.add_subscription(TypeSubscription(name, name))

@@ -34,12 +34,14 @@ from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store import storage
 from zmqagents.runtime.identities import agent_id
+from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.limits.sharing import WorkSharing
 from zmqagents.state import recovery
 from zmqagents.state.records import Transaction
 
 HUNTED_SEEDS = 60
+BROKEN_HOST = [Plan(0, (Story("burst", "burst0", count=32, gap_s=0.05, work_s=0.1, has_broken_host=True),))]
 
 
 @dataclass(frozen=True)
@@ -243,6 +245,12 @@ MUTANTS = {
     "redo_keeps_later_steps": Mutant(redo, "seen_by", returning(-1), seeds("revisions", "kill")),
     "moved_call_runs_twice": Mutant(Dispatcher, "_admit", run_before_moving, seeds("burst", "kill"), "call runs twice"),
     "queued_work_stays": Mutant(WorkSharing, "_wake", returning(None), seeds("burst", "kill"), "host idles"),
+    "broken_host_keeps_its_work": Mutant(
+        Limiter, "_leave_to_others", returning(None), BROKEN_HOST, "broken host keeps its work"
+    ),
+    "broken_host_runs_what_it_passes_on": Mutant(
+        Dispatcher, "_admit", run_before_moving, BROKEN_HOST, "call runs twice"
+    ),
 }
 
 CHANGES = {

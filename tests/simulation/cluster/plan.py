@@ -19,6 +19,7 @@ ACTIVE_S = 8  # stories begin within this time, and faults within two seconds mo
 BURST = "burst"
 """The story of the keyless policies. It is drawn apart from the others, since it needs several workers."""
 BURST_SHARE = 0.4  # of the plans
+BROKEN_SHARE = 0.5  # of those
 STORIES = (
     *("calls", "jobs", "events", "reminders", "schedule", "letters"),
     *("saga", "repair", "month", "turns", "guide", "textbook", "revisions", BURST),
@@ -56,6 +57,7 @@ BURST_MOVES = (
     *("call", "call", "idempotent call", "worker's call", "later call", "delegation"),
     *("job", "job", "workflow", "reminder", "event", "event", "durable event"),
 )
+BROKEN_MOVES = ("call", "call", "idempotent call", "worker's call", "job")
 POLICIES = (*["least_loaded"] * 7, "round_robin", "round_robin", "random", "local_first")
 
 CRASHES = ("kill", "kill_all", "power_off", "freeze", "stop_then_kill")
@@ -135,6 +137,8 @@ class Story(_Data):
     cancel_s: float | None = None
     variant: str = ""
     moves: tuple[str, ...] = ()
+    has_broken_host: bool = False
+    """Whether every handler of its burst fails in the first process of the fastest worker."""
 
 
 class Fault(_Data):
@@ -205,7 +209,10 @@ def plan_of(seed, stories=STORIES, faults=FAULTS):
 
 
 def _with_bursts(draw, plan):
-    """Two bursts take the place of two stories. Each begins shortly before a fault, which then finds queues."""
+    """Two bursts take the place of two stories. Each begins shortly before a fault, which then finds queues.
+
+    Some plans get a third, which is long enough for a broken host to pass its work on.
+    """
 
     def burst(number):
         story = _story(draw, BURST, number)
@@ -224,7 +231,12 @@ def _with_bursts(draw, plan):
 
     workers = max(plan.settings.workers, draw.choice([2, 2, 2, 2, 3, 4]))
     settings = replace(plan.settings, workers=workers, slots=draw.choice([1, 1, 2]), weighted=draw.random() < 0.25)
-    return replace(plan, stories=(*plan.stories[:-2], burst(0), burst(1)), settings=settings)
+    stories = (*plan.stories[:-2], burst(0), burst(1))
+    if draw.random() < BROKEN_SHARE:
+        moves = tuple(draw.choices(BROKEN_MOVES, k=draw.randint(1, 3)))
+        long = replace(burst(2), count=32, work_s=draw.choice([0.1, 0.3]), flaky=False, variant="", moves=moves)
+        stories += (replace(long, has_broken_host=True),)
+    return replace(plan, stories=stories, settings=settings)
 
 
 def _settings(draw):

@@ -16,6 +16,7 @@ from tests.simulation.cluster.keyless import EVENTS, IDLE_S, JOBS, LOST, Announc
 from tests.simulation.cluster.oracle import Waiver
 from tests.simulation.cluster.stories.messages import cancel_in_time
 from tests.simulation.cluster.stories.user import PAUSE_S, RETRY
+from zmqagents import RemoteCallError
 
 EVENT_S = 20  # without any progress, until a plain event counts as lost
 
@@ -24,6 +25,7 @@ async def burst(user):
     """Sends ``count`` messages by each of the ``moves`` in turn, to the policy that ``variant`` names.
 
     Each letter of ``key`` is an agent. With ``cancel_s``, the user gives up some calls and a job after that time.
+    With ``has_broken_host``, a message may end with that host's error.
     """
     story, tasks = user.story, []
     for number, move, key in zip(range(story.count), cycle(story.moves or ["call"]), cycle(story.key)):
@@ -59,7 +61,7 @@ async def _call_from(runtime, user, prompt, agent, number):
     with suppress(*[asyncio.CancelledError] * ("cancellation_token" in options)):
         response = await call(prompt, agent, **options)
     tries = count(2)
-    while response is None:
+    while response is None and not user.story.has_broken_host:  # it may be the only host that is left
         await asyncio.sleep(PAUSE_S)
         response = await call(replace(prompt, id=f"{prompt.id}.try{next(tries)}", flaky=False), agent)
 
@@ -92,12 +94,17 @@ async def _submit(user, prompt, agent, number):
     job = user.runtime.job(agent, prompt.id)
     if number == user.story.count - 1 and await cancel_in_time(user, job):
         return
-    result = await user.persevere(job.result)
+    try:
+        result = await user.persevere(job.result)
+    except RemoteCallError:
+        oracle.check(user.world.queues.broken[prompt.id] >= RETRY.attempts, "job fails early", prompt.id)
+        return
     oracle.check(result == prompt.id and user.world.queues.handled[prompt.id], "wrong result", f"{prompt.id}: {result}")
     stored, runs = oracle.job(agent, prompt.id), oracle.runs[prompt.id]
     oracle.check(runs <= stored.starts, "attempt is not counted", prompt.id)
     if prompt.move == "job" and not user.world.plan.faults:
-        oracle.check(stored.starts == 1 + prompt.flaky, "job starts too often", f"{prompt.id}: {stored.starts} times")
+        failures = prompt.flaky + user.world.queues.broken[prompt.id]
+        oracle.check(stored.starts == 1 + failures, "job starts too often", f"{prompt.id}: {stored.starts} times")
 
 
 async def _remind(user, prompt, agent, _number):
