@@ -1,4 +1,4 @@
-"""The rows on load balancing: how long a burst takes, over its time in one shared queue that costs nothing."""
+"""The rows on load balancing. Most give the time of a burst, over its time in one shared queue that costs nothing."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import asyncio
 import heapq
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from .contenders import BURST_PEERS, OWN_BURSTS
+from .contenders import BURST_PEERS, LATEST, OWN_BURSTS
 from .measures import Sample
 from .processes import Worker
 from .results import Better, Goal
@@ -109,15 +110,58 @@ async def growth_of_requests(stage: Stage, seconds: float) -> Sample:
     return Sample(details["at 16"] / details["at 4"], details)
 
 
+BROKEN_CALLS, BROKEN_AT_A_TIME = 200, 8
+BATCH_CALLS = 8_000  # several windows of each host
+ANNOUNCED_S = 2.5  # by then, a host's heartbeats have announced its load
+
+
+@asynccontextmanager
+async def _equal_hosts(stage: Stage, count: int) -> AsyncIterator[list[Worker]]:
+    """Let that many hosts join, with open connections to the caller."""
+    while len(stage.servers) < count:
+        await stage.add_server()
+    servers = stage.servers[:count]
+    await asyncio.gather(*(server.ask("join", slowness=1) for server in servers))
+    await stage.caller.ask("expect", workers=count)
+    await stage.caller.ask("burst", durations_s=[0] * 2 * count)
+    yield servers
+    await asyncio.gather(*(server.ask("leave") for server in servers))
+
+
+async def failures_beside_broken_host(stage: Stage, seconds: float) -> Sample:
+    """Return how many calls fail if one host of four raises at once."""
+    async with _equal_hosts(stage, 4) as servers:
+        await servers[-1].ask("break_down")
+        duration_s = seconds / TICKS_PER_MEASUREMENT
+        failed = await stage.caller.ask(
+            "failures", count=BROKEN_CALLS, at_a_time=BROKEN_AT_A_TIME, duration_s=duration_s
+        )
+    return Sample(failed)
+
+
+async def share_of_busier_host(stage: Stage, seconds: float) -> Sample:
+    """Return the percentage of a large batch that the busier of two hosts runs. One has an earlier call."""
+    async with _equal_hosts(stage, 2) as servers:
+        duration_s = 2 * seconds / TICKS_PER_MEASUREMENT
+        await stage.caller.ask("batch", count=BATCH_CALLS, duration_s=duration_s, after_s=min(seconds, ANNOUNCED_S))
+        runs = [await server.ask("count", name="runs") for server in servers]
+    return Sample(100 * max(runs) / sum(runs))
+
+
+_CALLS = ("burst-calls", f"burst-calls-{LATEST}")
+
 _TIME_ROWS = tuple(
     Row(
         name,
         f"a burst of {len(burst.durations_ticks)} tasks {title}",
         "x ideal",
         Better.LESS,
-        (*OWN_BURSTS, *BURST_PEERS),
+        (*OWN_BURSTS, *(f"{own}-{LATEST}" for own in OWN_BURSTS), *BURST_PEERS),
         partial(time_over_ideal, burst),
-        goals=tuple(Goal(own, "", must=1.25, aim=1.05) for own in OWN_BURSTS),
+        goals=(
+            *(Goal(own, "", must=1.25, aim=1.05) for own in OWN_BURSTS),
+            *(Goal(own, f"{own}-{LATEST}", must=1.03, aim=1) for own in OWN_BURSTS),
+        ),
         needs_warming=False,
     )
     for name, (title, burst) in _BURSTS.items()
@@ -133,6 +177,26 @@ BALANCING_ROWS = (
         ("burst-calls",),
         growth_of_requests,
         goals=(Goal("burst-calls", "", must=2, aim=1),),
+        needs_warming=False,
+    ),
+    Row(
+        "broken-host",
+        f"failed calls of {BROKEN_CALLS}, {BROKEN_AT_A_TIME} at a time, with one broken host of four",
+        "calls",
+        Better.LESS,
+        _CALLS,
+        failures_beside_broken_host,
+        goals=(Goal("burst-calls", "", must=18, aim=8),),
+        needs_warming=False,
+    ),
+    Row(
+        "large-batch",
+        f"the busier host's share of {BATCH_CALLS:,} calls on two equal hosts",
+        "%",
+        Better.LESS,
+        _CALLS,
+        share_of_busier_host,
+        goals=(Goal("burst-calls", "", must=55, aim=51),),
         needs_warming=False,
     ),
 )
