@@ -176,7 +176,7 @@ namespace ZmqAgents.Nodes
         {
             string part = PartOf(frame, agent);
             if (IsCopy(frame, part, receipt)
-                || _node.Traffic.Host.Holds(agent, false, () => Take(receipt, agent, frame)))
+                || _node.Traffic.Host.Holds(agent, null, () => Take(receipt, agent, frame)))
             {
                 return;
             }
