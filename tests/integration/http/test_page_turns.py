@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from contextlib import AsyncExitStack
 from datetime import timedelta
 
 import pytest
@@ -9,11 +10,14 @@ from playwright.async_api import async_playwright, expect
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
+from tests.integration.conversations import real_clients
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent, echo
+from tests.integration.conversations.real_clients import Shop
 from tests.integration.http.cashier import Cashier
 from tests.integration.http.sources import SOURCES, expect_sources
 from tests.support.accessibility import contrast_violations
 from tests.support.browsers import launch_chromium
+from tests.support.strict_provider import ANSWER, StrictProvider
 from tests.support.timeouts import DEADLINE_S, NEVER_S
 from zmqagents import User
 from zmqagents.conversations import Conversation, TurnResponse, host
@@ -411,6 +415,28 @@ async def test_answer_that_is_cut_off_says_so_also_after_a_reload(worker, visit)
     await expect(page.get_by_text("You can take both")).to_have_count(2)
     await page.reload()
     await expect(page.locator(".cut-off")).to_have_count(1)
+
+
+async def test_page_says_how_to_save_a_file_of_an_unknown_encoding(worker, visit):
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback((provider := StrictProvider()).close)
+        await host(
+            worker, real_clients.pydantic_ai("completions", provider.url, *Shop(None, provider).tools()), name="cashier"
+        )
+        page = await visit()
+
+        async def attach(encoding):
+            buffer = "Müller;3 €".encode(encoding)
+            file = {"name": "prices.csv", "mimeType": "application/vnd.ms-excel", "buffer": buffer}  # as on Windows
+            await page.get_by_label("Attach files").set_input_files(file)
+            await expect(button(page, "Remove prices.csv")).to_be_visible()
+            await say(page, "Add these up.")
+
+        await attach("cp1252")
+        await expect(page.locator(".failure")).to_contain_text("prices.csv (text/csv) can't be read: save it as UTF-8")
+        await attach("utf-16")
+        await ends_with(page, ANSWER)
+        assert "Müller;3 €" in provider.prompts[-1]
 
 
 async def test_sources_are_listed_as_text_also_after_a_reload(worker, visit):

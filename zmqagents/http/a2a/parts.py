@@ -13,6 +13,7 @@ from a2a.utils.errors import ContentTypeNotSupportedError, InvalidParamsError
 
 from zmqagents.conversations import File, HistoryEntry, InputRequest, TurnInput, TurnMessage, TurnResponse
 from zmqagents.conversations.messages import REFUSAL_TEXT, dump
+from zmqagents.conversations.text_files import file_text, is_text, why_unreadable
 from zmqagents.http.a2a.content import packed
 from zmqagents.http.turns import prompt_of
 
@@ -64,11 +65,12 @@ def check_media_types(files: Sequence[File], media_types: Sequence[str]) -> None
     """Raise ContentTypeNotSupportedError for binary content of another type. Any agent can read a text or a URL."""
     for file in files:
         media_type = file.media_type.partition(";")[0].strip().lower()
-        if file.content is not None and not any(fnmatchcase(media_type, pattern) for pattern in media_types):
-            try:
-                file.content.decode()
-            except UnicodeDecodeError:
-                raise ContentTypeNotSupportedError(f"the agent takes only {', '.join(media_types)}") from None
+        is_listed = any(fnmatchcase(media_type, pattern) for pattern in media_types)
+        if is_listed or file.content is None or file_text(file.content, file.media_type) is not None:
+            continue
+        if is_text(file.media_type, file.name):
+            raise ContentTypeNotSupportedError(why_unreadable(file.media_type, file.name))
+        raise ContentTypeNotSupportedError(f"the agent takes only {', '.join(media_types)}")
 
 
 def answers_of(given: TurnInput, requests: Sequence[InputRequest]) -> TurnInput:

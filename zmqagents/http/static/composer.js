@@ -136,7 +136,9 @@ async function attach(chat, files) {
       continue;
     }
     const content = reader.result.split(";base64,")[1] ?? "";
-    draft.change({ files: [...draft.files, { media_type: file.type || "application/octet-stream", content, name: file.name }] });
+    // On Windows, a browser may give a CSV the media type of Excel, which a model's client doesn't take for text.
+    const type = /\.csv$/i.test(file.name) ? "text/csv" : file.type || "application/octet-stream";
+    draft.change({ files: [...draft.files, { media_type: type, content, name: file.name }] });
   }
   redraw();
 }
