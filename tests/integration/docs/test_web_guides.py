@@ -151,7 +151,7 @@ async def test_streamlit_page_streams_a_turn_and_shows_it_again(
     await runtime.start()
     shown: list[str] = []
     bubble = Mock(write=shown.append, write_stream=lambda parts: shown.append("".join(parts)))
-    # Streamlit is too large a dependency for three functions.
+    # Streamlit is too large a dependency for four functions.
     streamlit = Mock(cache_resource=functools.cache, chat_message=lambda _: bubble)
     streamlit.chat_input.side_effect = ["Hello", None]
     monkeypatch.setitem(sys.modules, "streamlit", streamlit)
@@ -160,3 +160,4 @@ async def test_streamlit_page_streams_a_turn_and_shows_it_again(
         await within(asyncio.to_thread(exec, block("calls.md", "python", "streamlit"), names))
         await asyncio.to_thread(names["get_client"]().close)
     assert shown == ["Hello", ANSWER] * 2
+    streamlit.rerun.assert_called_once()  # which replaces the streamed text with the stored answer

@@ -17,7 +17,7 @@ from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http.ag_ui_clients import COPILOTKITS_VERSION, VERSION, ag_ui_client, cards, shown, texts
 from tests.integration.http.servers import BOB, all_events, problem, take_turn
 from zmqagents import User
-from zmqagents.conversations import ReasoningDelta, TextDelta, ToolResult, ask, host
+from zmqagents.conversations import ReasoningDelta, TextDelta, ToolResult, TurnResponse, ask, host
 from zmqagents.conversations.messages import TextEdit
 from zmqagents.errors import ConfigError
 from zmqagents.http import event_stream
@@ -134,6 +134,18 @@ async def test_approval_with_edits_that_would_be_lost_is_refused(client):
     refused = await client.post("/ag-ui/support", json={**body, "resume": resume})
     assert (refused.status_code, refused.json()["field"]) == (422, "resume.payload.order")
     assert (await client.get("/conversations/support/c")).json()["requests"] == [request]
+
+
+@pytest.mark.parametrize("is_cut_off", [True, False])
+async def test_last_event_says_whether_the_answer_was_cut_off(worker, client, run, is_cut_off):
+    async def respond(_):
+        return TurnResponse("You can take both, unless", cut_off=is_cut_off)
+
+    await host(worker, PlainAgent(respond, "poet"), adapter=KeepingAdapter)
+    body = {"threadId": "d", "runId": "r", "messages": [{"id": "m1", "role": "user", "content": "Go."}]}
+    last = (await all_events(client, "/ag-ui/poet", "POST", json=body))[-1].data
+    assert (last["type"], last.get("metadata")) == ("RUN_FINISHED", {"cutOff": True} if is_cut_off else None)
+    assert (await run("poet", open="c", add={"id": "m1", "content": "Go."}))["outcome"] == "success"
 
 
 async def test_context_reaches_tools_and_custom_events_and_usage_reach_the_page(client):
