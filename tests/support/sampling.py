@@ -29,6 +29,7 @@ GRIDS = {
     "integration/conversations/test_late_answers.py": "approvers framework",
     "integration/conversations/test_long_turns.py": "framework take_turn",
     "integration/conversations/test_persisted_deploys.py": "deploy",
+    "integration/conversations/test_raised_tools.py": "each_desk",
     "integration/conversations/test_reasoning.py": "stream",
     "integration/conversations/test_strict_providers.py": "framework api stream",
     "integration/conversations/test_tool_call_ids.py": "take",

@@ -30,6 +30,7 @@ from zmqagents.testing import crash_test, effect
 pytestmark = pytest.mark.integration
 
 ONCE = Retry(attempts=1)
+SKIPS_MAIL = "@at_most_once skips 'mail'"
 FRAMEWORKS = [*shops.FRAMEWORKS, shops.openai_agents]
 each_framework = pytest.mark.parametrize("build", FRAMEWORKS)
 
@@ -350,7 +351,9 @@ async def test_crash_sends_no_second_mail_and_changes_no_key(build, is_async, re
 
 @pytest.mark.parametrize("build", [shops.pydantic_ai, shops.langgraph])
 @pytest.mark.parametrize(("first", "second"), [(as_job, as_job), (as_job, as_call), (as_call, as_job)])
-async def test_marked_tool_runs_again_for_its_answer_but_not_after_its_error(there, log, results, build, first, second):
+async def test_marked_tool_runs_again_for_its_answer_but_not_after_its_error(
+    there, log, results, caplog, *, build, first, second
+):
     @at_most_once
     async def mail() -> str:
         """Sends a mail."""
@@ -365,7 +368,7 @@ async def test_marked_tool_runs_again_for_its_answer_but_not_after_its_error(the
     with pytest.raises(InvalidAnswerError):
         await chat.send(answers={request.id: False})
     await second(chat, answers={request.id: True})
-    assert (log.lines().count("mailed"), results) == (1, [UNKNOWN_OUTCOME])
+    assert (log.lines().count("mailed"), results, caplog.text.count(SKIPS_MAIL)) == (1, [UNKNOWN_OUTCOME], 1)
 
 
 @pytest.mark.parametrize("build", [shops.pydantic_ai, shops.langgraph])
@@ -489,7 +492,7 @@ async def test_marked_helper_serves_a_whole_call_and_is_not_repeated_for_a_later
     chat = await chat_with(there, shops.pydantic_ai, invite)
     [request] = (await as_job(chat, plan("invite", [call("invite")]))).requests
     await as_job(chat, answers={request.id: "No"})
-    assert (mails, caplog.messages) == (["bob", "eve"], [])
+    assert (mails, [text.partition(" in ")[0] for text in caplog.messages]) == (["bob", "eve"], [SKIPS_MAIL] * 2)
 
 
 async def test_marked_tool_warns_once_where_nothing_is_stored(there, caplog):
@@ -501,6 +504,40 @@ async def test_marked_tool_warns_once_where_nothing_is_stored(there, caplog):
     assert (await as_call(chat, plan("mail", [call("mail")], [call("mail")]))).text == "Heard mail <sent> <sent>"
     assert mail() == "<sent>"
     assert (caplog.text.count("use submit"), caplog.text.count("no recorded tool call")) == (1, 1)
+
+
+async def test_each_skipped_call_is_logged_with_its_turn(there, caplog):
+    @at_most_once
+    async def mail() -> str:
+        raise ValueError("the server is down")
+
+    chat = await chat_with(there, shops.pydantic_ai, mail)
+    for turn_id in ("m1", "m2"):
+        await retried(await failed(chat, plan("mail", [call("mail")]), turn_id=turn_id))
+        assert caplog.text.count(f"{SKIPS_MAIL} in turn '{turn_id}' of shop/ann") == 1
+
+
+async def test_host_warns_of_each_tool_that_was_registered_before_it_was_marked(there, caplog):
+    agent, delegate = shops.pydantic_ai([]), shops.pydantic_ai([])
+
+    @at_most_once
+    @agent.tool_plain
+    async def mail() -> str:
+        return "sent"
+
+    @at_most_once
+    @delegate.tool_plain
+    def fax() -> str:
+        return "sent"
+
+    @agent.tool_plain
+    @at_most_once
+    async def pass_on() -> str:
+        return (await delegate.run("Send a fax.")).output
+
+    await host(there, agent, name="shop")
+    warning = "hosting 'shop': the tool {!r} may run twice despite @at_most_once: put that below the agent's decorator"
+    assert caplog.messages == [warning.format("mail"), warning.format("fax")]
 
 
 def test_decorator_refuses_a_frameworks_tool():

@@ -2,12 +2,16 @@
 
 A user's message is a list of wishes, such as ``<m1 mail refund fail>``. After the tools, "fail" makes the model raise,
 and "hold" makes it wait. Effects and prompts go to the conversation's ``Log``, so a worker may be another process.
+
+While the log's last line about the bank is "bank raises" or "bank hangs", ``mail`` and ``refund`` do that after their
+effect. The exception fails the turn, except in AgentChat, which shows every error to the model.
 """
 
 import asyncio
 import json
 import re
 import uuid
+from functools import partial, wraps
 
 import pytest
 
@@ -15,11 +19,25 @@ from tests.integration.conversations.conformance.script import Call, Log
 from zmqagents.conversations import ask
 
 WINDOW_CHARS = 50_000
+IN_DOUBT = "may have had its effect"
+
+
+class BankError(Exception):
+    pass
+
+
+async def _bank_response():
+    states = [line for line in Log().lines() if line.startswith("bank ")]
+    if states[-1:] == ["bank raises"]:
+        raise BankError("the bank has not responded")
+    if states[-1:] == ["bank hangs"]:
+        await asyncio.Event().wait()
 
 
 async def mail() -> str:
     """Sends a mail."""
     Log().add("did mail")
+    await _bank_response()
     return "Receipt-mail"
 
 
@@ -32,6 +50,7 @@ async def export() -> str:
 async def refund() -> str:
     """Needs an approval."""
     Log().add("did refund")
+    await _bank_response()
     return "Receipt-refund"
 
 
@@ -55,7 +74,7 @@ async def respond(messages):
     *_, (name, wishes) = re.findall(r"<(m\d)((?: \w+)*)>", prompt)
     for tool in wishes.split():
         is_known = f"Receipt-{tool}" in prompt or f"{tool} (1 call)" in prompt or f"call-{tool}-{name}" in prompt
-        if tool in ("mail", "export", "refund", "charge") and not is_known:
+        if tool in ("mail", "export", "refund", "charge") and not (is_known or IN_DOUBT in prompt):
             return Call(f"call-{tool}-{name}-{uuid.uuid4().hex[:8]}", tool, {})
     if "fail" in wishes and "repaired" not in Log().lines():
         raise ConnectionError("the provider is overloaded")
@@ -128,7 +147,8 @@ def openai_agents():
             yield ResponseCompletedEvent.construct(type="response.completed", response=response)
 
     agents.set_tracing_disabled(disabled=True)
-    tools = [*map(agents.function_tool, (mail, export)), agents.function_tool(refund, needs_approval=True)]
+    tool = partial(agents.function_tool, failure_error_function=None)
+    tools = [tool(mail), tool(export), tool(refund, needs_approval=True)]
     charge = agents.function_tool(charge_with(None), timeout=0.2, timeout_error_function=lambda *_: "Receipt-charge")
     return agents.Agent("clerk", model=Model(), tools=[*tools, charge])
 
@@ -169,7 +189,17 @@ def agent_framework():
                 content = framework.Content.from_function_call(said.id, said.name, arguments={})
             yield framework.ChatResponseUpdate(role="assistant", contents=[content])
 
-    tools = [*map(framework.tool, (mail, export)), framework.tool(refund, approval_mode="always_require")]
+    def tool(function, **options):
+        @wraps(function)
+        async def call():
+            try:
+                return await function()
+            except BankError as error:
+                raise framework.MiddlewareFailure(str(error)) from error
+
+        return framework.tool(call, **options)
+
+    tools = [tool(mail), tool(export), tool(refund, approval_mode="always_require")]
     client = Client(function_invocation_configuration={"include_detailed_errors": True})
     return framework.Agent(client, tools=[*tools, framework.tool(charge_with(TimeoutError))])
 

@@ -63,7 +63,7 @@ class MessageTransfer:
         # A state from `agent_load_state` has no history, which importing its own messages adds.
         known = self._load((await self.export()).messages)
         has_other_state = known and (known != messages or given.values)
-        is_used = bool(old.revision or old.failure or has_other_state)
+        is_used = bool(old.revision or (old.failure and old.failure.get("tools")) or has_other_state)
         with suppress(StateError):  # without a store there are no jobs
             is_used = is_used or bool([job async for job in cluster.jobs(self._snapshot.id, state=UNFINISHED)])
         if is_used:

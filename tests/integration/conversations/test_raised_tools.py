@@ -1,0 +1,278 @@
+"""A tool pays, and then fails its turn. It refuses nothing, but the model or the operator learns of it."""
+
+import asyncio
+
+import pytest
+
+from tests.integration.conversations import shops
+from tests.integration.conversations.conformance.script import Log, call, plan
+from tests.integration.conversations.test_late_answers import expire
+from tests.integration.http import clerks
+from tests.integration.http.clerks import CLERKS, IN_DOUBT
+from tests.support.clusters import eventually, within
+from tests.support.timeouts import NEVER_S
+from zmqagents import JobCancelledError, Retry
+from zmqagents.conversations import Conversation, ask, host
+from zmqagents.conversations.admission import DECLINED_LATE
+from zmqagents.conversations.hosting.keeper import RAISED_CLOSING
+from zmqagents.runtime.durable.attempt.handler import AttemptHandler
+from zmqagents.testing import AgentCluster
+
+pytestmark = pytest.mark.integration
+
+DAY_S = 86_400
+WARNING = "a tool had begun and then failed"
+
+
+@pytest.fixture(autouse=True)
+def log(tmp_path, monkeypatch):
+    monkeypatch.setattr(Log, "folder", tmp_path)
+    return Log(tmp_path / "ann")
+
+
+class Desk:
+    """A conversation with a clerk, whose bank ``raises`` or ``hangs`` when a test makes it."""
+
+    def __init__(self, runtime, log, caplog, framework="pydantic_ai", bank="raises"):
+        self.runtime, self.log, self.caplog, self.framework, self.bank = runtime, log, caplog, framework, bank
+        self.chat = Conversation(runtime, "clerk", "ann")
+
+    async def open(self, **options):
+        await host(self.runtime, CLERKS[self.framework](), name="clerk", **{"keep_failed": True, **options})
+
+    async def say(self, text="", **given):
+        return await within((await self.chat.submit(text, **given)).result())
+
+    async def fail(self, text="", **given):
+        """An attempt's time begins to run only once its tool has paid, however slow the machine is."""
+        self.log.add(f"bank {self.bank}")
+        timers, payments = [], self.payments
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(AttemptHandler, "_time_out_in", lambda *arguments: timers.append(arguments))
+            turn = await self.chat.submit(text, retry=Retry(attempts=1), attempt_timeout_s=NEVER_S, **given)
+            await eventually(lambda: self.payments > payments)
+        if self.bank == "hangs":
+            AttemptHandler._time_out_in(timers[-1][0], 0)
+        with pytest.raises(Exception, match=r"the bank has not responded|cancelled after"):
+            await within(turn.result())
+        self.log.add("bank responds")
+        return turn
+
+    async def fail_under_approval(self, **options):
+        """Returns the id of the request, which is still open."""
+        await self.open(**options)
+        [request] = (await self.say("<m1 refund>")).requests
+        await self.fail(answers={request.id: True})
+        return request.id
+
+    @property
+    def payments(self):
+        return sum(line.startswith("did ") for line in self.log.lines())
+
+    @property
+    def prompt(self):
+        return [line for line in self.log.lines() if line.startswith("prompt ")][-1]
+
+    def outcome(self):
+        """The number of payments, whether the model was told, and the number of warnings."""
+        return self.payments, IN_DOUBT in self.prompt, self.caplog.text.count(WARNING)
+
+
+ENDINGS = [(name, bank) for name in CLERKS for bank in ("raises", "hangs") if (name, bank) != ("agentchat", "raises")]
+
+
+@pytest.fixture(params=list(map("-".join, ENDINGS)))
+def each_desk(request, there, log, caplog):
+    return Desk(there, log, caplog, *request.param.split("-"))
+
+
+@pytest.fixture
+def desk(there, log, caplog):
+    return Desk(there, log, caplog)
+
+
+# -- a message -------------------------------------------------------------------------------------------------------
+
+
+async def test_next_message_keeps_the_turn_and_tells_the_model(each_desk):
+    desk = each_desk
+    await desk.open()
+    turn = await desk.fail("<m1 mail>")
+    assert (await desk.say("<m2 mail>")).text == "Answer-m2"
+    assert (desk.outcome(), "<m1" in desk.prompt) == ((1, True, 0), True)
+    assert [(entry.stopped, entry.failed) for entry in (await desk.chat.history())[1::2]] == [
+        (True, True),
+        (False,) * 2,
+    ]
+    await turn.retry()
+    with pytest.raises(JobCancelledError, match="has failed, and was kept"):
+        await within(turn.result())
+
+
+async def test_turn_that_keep_failed_does_not_cover_is_rolled_back_with_a_warning(each_desk):
+    await each_desk.open(keep_failed=None)
+    await each_desk.fail("<m1 mail>", turn_id="m1")
+    await each_desk.say("<m2 mail>")
+    await each_desk.say("<m3>")
+    assert (each_desk.outcome(), "rolls back turn 'm1'" in each_desk.caplog.text) == ((2, False, 1), True)
+
+
+async def test_replacing_the_turn_needs_no_force_and_warns(each_desk):
+    await each_desk.open()
+    await each_desk.fail("<m1 mail>", turn_id="m1")
+    await each_desk.say("<m2 mail>", replaces="m1")
+    assert each_desk.outcome() == (2, False, 1)
+
+
+async def test_retry_runs_the_tool_again(each_desk):
+    await each_desk.open()
+    turn = await each_desk.fail("<m1 mail>")
+    await turn.retry()
+    assert (await within(turn.result())).text == "Answer-m1"
+    await each_desk.say("<m2>")
+    assert each_desk.outcome() == (2, False, 0)
+
+
+async def test_keep_failed_false_rolls_back_in_silence(desk):
+    await desk.open(keep_failed=False)
+    await desk.fail("<m1 mail>")
+    await desk.say("<m2 mail>")
+    assert desk.outcome() == (2, False, 0)
+
+
+async def test_failed_send_is_rolled_back_with_a_warning(desk):
+    await desk.open()
+    desk.log.add("bank raises")
+    with pytest.raises(Exception, match="the bank"):
+        await desk.chat.send("<m1 mail>")
+    await desk.say("<m2>")
+    assert desk.outcome() == (1, False, 1)
+
+
+async def test_cancelling_with_keep_tells_the_model(desk):
+    await desk.open(keep_failed=None)
+    assert await (await desk.fail("<m1 mail>")).cancel(keep=True)
+    await desk.say("<m2 mail>")
+    assert desk.outcome() == (1, True, 0)
+
+
+async def test_retry_that_fails_before_the_tool_does_not_hide_it(desk):
+    errors = []
+
+    def options(_):
+        if errors:
+            raise errors.pop()
+        return {}
+
+    await desk.open(options=options)
+    turn = await desk.fail("<m1 mail>")
+    errors.append(ConnectionError("the database is down"))
+    await turn.retry()
+    with pytest.raises(ConnectionError):
+        await within(turn.result())
+    await desk.say("<m2 mail>")
+    assert desk.outcome() == (1, True, 0)
+
+
+async def test_short_form_still_tells_the_model(desk, monkeypatch):
+    respond, errors = clerks.respond, [ValueError("the provider refuses this prompt")]
+
+    async def refuse_once(messages):
+        if errors:
+            raise errors.pop()
+        return await respond(messages)
+
+    await desk.open()
+    await desk.fail("<m1 mail>")
+    monkeypatch.setattr(clerks, "respond", refuse_once)
+    await desk.say("<m2 mail>")
+    assert (desk.outcome(), "drops the results" in desk.caplog.text) == ((1, True, 0), True)
+
+
+async def test_turn_is_kept_after_its_job_has_expired(desk):
+    await desk.open()
+    await expire(desk.runtime, await desk.fail("<m1 mail>"))
+    await desk.say("<m2 mail>")
+    assert desk.outcome() == (1, True, 0)
+
+
+@pytest.mark.parametrize("build", [shops.pydantic_ai, shops.langgraph])
+async def test_subagent_whose_model_is_down_is_no_tool_in_doubt(there, build):
+    async def delegate() -> str:
+        """Runs a subagent."""
+        task, inner = plan("inner", fail=True), build([])
+        return str(
+            await (inner.ainvoke({"messages": [task]}) if build is shops.langgraph else run_streamed(inner, task))
+        )
+
+    async def run_streamed(agent, task):
+        async with agent.run_stream(task) as result:
+            return await result.get_output()
+
+    await host(there, build([delegate]), name="shop", keep_failed=True)
+    chat = Conversation(there, "shop", "ann")
+    with pytest.raises(Exception, match="is down"):
+        await shops.as_job(chat, plan("outer", [call("delegate")]))
+    assert (await shops.as_job(chat, plan("next"))).text == "Heard next"
+
+
+# -- an approval -----------------------------------------------------------------------------------------------------
+
+
+async def test_decline_is_accepted_and_the_model_reads_of_the_earlier_attempt(each_desk):
+    desk = each_desk
+    request_id = await desk.fail_under_approval()
+    await desk.say(answers={request_id: {"approved": False, "reason": "Too late."}})
+    is_told = desk.framework != "agentchat"  # its tool asks by itself, and so gets only False
+    assert (desk.outcome(), f"Too late. {DECLINED_LATE}" in desk.prompt) == ((1, is_told, 1), is_told)
+    assert request_id in desk.caplog.text
+    assert (await desk.chat.history())[-2].decisions[request_id].reason == "Too late."
+
+
+async def test_same_approval_runs_the_tool_again(each_desk):
+    await each_desk.say(answers={await each_desk.fail_under_approval(): True})
+    assert each_desk.outcome() == (2, False, 0)
+
+
+@pytest.mark.parametrize("keep", [True, False])
+async def test_dismissal_either_tells_the_model_or_warns(each_desk, keep):
+    await each_desk.fail_under_approval()
+    assert await each_desk.chat.dismiss(keep=keep)
+    await each_desk.say("<m2>")
+    assert each_desk.outcome() == (1, keep, int(not keep))
+
+
+@pytest.mark.parametrize("framework", ["pydantic_ai", "langgraph"])
+async def test_other_arguments_are_accepted_with_a_warning(desk, framework):
+    desk.framework = framework
+    await desk.say(answers={await desk.fail_under_approval(): {"approved": True, "arguments": {}}})
+    assert desk.outcome() == (2, False, 1)
+
+
+async def test_replacing_the_message_that_has_asked_warns(desk):
+    await desk.fail_under_approval()
+    await desk.say("<m2>", replaces=(await desk.chat.history())[0].turn_id)
+    assert desk.outcome() == (1, False, 1)
+
+
+@pytest.mark.parametrize("framework", CLERKS)
+async def test_deadline_declines_as_a_person_does(log, caplog, framework):
+    async with AgentCluster() as cluster, cluster.runtime(state=cluster.store) as runtime:
+        desk = Desk(runtime, log, caplog, framework, "hangs" if framework == "agentchat" else "raises")
+        await desk.fail_under_approval(answer_timeout_s=DAY_S)
+        await cluster.advance(DAY_S + 600)
+        assert desk.outcome() == (1, framework != "agentchat", 1)
+
+
+async def test_tool_that_raises_after_a_question_is_kept_as_in_doubt(there):
+    async def refund() -> str:
+        await ask("Which account?")
+        raise asyncio.TimeoutError
+
+    await host(there, shops.pydantic_ai([refund]), name="shop")
+    chat = Conversation(there, "shop", "ann")
+    [request] = (await shops.as_job(chat, plan("refund", [call("refund")]))).requests
+    with pytest.raises(asyncio.TimeoutError):
+        await shops.as_job(chat, answers={request.id: "Mine."})
+    await chat.dismiss(keep=True)
+    assert RAISED_CLOSING in str(await chat.export_messages())
