@@ -136,7 +136,7 @@ async def failures_beside_broken_host(stage: Stage, seconds: float) -> Sample:
         failed = await stage.caller.ask(
             "failures", count=BROKEN_CALLS, at_a_time=BROKEN_AT_A_TIME, duration_s=duration_s
         )
-    return Sample(failed)
+    return Sample(failed, {})
 
 
 async def share_of_busier_host(stage: Stage, seconds: float) -> Sample:
@@ -145,7 +145,7 @@ async def share_of_busier_host(stage: Stage, seconds: float) -> Sample:
         duration_s = 2 * seconds / TICKS_PER_MEASUREMENT
         await stage.caller.ask("batch", count=BATCH_CALLS, duration_s=duration_s, after_s=min(seconds, ANNOUNCED_S))
         runs = [await server.ask("count", name="runs") for server in servers]
-    return Sample(100 * max(runs) / sum(runs))
+    return Sample(100 * max(runs) / sum(runs), {})
 
 
 _CALLS = ("burst-calls", f"burst-calls-{LATEST}")
