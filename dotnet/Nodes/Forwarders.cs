@@ -158,6 +158,11 @@ namespace ZmqAgents.Nodes
             _node.Report("forwarder " + forwarder.Connection.Endpoint,
                 $"the forwarder {forwarder.Connection.Endpoint} does not relay for this process: "
                     + (frame.Text.Length > 0 ? frame.Text : "it ends"));
+            if (frame.Code == 0 && forwarder.IsAttached)
+            {
+                Say(forwarder, new Bye()); // it waits for this, which would add to the outage of its restart
+            }
+
             Detach(forwarder);
             forwarder.AskAt = isRefused ? double.PositiveInfinity : isForgotten ? _node.Now : _node.Now + AskLater;
         }

@@ -128,6 +128,15 @@ async def test_processes_behind_a_forwarder_reach_each_other(start_actor: StartA
                 await within(call)
 
 
+async def test_process_detaches_from_a_forwarder_that_shuts_down(start_actor: StartActor) -> None:
+    async with new_lab() as lab:
+        forwarder = await lab.forwarder(drain_s=3_600)
+        await start_actor(cluster=lab.name, broker_url=forwarder.endpoints[0], listen="none")
+        await eventually(lambda: forwarder.relay.attached)
+        await within(forwarder.stop())
+        assert not forwarder.relay.attached
+
+
 async def test_dotnet_only_cluster_detects_failures(start_actor: StartActor) -> None:
     name = new_name()
     host = await start_actor(cluster=name, type="sharp")
