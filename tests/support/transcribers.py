@@ -11,6 +11,8 @@ from zmqagents import PeerLost, concurrency, placement
 @placement("least_loaded")
 @concurrency(per_process=1)
 class Transcriber(RoutedAgent):
+    """Responds with the name of its host. The host "broken" raises instead."""
+
     def __init__(self, host, takes_s, log):
         super().__init__(host)
         self.host, self.takes_s, self.log = host, takes_s, Path(log)
@@ -19,6 +21,8 @@ class Transcriber(RoutedAgent):
     async def on_file(self, message: str, ctx: MessageContext) -> str:
         with self.log.open("a") as log:
             log.write(f"{message}\n")
+        if self.host == "broken":
+            raise ArithmeticError("no GPU")
         await asyncio.sleep(self.takes_s)
         return self.host
 
@@ -39,6 +43,8 @@ async def burst(runtime, names):
             return await runtime.send_message(name, agent)
         except PeerLost:
             return "lost"
+        except ArithmeticError:
+            return "broken"
 
     return await asyncio.gather(*map(run, names))
 
