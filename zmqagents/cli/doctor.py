@@ -83,6 +83,7 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
         cluster_checks.check_store_privacy(view),
         cluster_checks.check_split(view),
         cluster_checks.check_shared_store(view),
+        *cluster_checks.check_csharp(view),
     ]
 
 

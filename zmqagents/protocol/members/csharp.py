@@ -19,7 +19,10 @@ HANDLERS_POLICY = "handlers-1"
 """The policy of that type. It names the format of an invocation."""
 SIDECAR_COMMAND = "zmqagents run zmqagents.sidecar:setup"
 
-PLAIN_LACKS = "stored state, jobs, reminders, `forget`, `inspect` and message schemas"
+_PLAIN = (
+    "as a plain RoutedAgent, which lacks stored state, jobs, reminders, `forget`, `inspect` and message schemas."
+    " A DurableAgent has all but the schemas"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +38,7 @@ class CSharpType:
     def __str__(self) -> str:
         where = f"{self.name} is hosted in C# by {', '.join(self.hosts)}"
         if not self.is_durable:
-            return f"{where}, as a plain RoutedAgent: it lacks {PLAIN_LACKS}"
+            return f"{where}, {_PLAIN}"
         if self.lacks_sidecar:
             return f"{where}, as a DurableAgent, but no sidecar serves it: start one with `{SIDECAR_COMMAND}`"
         return f"{where}, as a DurableAgent"
@@ -46,11 +49,15 @@ def is_csharp(record: Record) -> bool:
     return record.quiet > 0
 
 
-def csharp_types(records: Iterable[Record]) -> dict[str, CSharpType]:
-    """Return the types that C# processes host, by name.
+def refusal(action: str, agent_type: str, host: Record) -> str:
+    """Return the text of an error for an action, such as "forget cart/1", that a C# host of the type can't take."""
+    if (hosted := host.types.get(agent_type)) is not None and hosted.policy == HANDLERS_POLICY:
+        return f"can't {action}: this type only runs the C# handlers of {agent_type.removesuffix(HANDLERS_SUFFIX)}"
+    return f"can't {action}: {CSharpType(agent_type, (_name_of(host),))}"
 
-    A plain type that a Python process hosts too is left out, since that process is the home of all its agents.
-    """
+
+def csharp_types(records: Iterable[Record]) -> dict[str, CSharpType]:
+    """Return the types that C# processes host, by name. Python processes may host a plain one too."""
     in_python: set[str] = set()
     plain: defaultdict[str, list[str]] = defaultdict(list)
     durable: defaultdict[str, list[str]] = defaultdict(list)
@@ -58,13 +65,17 @@ def csharp_types(records: Iterable[Record]) -> dict[str, CSharpType]:
         if not is_csharp(record):
             in_python.update(record.types, map(agent_type_of, record.pinned))
             continue
-        host = record.instance_id or short(record.node_id)
+        host = _name_of(record)
         for name, hosted in record.types.items():
             if hosted.policy == HANDLERS_POLICY:
                 durable[name.removesuffix(HANDLERS_SUFFIX)].append(host)
             else:
                 plain[name].append(host)
-    found = {name: CSharpType(name, tuple(sorted(hosts))) for name, hosts in plain.items() if name not in in_python}
+    found = {name: CSharpType(name, tuple(sorted(hosts))) for name, hosts in plain.items()}
     for name, hosts in durable.items():
         found[name] = CSharpType(name, tuple(sorted(hosts)), is_durable=True, lacks_sidecar=name not in in_python)
     return found
+
+
+def _name_of(record: Record) -> str:
+    return record.instance_id or short(record.node_id)
