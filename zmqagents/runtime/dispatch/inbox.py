@@ -110,7 +110,7 @@ class Receipts:
         elif activation.every_s:  # it is redelivered only after a crash, which loses the receipt with its effect
             await self._states.commit(activation)
         else:
-            await self._states.commit(activation, event.name, _HANDLED)
+            await self._states.commit(activation, {event.name: _HANDLED})
 
     async def find(self, activation: Activation, events: Sequence[EventIdentity]) -> set[str]:
         """Return the names of the events that the agent has handled. Raises StoreError."""

@@ -34,6 +34,7 @@ from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import MsgpackSerializer
 from zmqagents.runtime.serialization.content_types import JSON
 from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.sameness import forms_of
 
 PLAIN_ONLY = {"*": [JSON]}
 WORD = "made-up"
@@ -219,7 +220,7 @@ def test_unset_fields_change_nothing_for_stored_outcomes_and_callers_without_cla
     message = Patch()
     message.parent = message
     assert arrived(message).model_fields_set == set()
-    assert PayloadRegistry().fingerprint(message) == ("Patch", b'{"name":null}')
+    assert forms_of(message, PayloadRegistry()) == ("Patch", [b'{"name":null}'])
     assert PayloadRegistry().decode(*PayloadRegistry().encode(message, {})) == UnknownPayload(
         "Patch", JSON, b'{"name":null}'
     )

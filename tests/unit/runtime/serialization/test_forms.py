@@ -8,6 +8,7 @@ import pytest
 from zmqagents.runtime.durable.replay.digests import digest_of_value
 from zmqagents.runtime.serialization import forms
 from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.sameness import forms_of
 
 
 @dataclass
@@ -22,7 +23,7 @@ class Extended:
 
 
 def payload_of(message):
-    return PayloadRegistry().fingerprint(message)[1]
+    return forms_of(message, PayloadRegistry())[1][0]
 
 
 @pytest.fixture(autouse=True)

@@ -22,6 +22,7 @@ class WarningLog:
         self._unread_signals = unread_signals
         self._counts = counts
         self._logged: set[tuple[str, str, WarningKind]] = set()
+        self._varying_types: set[str] = set()
         self.listener: Callable[[str, Site | None], None] | None = None
 
     def add(self, job: DurableMessage, kind: WarningKind, text: str, site: Site | None, *, is_stored: bool) -> None:
@@ -34,6 +35,21 @@ class WarningLog:
             self._counts[agent_type] += 1
             if self.listener is not None:
                 self.listener(f"{job.label}: {text}", site)
+
+    def add_varying_fields(self, job: DurableMessage, names: list[str]) -> None:
+        """Log, once per class, that each attempt computes these fields of the job's message anew.
+
+        This is not a replay warning, since the handler may never use them.
+        """
+        if job.type_name not in self._varying_types:
+            self._varying_types.add(job.type_name)
+            logger.warning(
+                "%s: its %s was stored without %s, so the default_factory gives another value in each attempt. Let the"
+                " sender set it, or use ctx.message_id or a step instead. This is logged once for each class",
+                job.label,
+                job.type_name,
+                ", ".join(names),
+            )
 
     def add_unread_signals(self, job: DurableMessage, names: list[str]) -> None:
         """Log and count the signals that a finished job has not read.
