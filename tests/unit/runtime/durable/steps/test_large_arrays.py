@@ -1,0 +1,80 @@
+"""A step's large array is hashed by its bytes. A replay also accepts the hash of its list, as 0.9.0 stored it."""
+
+import asyncio
+
+import numpy as np
+import pytest
+
+from tests.unit.runtime.durable.steps.scripts import ACTOR, calls, reach, script, signalled, warnings_of
+from zmqagents import step, wait_for_signal
+from zmqagents.runtime.durable.replay import digests
+
+PICTURE = (np.arange(120_000) % 7).astype("uint8").reshape(300, 400)
+
+
+@pytest.fixture
+def listed(monkeypatch):
+    """The shapes of the arrays that have been converted to lists."""
+    shapes, members_of = [], digests._Digester._members_of_array
+
+    def recorded(digester, array):
+        members = members_of(digester, array)
+        shapes.extend([array.shape] * isinstance(members, list))
+        return members
+
+    monkeypatch.setattr(digests._Digester, "_members_of_array", recorded)
+    return shapes
+
+
+async def total(array):
+    return int(array.sum())
+
+
+def test_digest_covers_the_items_shape_and_dtype_but_not_the_layout(listed):
+    changed = PICTURE.copy()
+    changed[-1, -1] += 1
+    arrays = [PICTURE, changed, PICTURE.reshape(400, 300), PICTURE.view("int8"), np.zeros((10**6, 0))]
+    assert len(set(map(digests.digest_of_value, arrays))) == len(arrays)
+    assert digests.digest_of_value(np.asfortranarray(PICTURE)) == digests.digest_of_value(PICTURE)
+    assert listed == []
+
+
+@pytest.mark.parametrize("array", [PICTURE[:2], PICTURE.astype(object)], ids=["small", "objects"])
+def test_other_arrays_keep_the_digest_of_their_list(array):
+    assert digests.digest_of_value(array) == digests.digest_of_value(array.tolist())
+
+
+async def test_neither_a_replayed_step_nor_a_new_one_lists_its_array(host, listed):
+    async def film(_):
+        await step("total", total, PICTURE)
+        await wait_for_signal("go")
+        await step("total", total, PICTURE + 1)
+        await asyncio.gather(*(step("each", total, PICTURE + number) for number in (2, 3)))
+
+    assert await warnings_of(await signalled(host, film)) == ()
+    assert (calls["film"], listed) == (2, [])
+
+
+async def test_replay_with_another_array_warns(host):
+    async def film(_):
+        await step("total", total, PICTURE + calls["film"])
+        await wait_for_signal("go")
+
+    [warning] = await warnings_of(await signalled(host, film))
+    assert "other arguments" in warning
+
+
+async def test_replay_accepts_the_digests_of_lists(host, monkeypatch):
+    async def film(_):
+        await step("total", total, PICTURE)
+        numbers = (1, 2) if calls["film"] == 1 else (2, 1)  # only the digests can tell which step is which
+        totals = await asyncio.gather(*(step("each", total, PICTURE + number) for number in numbers))
+        await wait_for_signal("go")
+        return totals[0] - totals[1]
+
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(digests, "_MAX_LISTED_ITEMS", PICTURE.size)
+        job = await host.submit(script(film), ACTOR)
+        await reach(job, "waiting")
+    await job.signal("go")
+    assert (await job.result(), await warnings_of(job)) == (repr(PICTURE.size), ())
