@@ -1,6 +1,7 @@
-"""Prints the hashes of an instance of each dataclass that a job may pass to a step or send."""
+"""Prints the hashes of each dataclass that a job may pass to a step or send, and of messages with sets."""
 
 import dataclasses
+import enum
 import hashlib
 
 import msgspec
@@ -12,6 +13,30 @@ from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 SETTINGS = {"Concurrency", "Placement", "Retry", "RuntimeConfig"}
 WITHOUT_EFFECT = {"ConversationPart", "ConversationQuery", "ConversationResponse", "ConversationView", "PeerInfo"}
+
+
+class Tag(enum.Enum):
+    """Unlike strings, these have one order in all processes, as if they had the same ``PYTHONHASHSEED``."""
+
+    VIP, RUSH, GIFT = 1, 2, 3
+
+    def __hash__(self):
+        return self.value
+
+
+@dataclasses.dataclass
+class Charge:
+    seats: set[int]
+    tags: set[Tag]
+
+
+def forms_of(message):
+    """What a callee hashes. A release may add a form, but must still look up those of the earlier ones."""
+    if hasattr(PayloadRegistry, "fingerprint"):  # up to 0.9.0
+        return PayloadRegistry().fingerprint(message)[1:]
+    from zmqagents.runtime.serialization import sameness
+
+    return sameness.forms_of(message, PayloadRegistry())[1]
 
 
 def instance_of(cls):
@@ -27,11 +52,13 @@ def samples():
     named = {**{name: getattr(zmqagents, name) for name in zmqagents.__all__}, **vars(messages)}
     for name, cls in named.items():
         if dataclasses.is_dataclass(cls) and name not in SETTINGS | WITHOUT_EFFECT:
-            yield name, instance_of(cls)
+            yield name, instance_of(cls), msgspec.to_builtins(instance_of(cls))
+    for name, charge in {"Numbers": Charge({17, 4}, set()), "Tags": Charge({17, 4}, set(Tag))}.items():
+        yield name, charge, charge
 
 
 if __name__ == "__main__":
-    for name, sample in samples():
+    for name, sample, message in samples():
         # The first identifies a step, and a call in its caller. The second identifies a call in its callee.
-        _, payload = PayloadRegistry().fingerprint(msgspec.to_builtins(sample))
-        print(name, digest_of_value(sample).hex(), hashlib.sha256(payload).hexdigest())  # noqa: T201
+        for form in forms_of(message):
+            print(name, digest_of_value(sample).hex(), hashlib.sha256(form).hexdigest())  # noqa: T201
