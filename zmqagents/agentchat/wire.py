@@ -25,6 +25,7 @@ from zmqagents.runtime.api.serialization import (
     join_state,
     json_text,
     loaded_subclass,
+    sorted_data,
     split_state,
 )
 
@@ -60,7 +61,7 @@ class ChatTask:
         """Create a task from chat messages. Raises SerializationError."""
         written = list(map(write, messages))
         contents = [split_state(text.encode())[0] | dict.fromkeys(_GENERATED) for _, text in written]
-        return cls(turn_id, digest_of(contents), is_job, written)
+        return cls(turn_id, digest_of(sorted_data(contents, list(messages))), is_job, written)
 
 
 @dataclass
