@@ -7,6 +7,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+import pydantic
 from anthropic.types import MessageParam
 from openai.types.chat import ChatCompletionMessageParam
 from pydantic import BaseModel
@@ -73,6 +74,26 @@ class Quote(SQLModel):
     image: bytes
 
 
+class Address(BaseModel):
+    post_code: str = pydantic.Field("", alias="postCode")
+
+
+class Offer(SQLModel):
+    """Has no table, and aliases for a front end."""
+
+    unit_price: Decimal = Field(Decimal(0), schema_extra={"validation_alias": "unitPrice"})
+    address: Address | None = None
+
+
+class Offers(BaseModel):
+    offers: list[Offer]
+
+
+class Delivery(Table, table=True):
+    id: int = Field(primary_key=True)
+    address: Address = Field(sa_type=JSON)
+
+
 class OpenAIPrompt(BaseModel):
     messages: list[ChatCompletionMessageParam]
 
@@ -97,6 +118,10 @@ class Parcel:
 def invoice(**changes):
     usual = {"id": UUID(int=7), "price": Decimal("12.50"), "payment": Payment.PAID, "tags": ["tea"]}
     return Invoice(**usual | {"due": NOON.date(), "sent_at": NOON, "term": dt.timedelta(days=1, hours=2)} | changes)
+
+
+def offer():
+    return Offer(unitPrice=3, address=Address(postCode="1010"))
 
 
 def chat():
