@@ -13,9 +13,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any
-
-from opentelemetry import trace
 
 from zmqagents._tasks import cancel_and_wait, create_task
 from zmqagents.errors import ConfigError
@@ -26,16 +23,6 @@ from zmqagents.sidecar.proxy import is_unfinished
 from zmqagents.sidecar.service import SERVICE, Service
 
 __all__ = ["setup"]
-
-
-class _PassingTracer(trace.NoOpTracer, trace.TracerProvider):
-    """Records nothing, and passes each trace on unchanged. A runtime without a provider would end it."""
-
-    def get_tracer(self, *_: Any, **__: Any) -> trace.Tracer:
-        return self
-
-    def start_span(self, name: str, context: Any = None, *_: Any, **__: Any) -> trace.Span:  # noqa: ARG002
-        return trace.NonRecordingSpan(trace.get_current_span(context).get_span_context())
 
 
 async def setup(runtime: ZmqAgentRuntime) -> AsyncIterator[None]:
@@ -49,8 +36,6 @@ async def setup(runtime: ZmqAgentRuntime) -> AsyncIterator[None]:
     payloads = RelayedPayloads()
     changed = asyncio.Event()
     internals_of(runtime).relay(payloads, is_unfinished=is_unfinished, on_cluster_changed=changed.set)
-    if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
-        trace.set_tracer_provider(_PassingTracer())
     await runtime.register_factory(SERVICE, lambda: Service(runtime), expected_class=Service)
     await runtime.start()
     following = create_task(Follower(runtime, payloads).run(changed))
