@@ -1,7 +1,7 @@
 """Gets text files that are not UTF-8, such as a CSV from Excel, to a model.
 
-A file is decoded by its byte order mark, else as UTF-8, else by the ``charset`` of its media type. Only the request to
-the model gets the result: tools, nodes, the agent's state and the history all have the original bytes.
+A file is decoded by its byte order mark, else as UTF-8, else by the ``charset`` of its media type. The result goes into
+the request to the model. The turn's tools and nodes get the original bytes, and the history keeps them.
 
 *Rejected:* guessing an encoding. Windows' code pages all accept the same bytes, and would garble names and amounts.
 """

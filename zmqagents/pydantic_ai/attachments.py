@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
@@ -35,11 +35,10 @@ def content_of(file: File) -> UserContent:
 @contextmanager
 def readable(messages: list[ModelMessage]) -> Iterator[list[ModelMessage]]:
     """Yield the messages for a request, with their text files in UTF-8. An error names the file that has caused it."""
-    has_files = any(_files_in(part) for message in messages for part in message.parts)
+    files = [file for message in messages for part in message.parts for file in _files_in(part)]
     try:
-        yield list(map(_readable_message, messages)) if has_files else messages
+        yield [_converted(message, _readable_file) for message in messages] if files else messages
     except UnicodeDecodeError as error:
-        files = (file for message in messages for part in message.parts for file in _files_in(part))
         file = next((file for file in files if file.data == error.object), None)
         if file is None:
             raise
@@ -48,22 +47,32 @@ def readable(messages: list[ModelMessage]) -> Iterator[list[ModelMessage]]:
         raise with_advice(UnicodeDecodeError(error.encoding, wrong, 0, len(wrong), why), why) from None
 
 
+def storable(messages: list[ModelMessage], attached: Sequence[File]) -> list[ModelMessage]:
+    """Return the messages after a turn, with its text files in UTF-8. Release 0.9.0 would fail every later turn."""
+
+    def convert(file: BinaryContent) -> list[UserContent]:
+        is_attached = any(file.data == known.content for known in attached)
+        return _readable_file(file)[:1] if is_attached else [file]  # without a note
+
+    return [_converted(message, convert) for message in messages] if attached else messages
+
+
 def _files_in(part: object) -> list[BinaryContent]:
     if not isinstance(part, UserPromptPart) or isinstance(part.content, str):
         return []
     return [item for item in part.content if isinstance(item, BinaryContent)]
 
 
-def _readable_message(message: Any) -> Any:
-    parts = [
-        replace(part, content=[new for item in part.content for new in _readable_item(item)])
-        if _files_in(part)
-        else part
-        for part in message.parts
-    ]
+def _converted(message: Any, convert: Callable[[BinaryContent], list[UserContent]]) -> Any:
+    """Return the message, or a copy in which the user's files are converted."""
+
+    def items_of(part: Any) -> list[UserContent]:
+        return [new for item in part.content for new in (convert(item) if isinstance(item, BinaryContent) else [item])]
+
+    parts = [replace(part, content=items_of(part)) if _files_in(part) else part for part in message.parts]
     return message if parts == message.parts else replace(message, parts=parts)
 
 
-def _readable_item(item: UserContent) -> list[UserContent]:
-    others = substitutes(item.data, item.media_type, item.identifier) if isinstance(item, BinaryContent) else None
-    return [item] if others is None else [other if isinstance(other, str) else content_of(other) for other in others]
+def _readable_file(file: BinaryContent) -> list[UserContent]:
+    others = substitutes(file.data, file.media_type, file.identifier)
+    return [file] if others is None else [other if isinstance(other, str) else content_of(other) for other in others]
