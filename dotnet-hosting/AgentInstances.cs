@@ -34,7 +34,7 @@ internal sealed class AgentInstances(IServiceScopeFactory scopes, ILoggerFactory
         };
     }
 
-    /// <summary>Begins to dispose of an agent in the background, unless the application has created it itself.</summary>
+    /// <summary>Begins to dispose of an agent in the background, unless another factory has created it.</summary>
     public void Release(RoutedAgent agent) => _ = _disposals.GetValueOrDefault(agent)?.Value;
 
     /// <summary>Disposes of the remaining agents, and waits also for those that were released before.</summary>

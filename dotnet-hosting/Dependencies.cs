@@ -31,7 +31,7 @@ internal sealed class Dependencies(IServiceCollection services, IServiceProvider
             .Where(one => one.IsDefined(typeof(RpcMethodAttribute)) || one.IsDefined(typeof(EventMethodAttribute)))
             .SelectMany(handler => handler.GetParameters().Skip(1));
         // The registration of the handlers reports their other parameters.
-        foreach (var parameter in parameters.Where(one => IsRegistered(one, provider)))
+        foreach (var parameter in parameters.Where(one => KeyOf(one) is not null || IsRegistered(one, provider)))
         {
             if (ProblemOf(parameter, outlivesScopes: false, []) is { } inHandler)
             {
@@ -76,13 +76,13 @@ internal sealed class Dependencies(IServiceCollection services, IServiceProvider
         {
             implementation = implementation.MakeGenericType(type.GenericTypeArguments);
         }
-        // A singleton is built from the root's services, whoever asks for it, so the rule for agents doesn't apply.
+        // Only transient services are made for the agent. What a singleton holds is the application's affair.
         outlivesScopes &= service?.Lifetime == ServiceLifetime.Transient;
         return implementation is not null && ProblemOf(implementation, outlivesScopes, chain) is { } problem
             ? $"{needs} {problem}" : null;
     }
 
-    /// <summary>Whether a parameter needs no registration of its own, or one that only the container can find.</summary>
+    /// <summary>Whether a parameter needs no registration, or one that only the container can find.</summary>
     private static bool IsExempt(ParameterInfo parameter) =>
         parameter.HasDefaultValue || parameter.IsDefined(typeof(ServiceKeyAttribute))
         || parameter.GetCustomAttribute<FromKeyedServicesAttribute>()?.LookupMode == ServiceKeyLookupMode.InheritKey;
