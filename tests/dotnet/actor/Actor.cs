@@ -59,6 +59,14 @@ namespace ZmqAgents.Tests
                 Actor.Say("pauses", Id.ToString());
                 await Task.Delay(500);
             }
+            if (message.Content == "who")
+            {
+                return new Text { Content = $"{AgentUser.Current} in {string.Join(",", AgentUser.Current.Groups)}" };
+            }
+            if (message.Content.StartsWith("tell "))
+            {
+                await PublishMessageAsync(message, new TopicId(message.Content.Substring(5)));
+            }
             if (message.Content.StartsWith("ask ")) // calls another agent, which may call this one
             {
                 var words = message.Content.Split(new[] { ' ' }, 3);
@@ -137,7 +145,11 @@ namespace ZmqAgents.Tests
                 return;
             }
             string type = Get(settings, "type");
-            if (type != null)
+            if (type == "tally")
+            {
+                await Tally.RegisterAsync(runtime, type, () => new Tally());
+            }
+            else if (type != null)
             {
                 await Sharp.RegisterAsync(runtime, type, () => new Sharp(), Get(settings, "policy") ?? "by_key");
             }
@@ -209,6 +221,15 @@ namespace ZmqAgents.Tests
             {
                 return await Load(runtime, command);
             }
+            if (name == "keep_calling")
+            {
+                return await Tally.KeepCalling(runtime, (int)(long)command["keys"]);
+            }
+            if (name == "stop_calling")
+            {
+                Tally.StopCalling();
+                return null;
+            }
             if (name == "keep_publishing")
             {
                 var end = DateTime.UtcNow.AddMilliseconds((long)command["for_ms"]);
@@ -238,6 +259,10 @@ namespace ZmqAgents.Tests
                 var parts = Enumerable.Repeat(Get(command, "content"), (int)(long)command["times"]);
                 var answer = await runtime.SendMessageAsync<Text>(new Text { Content = string.Concat(parts) }, target, timeout);
                 return answer.Content.Length;
+            }
+            if (command.ContainsKey("user"))
+            {
+                AgentUser.Current = new AgentUser(Get(command, "user"), "staff");
             }
             object message = new Riddle { Content = "?" };
             if (name == "call")

@@ -18,6 +18,16 @@ namespace ZmqAgents.Tests
         public static TaskCompletionSource<bool> Signal() =>
             new TaskCompletionSource<bool>(TaskCreationOptions.RunContinuationsAsynchronously);
 
+        /// <summary>Awaits the task, and fails if that takes longer than <see cref="Deadline"/>.</summary>
+        public static async Task Within(Task task)
+        {
+            if (await Task.WhenAny(task, Task.Delay(Deadline)) != task)
+            {
+                throw new FailedException("it did not happen in time");
+            }
+            await task;
+        }
+
         /// <summary>Blocks the node's thread until <paramref name="thawed"/> completes.</summary>
         public static Task Freeze(DistributedRuntime runtime, Task thawed)
         {

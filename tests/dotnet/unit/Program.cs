@@ -23,6 +23,28 @@ namespace ZmqAgents.Tests
             }
         }
 
+        public static void Contains(string part, string text)
+        {
+            if (!text.Contains(part))
+            {
+                throw new FailedException($"expected '{part}' in: {text}");
+            }
+        }
+
+        public static async Task<TException> ThrowsAsync<TException>(Func<Task> act)
+            where TException : Exception
+        {
+            try
+            {
+                await act();
+            }
+            catch (TException error)
+            {
+                return error;
+            }
+            throw new FailedException("expected " + typeof(TException).Name);
+        }
+
         public static TException Throws<TException>(Action act)
             where TException : Exception
         {
@@ -40,7 +62,7 @@ namespace ZmqAgents.Tests
 
     /// <summary>
     /// Runs every public static method of the classes whose names end with "Tests", and reports the results. Usage:
-    /// <c>Tests.exe FOLDER</c>, where FOLDER holds the test vectors.
+    /// <c>Tests.exe FOLDER [PREFIX]</c>, where FOLDER holds the test vectors, and PREFIX selects by <c>Class.Method</c>.
     /// </summary>
     internal static class Program
     {
@@ -59,6 +81,10 @@ namespace ZmqAgents.Tests
                 foreach (
                     var test in type.GetMethods(BindingFlags.Public | BindingFlags.Static | BindingFlags.DeclaredOnly))
                 {
+                    if (arguments.Length > 1 && !$"{type.Name}.{test.Name}".StartsWith(arguments[1]))
+                    {
+                        continue;
+                    }
                     try
                     {
                         (test.Invoke(null, null) as Task)?.GetAwaiter().GetResult();

@@ -85,24 +85,24 @@ namespace ZmqAgents.Tests
             var runtime = await Start("test-" + Guid.NewGuid().ToString("N"), null, "counting");
             await runtime.StopAsync();
 
-            await ExpectAsync<DeliveryException>(() => runtime.SendMessageAsync(new Word(), new AgentId("counting")));
-            await ExpectAsync<DeliveryException>(() => runtime.PublishMessageAsync(new Word(), new TopicId("words")));
+            await Expect.ThrowsAsync<DeliveryException>(() => runtime.SendMessageAsync(new Word(), new AgentId("counting")));
+            await Expect.ThrowsAsync<DeliveryException>(() => runtime.PublishMessageAsync(new Word(), new TopicId("words")));
             await runtime.StopAsync();
         }
 
         public static async Task UsageErrorsAreReportedImmediately()
         {
             var runtime = await Make("test", null);
-            await ExpectAsync<InvalidOperationException>(() =>
+            await Expect.ThrowsAsync<InvalidOperationException>(() =>
                 runtime.SendMessageAsync(new Word(), new AgentId("counting")));
             await Counting.RegisterAsync(runtime, "counting", () => new Counting());
-            await ExpectAsync<InvalidOperationException>(() =>
+            await Expect.ThrowsAsync<InvalidOperationException>(() =>
                 Counting.RegisterAsync(runtime, "counting", () => new Counting()));
-            await ExpectAsync<ArgumentException>(() => Counting.RegisterAsync(runtime, "a/b", () => new Counting()));
-            await ExpectAsync<ArgumentException>(() =>
+            await Expect.ThrowsAsync<ArgumentException>(() => Counting.RegisterAsync(runtime, "a/b", () => new Counting()));
+            await Expect.ThrowsAsync<ArgumentException>(() =>
                 Counting.RegisterAsync(runtime, "other", () => new Counting(), "nearest"));
-            await ExpectAsync<ConfigException>(() => DistributedRuntime.CreateAsync(seeds: "localhost"));
-            await ExpectAsync<ConfigException>(() => DistributedRuntime.CreateAsync(new RuntimeSettings
+            await Expect.ThrowsAsync<ConfigException>(() => DistributedRuntime.CreateAsync(seeds: "localhost"));
+            await Expect.ThrowsAsync<ConfigException>(() => DistributedRuntime.CreateAsync(new RuntimeSettings
             {
                 Listen = "all",
             }));
@@ -136,14 +136,14 @@ namespace ZmqAgents.Tests
             Expect.Equal(false, sent[Window].IsCompleted);
 
             await runtime.StopAsync(TimeSpan.Zero);
-            await ExpectAsync<DeliveryException>(() => sent[Window]);
+            await Expect.ThrowsAsync<DeliveryException>(() => sent[Window]);
         }
 
         public static async Task SlowCallTimesOut()
         {
             var runtime = await Start("test-" + Guid.NewGuid().ToString("N"), null, null);
             var call = runtime.SendMessageAsync(new Word(), new AgentId("nobody"), TimeSpan.FromMilliseconds(50));
-            await ExpectAsync<CallTimeoutException>(() => call);
+            await Expect.ThrowsAsync<CallTimeoutException>(() => call);
             await runtime.StopAsync();
         }
 
@@ -163,19 +163,5 @@ namespace ZmqAgents.Tests
             {
                 Cluster = cluster, Seeds = seeds, Discovery = "none", Listen = "loopback", Log = text => { },
             });
-
-        private static async Task ExpectAsync<T>(Func<Task> act)
-            where T : Exception
-        {
-            try
-            {
-                await act();
-            }
-            catch (T)
-            {
-                return;
-            }
-            throw new FailedException("expected " + typeof(T).Name);
-        }
     }
 }

@@ -1,0 +1,98 @@
+"""A program that was compiled against release 0.9.0 runs on today's library, and beside that release."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from autogen_core import MessageContext, RoutedAgent, TopicId, rpc
+
+from tests.compatibility.releases import RELEASES, checkout
+from tests.dotnet.programs import ACTOR, HERE, MARKS, RUNTIMES, actors, built, shared
+from tests.support.agents import agent
+from tests.support.clusters import endpoint_of, within
+from tests.support.processes import ROOT
+from tests.support.requirements import require_tool
+from tools.lib.dotnet import BUILD_S
+
+pytestmark = MARKS
+
+
+@dataclass
+class AgentUser:
+    login: str
+
+
+@dataclass
+class Point:
+    x: int
+    y: int
+
+
+class Map(RoutedAgent):
+    def __init__(self):
+        super().__init__("locates")
+
+    @rpc
+    async def locate(self, message: str, ctx: MessageContext) -> Point:
+        return Point(3, 4)
+
+
+def mcs(*arguments):
+    subprocess.run([require_tool("mcs"), *arguments], check=True, timeout=BUILD_S)
+
+
+@pytest.fixture(scope="module", params=RUNTIMES)
+def commands(request, tmp_path_factory):
+    """The commands that run one binary: with the library that it was compiled against, and with today's."""
+    folder = checkout(RELEASES["0.9.0"], tmp_path_factory.mktemp("released"), ["dotnet"])
+    source = shutil.copytree(HERE / "released", folder / "tests/dotnet/released")
+    old, new = folder / "old", folder / "new"
+    old.mkdir()
+    if request.param == "dotnet":
+        program = Path(built(source / "Released.csproj", old)[-1])
+        shutil.copytree(program.parent, new)
+        shutil.copy(Path(built(ACTOR, shared(tmp_path_factory))[-1]).with_name("ZmqAgents.dll"), new)
+    else:
+        program = old / "Released.exe"
+        mcs("-target:library", f"-out:{old}/ZmqAgents.dll", f"-recurse:{folder}/dotnet/*.cs")
+        mcs(f"-r:{old}/ZmqAgents.dll", f"-out:{program}", source / "Program.cs")
+        shutil.copytree(old, new)
+        mcs("-target:library", f"-out:{new}/ZmqAgents.dll", f"-recurse:{ROOT}/dotnet/*.cs")
+        mcs(f"-r:{new}/ZmqAgents.dll", f"-out:{folder}/Recompiled.exe", source / "Program.cs")  # needs no edit either
+    return {"old": [request.param, str(program)], "new": [request.param, str(new / program.name)]}
+
+
+@pytest.fixture
+async def python(cluster):
+    return await cluster.host(Map)
+
+
+@pytest.fixture
+async def start(cluster, python, commands):
+    environment = {"ZMQAGENTS_CLUSTER": cluster.name, "ZMQAGENTS_SEEDS": endpoint_of(python)}
+    async with contextlib.AsyncExitStack() as stack:
+        starts = {library: await stack.enter_async_context(actors(command)) for library, command in commands.items()}
+        yield lambda library: starts[library](environment=environment)
+
+
+async def test_binary_behaves_as_before_through_an_upgrade_and_a_downgrade(python, start):
+    host, interfaces = await start("old"), {}
+    for steps, library in enumerate(["new", "new", "old"], start=1):
+        assert await within(python.send_message(AgentUser("ann"), agent("walker"))) == "ann is at 3, 4"
+        await within(python.publish_message(1, TopicId("steps", "default")))
+        assert await within(python.send_message(0, agent("walker"))) == steps
+
+        successor = await start(library)
+        interfaces[library] = set((await successor.report("interface"))["value"].split(";"))
+        await host.tell("stop")
+        await host.report("stopped")
+        host = successor
+
+    assert await within(python.send_message(0, agent("walker"))) == 3
+    assert interfaces["old"] - interfaces["new"] == set()
+    assert any("ProtobufSerializer" in signature for signature in interfaces["new"] - interfaces["old"])
