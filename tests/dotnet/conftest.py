@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.dotnet.programs import ACTOR, StartActor, actors, built, shared
+from tests.dotnet.programs import ACTOR, HERE, Actor, StartActor, actors, built, shared
 from tests.support.clusters import Cluster, new_cluster
 
 
@@ -28,3 +28,16 @@ async def start_actor(runtime: str, tmp_path_factory: pytest.TempPathFactory) ->
     """Starts C# processes; those that still run are killed after the test."""
     async with actors(built(ACTOR, shared(tmp_path_factory), runtime)) as start:
         yield start
+
+
+@pytest.fixture
+async def start_service(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[StartActor]:
+    """Starts service/Program.cs, a host with ZmqAgents.Hosting, which joins the running nodes of ``cluster``."""
+    async with actors(built(HERE / "service" / "Service.csproj", shared(tmp_path_factory))) as start:
+
+        async def start_in_cluster(**settings: object) -> Actor:
+            section = {f"ZmqAgents__Seeds__{i}": endpoint for i, endpoint in enumerate(cluster.endpoints())}
+            section["ZmqAgents__Cluster"] = cluster.name
+            return await start(environment=section | {"ZMQAGENTS_DISCOVERY": "none"}, **settings)
+
+        yield start_in_cluster
