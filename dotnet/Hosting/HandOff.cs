@@ -9,7 +9,8 @@ using ZmqAgents.Wire;
 namespace ZmqAgents.Hosting
 {
     /// <summary>
-    /// Moves the states of a leaving process's agents to their next homes (SPEC.md section 13). Runs on the node's thread.
+    /// Moves the states of a leaving process's agents to their next homes (SPEC.md section 13). It runs on the
+    /// node's thread.
     /// </summary>
     /// <remarks>
     /// An idle agent does not wait for the busy ones. One slow handler would use up the grace period, and a process is
@@ -143,7 +144,8 @@ namespace ZmqAgents.Hosting
                 resident.Stage = Stage.Serving;
                 _host.Release(resident.Id);
             }
-            else if (_node.Table.Members.Any(one => one.Phase == Phase.Joining && one.Types.ContainsKey(resident.Type.Name)))
+            else if (_node.Table.Members.Any(one =>
+                one.Phase == Phase.Joining && one.Types.ContainsKey(resident.Type.Name)))
             {
                 Retry(resident, state);  // a deploy may stop this process before it hears that its successor is ready
             }

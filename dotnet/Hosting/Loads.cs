@@ -28,7 +28,7 @@ namespace ZmqAgents.Hosting
             _waitsFor.Remove(resident);
         }
 
-        /// <summary>Whether a loading agent holds a message of that chain. It does unless that would deadlock.</summary>
+        /// <summary>Whether a loading agent holds a message of that chain. It does, unless that deadlocks.</summary>
         public bool Holds(Resident resident, long? chain)
         {
             Resident caller;

@@ -13,7 +13,7 @@ namespace ZmqAgents.Messages
     /// </summary>
     internal static class Losses
     {
-        private const string Alternative = "For messages, ZmqAgents.Hosting's SystemTextJsonSerializer avoids this.";
+        private const string PlainValues = "use strings, numbers, lists or dictionaries";
 
         /// <summary>The warning, with each member's name and the way out; null if nothing is lost.</summary>
         public static string WarningFor(Type type, List<MemberInfo> members, MessageFields fields)
@@ -24,14 +24,15 @@ namespace ZmqAgents.Messages
             }
             if (MessageFields.IsOfFramework(type))
             {
-                return fields.IsOpaque
-                    ? $"{type.Name}: the built-in JSON loses its value (use strings, numbers, lists or dictionaries). {Alternative}"
-                    : null;
+                return fields.IsOpaque ? Warning(type, $"loses its value ({PlainValues})") : null;
             }
             var losses = members.Concat(new[] { type })
                 .SelectMany(member => Of(member, fields.All.Find(field => field.Member == member.Name))).ToList();
-            return losses.Count == 0 ? null : $"{type.Name}: the built-in JSON {string.Join("; ", losses)}. {Alternative}";
+            return losses.Count == 0 ? null : Warning(type, string.Join("; ", losses));
         }
+
+        private static string Warning(Type type, string losses) => $"{type.Name}: the built-in JSON {losses}. "
+            + "For messages, the SystemTextJsonSerializer of ZmqAgents.Hosting avoids this";
 
         /// <summary><paramref name="field"/> is null if the member is not sent.</summary>
         private static IEnumerable<string> Of(MemberInfo member, MessageField field)
@@ -52,7 +53,7 @@ namespace ZmqAgents.Messages
             var opaque = field == null ? null : OpaqueWithin(field.Type);
             if (opaque != null)
             {
-                yield return $"loses the {opaque.Name} in {member.Name} (use strings, numbers, lists or dictionaries)";
+                yield return $"loses the {opaque.Name} in {member.Name} ({PlainValues})";
             }
         }
 
@@ -81,7 +82,8 @@ namespace ZmqAgents.Messages
         {
             const BindingFlags Private = BindingFlags.NonPublic | BindingFlags.Instance;
             var type = MessageFields.TypeOf(member);
-            var variable = member as FieldInfo ?? member.DeclaringType.GetField($"<{member.Name}>k__BackingField", Private);
+            var variable =
+                member as FieldInfo ?? member.DeclaringType.GetField($"<{member.Name}>k__BackingField", Private);
             return variable != null ? !variable.IsDefined(typeof(NonSerializedAttribute))
                 : type != typeof(string) && typeof(IEnumerable).IsAssignableFrom(type);
         }

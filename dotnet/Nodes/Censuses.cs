@@ -34,7 +34,8 @@ namespace ZmqAgents.Nodes
         public bool Awaits(string type)
         {
             bool awaits = false;
-            foreach (var host in _node.Table.Members.Where(one => one.NodeId != _node.Id && one.Types.ContainsKey(type)))
+            var hosts = _node.Table.Members.Where(one => one.NodeId != _node.Id && one.Types.ContainsKey(type));
+            foreach (var host in hosts)
             {
                 Question question;
                 var key = Tuple.Create(host.NodeId, host.Phase, type);

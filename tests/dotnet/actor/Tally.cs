@@ -19,7 +19,7 @@ namespace ZmqAgents.Tests
         private static volatile bool _isCalling;
         private long _count;
 
-        /// <summary>Increments until <see cref="StopCalling"/>. Returns the responses for each key, and the errors.</summary>
+        /// <summary>Increments until <see cref="StopCalling"/>. Counts the responses, and lists errors.</summary>
         public static async Task<object> KeepCalling(DistributedRuntime runtime, int keys)
         {
             var counts = new ConcurrentDictionary<string, int>();

@@ -148,7 +148,8 @@ namespace ZmqAgents.Tests
 
         public static void FirstSerializerThatNamesAClassTakesIt()
         {
-            var codec = new Codec(null, new ProtobufSerializer(), new WordSerializer(), new WordSerializer { ContentType = "x" });
+            var codec = new Codec(
+                null, new ProtobufSerializer(), new WordSerializer(), new WordSerializer { ContentType = "x" });
 
             Expect.Equal("text/plain", codec.Encode(new Word { Text = "hi" }).ContentType);
             Expect.Equal(MessageTypes.Json, codec.Encode(new Paid()).ContentType);
@@ -162,7 +163,8 @@ namespace ZmqAgents.Tests
             codec.Encode(new[] { new Basket(), new Basket() });
 
             Expect.Equal(1, log.Count);
-            foreach (string loss in new[] { "skips Items (give it a public setter", "skips Counts", "skips Notes", "TimeSpan in Waits" })
+            Expect.Contains("skips Items (give it a public setter", log[0]);
+            foreach (string loss in new[] { "skips Counts", "skips Notes", "TimeSpan in Waits" })
             {
                 Expect.Contains(loss, log[0]);
             }

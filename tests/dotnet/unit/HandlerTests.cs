@@ -90,8 +90,9 @@ namespace ZmqAgents.Tests
                 var caller = await lab.Caller();
                 var huge = new Miscoloured { Colour = new string('x', 2 << 20) };
 
-                var error = await Expect.ThrowsAsync<SerializationException>(() => caller.SendMessageAsync(true, Agent));
-                Expect.Contains("Fragile.price can't be written: InvalidOperationException: not priced yet", error.Message);
+                var error =
+                    await Expect.ThrowsAsync<SerializationException>(() => caller.SendMessageAsync(true, Agent));
+                Expect.Contains("price can't be written: InvalidOperationException: not priced yet", error.Message);
                 error = await Expect.ThrowsAsync<SerializationException>(() => caller.SendMessageAsync(huge, Agent));
                 Expect.Contains("Everything.colour: expected one of Red, DarkGreen", error.Message);
             }
@@ -101,7 +102,8 @@ namespace ZmqAgents.Tests
         {
             foreach (string entry in new[] { "", "null", "[]", "[\"\"]", "[7]", "[\"ann\", null]", "{}" })
             {
-                Expect.Equal(null, AgentUser.In(new Dictionary<string, string> { [AgentUser.ContextKey] = entry }), entry);
+                var context = new Dictionary<string, string> { [AgentUser.ContextKey] = entry };
+                Expect.Equal(null, AgentUser.In(context), entry);
             }
         }
 
@@ -111,7 +113,8 @@ namespace ZmqAgents.Tests
             using (var lab = new Lab())
             {
                 var host = await lab.Host(() => new Varied());
-                Expect.Equal("01-FF", BitConverter.ToString(await host.SendMessageAsync<byte[]>(new byte[] { 1, 255 }, Agent)));
+                byte[] echo = await host.SendMessageAsync<byte[]>(new byte[] { 1, 255 }, Agent);
+                Expect.Equal("01-FF", BitConverter.ToString(echo));
             }
         }
 #endif

@@ -20,7 +20,7 @@ namespace ZmqAgents.Tests
         private IEnumerable<DistributedRuntime> Active =>
             _runtimes.Where(one => Internals.NodeOf(one).Own.Phase == Phase.Active);
 
-        /// <summary>A runtime that is not started. Among hosts of a type, the one that was made first is the home.</summary>
+        /// <summary>A runtime that is not started. The host of a type that was made first is its home.</summary>
         public async Task<DistributedRuntime> Make(params IMessageSerializer[] serializers)
         {
             await Task.Delay(2);  // start times are compared in milliseconds

@@ -62,7 +62,8 @@ namespace ZmqAgents.Tests
 
     /// <summary>
     /// Runs every public static method of the classes whose names end with "Tests", and reports the results. Usage:
-    /// <c>Tests.exe FOLDER [PREFIX]</c>, where FOLDER holds the test vectors, and PREFIX selects by <c>Class.Method</c>.
+    /// <c>Tests.exe FOLDER [PREFIX]</c>, where FOLDER holds the test vectors, and PREFIX selects tests by
+    /// <c>Class.Method</c>.
     /// </summary>
     internal static class Program
     {

@@ -85,8 +85,10 @@ namespace ZmqAgents.Tests
             var runtime = await Start("test-" + Guid.NewGuid().ToString("N"), null, "counting");
             await runtime.StopAsync();
 
-            await Expect.ThrowsAsync<DeliveryException>(() => runtime.SendMessageAsync(new Word(), new AgentId("counting")));
-            await Expect.ThrowsAsync<DeliveryException>(() => runtime.PublishMessageAsync(new Word(), new TopicId("words")));
+            await Expect.ThrowsAsync<DeliveryException>(() =>
+                runtime.SendMessageAsync(new Word(), new AgentId("counting")));
+            await Expect.ThrowsAsync<DeliveryException>(() =>
+                runtime.PublishMessageAsync(new Word(), new TopicId("words")));
             await runtime.StopAsync();
         }
 
@@ -98,7 +100,8 @@ namespace ZmqAgents.Tests
             await Counting.RegisterAsync(runtime, "counting", () => new Counting());
             await Expect.ThrowsAsync<InvalidOperationException>(() =>
                 Counting.RegisterAsync(runtime, "counting", () => new Counting()));
-            await Expect.ThrowsAsync<ArgumentException>(() => Counting.RegisterAsync(runtime, "a/b", () => new Counting()));
+            await Expect.ThrowsAsync<ArgumentException>(() =>
+                Counting.RegisterAsync(runtime, "a/b", () => new Counting()));
             await Expect.ThrowsAsync<ArgumentException>(() =>
                 Counting.RegisterAsync(runtime, "other", () => new Counting(), "nearest"));
             await Expect.ThrowsAsync<ConfigException>(() => DistributedRuntime.CreateAsync(seeds: "localhost"));
