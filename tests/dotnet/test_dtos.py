@@ -1,0 +1,165 @@
+"""Awkward but ordinary C# classes, sent both ways with System.Text.Json, against dataclasses and Pydantic models.
+
+service/Dtos.cs has the C# half of each row. A value arrives equal, or there is an error or a warning that names it.
+"""
+
+import math
+from dataclasses import dataclass, field, make_dataclass
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum, IntEnum
+from typing import Literal
+from uuid import UUID
+
+import pytest
+from autogen_core import MessageContext, RoutedAgent, rpc
+from pydantic import ConfigDict, create_model
+
+from tests.dotnet.programs import MARKS
+from tests.support.agents import agent
+from tests.support.clusters import within
+from zmqagents import JsonSerializer
+from zmqagents.errors import SerializationError
+from zmqagents.runtime.serialization import foreign_json
+
+pytestmark = MARKS
+
+ID = UUID("00112233-4455-6677-8899-aabbccddeeff")
+NOON = datetime(2030, 1, 2, 12, 0, 0, 123456)  # noqa: DTZ001
+LONG = Decimal("1234567890.1234567890123")
+Status = Enum("Status", {"OPEN": "Open", "IN_PROGRESS": "in_progress"})
+Stage = Enum("Stage", {"IN_PROGRESS": "in_progress"})
+Level = IntEnum("Level", {"LOW": 1, "HIGH": 2})
+
+
+@dataclass
+class Line:
+    name: str
+    count: int
+
+
+@dataclass
+class Circle:
+    radius: float
+    kind: Literal["circle"]  # .NET expects a discriminator first, by default
+
+
+# Each field has a value, or a type and a value. All of them are optional, so a field that is dropped raises no error.
+TABLE = {
+    "Names": {"first_name": "Ann", "http_status": "OK", "user_ids": (list[int], [1, 2]), "sha256": "ab"},
+    "Renamed": {"e_mail": "ann@example.com", "kind": "gift"},
+    "Ignored": {"name": "Ann"},
+    "Address": {"address_line_1": "Main Street"},
+    "NamedAddress": {"address_line_1": "Main Street"},
+    "Optionals": {"note": (str, None), "size": 3},
+    "Nested": {
+        "lines": (list[Line], [Line("tea", 2)]),
+        "gift": (Line, None),
+        "by_name": (dict[str, list[int]], {"GreenTea": [1]}),
+    },
+    "Collections": {
+        "set": (set[int], {7}),
+        "array": (tuple[str, ...], ("a",)),
+        "by_id": (dict[int, str], {1: "one"}),
+        "grid": (list[list[int]], [[1], []]),
+    },
+    "Texts": {"unicode": "né 😀", "markup": '<a href="x">\n\\', "empty": "", "letter": "x"},
+    "Integers": {"large": -(2**63), "huge": 2**64 - 1, "small": 255},
+    "Floats": {"third": 1 / 3, "tiny": 5e-324, "whole": 2.0, "single": 0.1},
+    "Unbounded": {"limit": math.inf},
+    "NamedInfinity": {"limit": math.inf},
+    "Money": {"price": Decimal("19.99")},
+    "LongMoney": {"price": LONG},
+    "ExactMoney": {"price": LONG},
+    "Blob": {"data": b"abcd"},
+    "Base64Blob": {"data": b"\xfb\xff\x00"},
+    "Identified": {"id": ID, "link": "https://example.com/a?b=c"},
+    "Times": {
+        "utc": NOON.replace(tzinfo=timezone.utc),
+        "naive": NOON,
+        "zoned": NOON.replace(tzinfo=timezone(timedelta(hours=5.5))),
+        "day": date(2030, 1, 2),
+        "hour": time(9, 30),
+    },
+    "Durations": {"short": timedelta(seconds=1.5), "long": timedelta(days=400), "negative": timedelta(minutes=-90)},
+    "Enums": {"first": Status.OPEN, "second": Status.IN_PROGRESS, "level": Level.HIGH},
+    "Misspelled": {"stage": Stage.IN_PROGRESS},
+    "Drawing": {"figure": Circle(1.5, "circle")},
+    "Paired": {"pair": (tuple[int, str], (1, "a"))},
+    "Strict": {"name": (str, None)},
+    "Point": {"x": 1, "y": 2},
+    "Derived": {"name": "tea", "count": 2, "is_gift": True},
+    "Entity": {"name": "Ann", "field": 5, "tags": (list[str], ["new"]), "version": 4, "id": ID},
+}
+# What the warnings advise.
+CONFIGS = {
+    "Base64Blob": ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"),
+    "NamedInfinity": ConfigDict(ser_json_inf_nan="strings"),
+}
+# The transfers that are not simply right, by class and receiver.
+OF_BOTH = {
+    ("Address", "Python"): "warning",
+    ("Unbounded", "Python"): "error",
+    ("Unbounded", "C#"): "warning",
+    ("Misspelled", "Python"): "error",
+    ("Misspelled", "C#"): "error",
+    ("Paired", "Python"): "error",
+    ("Paired", "C#"): "error",
+    ("Strict", "Python"): "error",
+    ("Strict", "C#"): "error",
+}
+EXPECTED = {
+    "dataclass": OF_BOTH | {("NamedInfinity", "Python"): "error", ("NamedInfinity", "C#"): "error"},
+    "model": OF_BOTH | {("LongMoney", "Python"): "warning", ("Blob", "Python"): "warning", ("Blob", "C#"): "warning"},
+}
+
+
+def sample(kind, name):
+    fields = {key: one if isinstance(one, tuple) else (type(one), one) for key, one in TABLE[name].items()}
+    optional = {key: annotation | None for key, (annotation, _) in fields.items()}
+    if kind == "model":
+        cls = create_model(name, __config__=CONFIGS.get(name), **{key: (one, None) for key, one in optional.items()})
+    else:
+        cls = make_dataclass(name, [(key, one, field(default=None)) for key, one in optional.items()])
+    return cls(**{key: value for key, (_, value) in fields.items()})
+
+
+class Samples(RoutedAgent):
+    def __init__(self, samples):
+        super().__init__("has a value of each class")
+        self.samples = samples
+
+    @rpc(strict=False)
+    async def on_name(self, message: str, ctx: MessageContext) -> object:
+        return self.samples[message]
+
+
+@pytest.mark.parametrize("kind", EXPECTED)
+async def test_each_value_arrives_equal_or_with_an_error_or_a_warning(kind, cluster, start_service, caplog):
+    foreign_json._warn_once.cache_clear()
+    samples = {name: sample(kind, name) for name in TABLE}
+    python = await cluster.host()
+    python.add_message_serializer([JsonSerializer(type(one)) for one in samples.values()])
+    await Samples.register(python, "samples", lambda: Samples(samples))
+    service = await start_service()
+
+    async def to_python(name):
+        try:
+            got = await within(python.send_message(name, agent("dtos")))
+        except SerializationError as error:
+            return f"SerializationException: {error}"
+        return "equal" if got == samples[name] else repr(got)
+
+    outcomes = {}
+    for name, fields in TABLE.items():
+        for receiver, transfer in (("Python", to_python), ("C#", lambda name: service.ask("fetch", name=name))):
+            caplog.clear()
+            outcome = await transfer(name)
+            first = next(iter(fields))
+            if outcome.startswith("SerializationException") and first in outcome.lower():
+                outcomes[name, receiver] = "error"
+            elif f"the field {first} of a message of class {name}" in caplog.text:
+                outcomes[name, receiver] = "needless warning" if outcome == "equal" else "warning"
+            elif outcome != "equal":
+                outcomes[name, receiver] = outcome
+    assert outcomes == EXPECTED[kind]
