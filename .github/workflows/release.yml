@@ -19,11 +19,19 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.14"
+      - uses: actions/setup-dotnet@v5
+        with:
+          dotnet-version: "10.0.x"
       - run: ./tools/build_release "$GITHUB_REPOSITORY" --tag "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v7
         with:
           name: distributions
-          path: dist/
+          path: dist/zmqagents-*
+          if-no-files-found: error
+      - uses: actions/upload-artifact@v7
+        with:
+          name: nuget-packages
+          path: dist/*.nupkg
           if-no-files-found: error
 
   test:

@@ -28,9 +28,16 @@ def assert_succeeds(*command):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the Markdown renderer is installed only there")
 def test_release_has_the_whole_package_and_a_description_whose_links_lead_to_its_tag(tmp_path):
+    require_tool("dotnet")
     assert_succeeds(sys.executable, "tools/build_release", "example/agents", "--output", tmp_path)
 
     assert (tmp_path / f"zmqagents-{__version__}.tar.gz").exists()
+    assert (tmp_path / f"ZmqAgents.{__version__}.nupkg").exists()
+    with zipfile.ZipFile(tmp_path / f"ZmqAgents.Hosting.{__version__}.nupkg") as package:
+        manifest = package.read("ZmqAgents.Hosting.nuspec").decode()
+        assert "lib/net10.0/ZmqAgents.Hosting.xml" in package.namelist()
+    assert re.findall(r'<dependency id="(.*?)" version="(.*?)"', manifest) == [("ZmqAgents", f"[{__version__}]")]
+    assert f"<projectUrl>https://github.com/example/agents/blob/v{__version__}/docs/csharp.md" in manifest
     with zipfile.ZipFile(tmp_path / f"zmqagents-{__version__}-py3-none-any.whl") as wheel:
         metadata = email.message_from_string(wheel.read(f"zmqagents-{__version__}.dist-info/METADATA").decode())
         files = {name for name in wheel.namelist() if name.startswith("zmqagents/")}

@@ -1,4 +1,4 @@
-"""Builds the source distribution and the wheel, and checks them with twine. It uploads nothing.
+"""Builds the source distribution and the wheel, checks them with twine, and packs for NuGet. It uploads nothing.
 
 PyPI can't resolve the README's relative links. So the build uses a copy of the package, in which they lead to the
 release's tag on GitHub.
@@ -7,6 +7,7 @@ release's tag on GitHub.
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import shutil
 import subprocess
@@ -17,11 +18,13 @@ from pathlib import Path
 
 from twine.commands.check import check
 
+from tools.lib import dotnet
 from zmqagents import __version__
 
 ROOT = Path(__file__).resolve().parents[2]
 TAG = f"v{__version__}"
 SOURCES = ("zmqagents", "setup.cfg", "pyproject.toml", "README.md", "LICENSE")
+PROJECTS = ("dotnet/ZmqAgents.csproj", "dotnet-hosting/ZmqAgents.Hosting.csproj")
 _RELATIVE_LINK = re.compile(r"(?P<text>!?\[[^\]]*\])\((?!#|\w+:)(?P<path>[^)\s]+)\)")
 
 
@@ -36,8 +39,13 @@ def main() -> int:
         parser.error(f"write the repository as OWNER/NAME, not as {options.repository}")
     if options.tag is not None and (problem := _why_not_ready(options.tag)):
         parser.error(problem)
+    if shutil.which("dotnet") is None:
+        parser.error("the NuGet packages need the .NET 10 SDK: put dotnet on the PATH")
     with tempfile.TemporaryDirectory() as folder:
-        _copy_tracked_sources(Path(folder))
+        _copy_tracked_sources(Path(folder), *(str(Path(project).parent) for project in PROJECTS))
+        _pack(Path(folder), options.repository, options.output.resolve())
+    with tempfile.TemporaryDirectory() as folder:
+        _copy_tracked_sources(Path(folder), *SOURCES)
         _link_to_repository(Path(folder), options.repository)
         subprocess.run([sys.executable, "-m", "build", "--outdir", options.output.resolve()], cwd=folder, check=True)
     has_failed = check([str(path) for path in options.output.glob(f"zmqagents-{__version__}*")], strict=True)
@@ -55,8 +63,18 @@ def _why_not_ready(tag: str) -> str | None:
     return None
 
 
-def _copy_tracked_sources(folder: Path) -> None:
-    for name in subprocess.check_output(["git", "ls-files", *SOURCES], cwd=ROOT, text=True).splitlines():
+def _pack(folder: Path, repository: str, output: Path) -> None:
+    """Build the NuGet packages from the sources in the folder."""
+    home = f"https://github.com/{repository}"
+    links = {"RepositoryUrl": home, "PackageProjectUrl": f"{home}/blob/{TAG}/docs/csharp.md"}
+    environment = os.environ | dotnet.settings(folder / "built") | links
+    for project in PROJECTS:
+        command = ["dotnet", "pack", project, "-warnaserror", "--output", str(output)]
+        subprocess.run(command, cwd=folder, env=environment, check=True)
+
+
+def _copy_tracked_sources(folder: Path, *sources: str) -> None:
+    for name in subprocess.check_output(["git", "ls-files", *sources], cwd=ROOT, text=True).splitlines():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, folder / name)
 
