@@ -1,4 +1,4 @@
-"""The commands in the README of examples/dotnet, run verbatim."""
+"""The guide's commands for examples/dotnet, run verbatim."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from zmqagents import ZmqAgentRuntime
 
 pytestmark = MARKS
 
-GUIDE = (ROOT / "docs" / "other-languages.md").read_text(encoding="utf-8")
+GUIDE = (ROOT / "docs" / "csharp.md").read_text(encoding="utf-8")
 
 
 def command(text: str) -> str:
