@@ -21,6 +21,8 @@ ACCOUNT, LEDGER = "account", "ledger"
 TOPIC = "bookings"
 SHEETS = 4
 """Agents that the ledger has, each for its share of the topic's sources."""
+TAGS = frozenset("abcdef")
+"""Each process writes these in another order."""
 
 
 @dataclass
@@ -34,6 +36,7 @@ class Transfer:
     """How long each handler on the way takes."""
     confirmed: bool = False
     """Whether the other account asks this one before it answers."""
+    tags: frozenset[str] = TAGS
 
 
 @dataclass
@@ -76,6 +79,7 @@ class Booked:
 
     publisher: str
     number: int
+    tags: frozenset[str] = TAGS
 
 
 class Press:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import secrets
 import shutil
 import signal
@@ -232,6 +233,7 @@ async def conduct(options: argparse.Namespace, plan: list[Fault], lab: Lab | Non
 def main(arguments: Sequence[str] | None = None) -> int:
     """The exit status."""
     options = make_parser().parse_args(arguments)
+    os.environ.pop("PYTHONHASHSEED", None)  # each process must get its own
     lab, kinds = None, options.faults
     if not options.plan and (options.mode == "partial" if options.pipeline else kinds & NEEDS_HOSTS):
         try:

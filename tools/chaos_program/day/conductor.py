@@ -23,7 +23,7 @@ import psutil
 
 from tools.chaos_program.day.audit import audit
 from tools.chaos_program.day.people import POLL_S, Browser, VisitError, Visitor, approve
-from tools.chaos_program.day.processes import PRELOADED, serve_http, work
+from tools.chaos_program.day.processes import serve_http, work
 from tools.chaos_program.day.terms import APPROVER, INBOX
 from tools.chaos_program.journal import Journal, read
 from tools.chaos_program.pipeline.conductor import FINISH_S
@@ -56,6 +56,8 @@ class Day:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._users = max(round(seconds * USERS_PER_S), 3 * AT_ONCE)
         self._arrived = 0
+        self._is_open = asyncio.Event()
+        """No user arrives while a process starts, or most would be gone before the next fault."""
         self._started: Counter[str] = Counter()
         self._running: list[Worker] = []
         self._spared: Worker | None = None
@@ -119,7 +121,7 @@ class Day:
 
     async def _receive_users(self, http: httpx.AsyncClient) -> None:
         """Let users visit, one after the other."""
-        while self._arrived < self._users:
+        while await self._is_open.wait() and (self._spared is None or self._arrived < self._users):
             self._arrived += 1
             name = f"u{self._arrived}"
             visitor = Visitor(Browser(http, name), self._journal, name, self._seed)
@@ -136,10 +138,12 @@ class Day:
         await asyncio.sleep(draw.uniform(1, 3))
         for old in list(self._running):
             await self._start(_role_of(old), release=2)
+            await asyncio.sleep(draw.random())
             await self._end(old, signal.SIGTERM)
         self._spared = self._running[-1]
+        self._users = max(self._users, self._arrived + AT_ONCE)  # however long the deploy has taken
         role, number = "worker", signal.SIGKILL
-        for users in range(AT_ONCE + USERS_PER_FAULT // 2, self._users, USERS_PER_FAULT):
+        for users in range(self._arrived + USERS_PER_FAULT // 2, self._users, USERS_PER_FAULT):
             while self._arrived < users:  # noqa: ASYNC110 - the time of a fault needn't be exact
                 await asyncio.sleep(POLL_S)
             await asyncio.sleep(draw.random())
@@ -153,9 +157,11 @@ class Day:
         name = f"{role}-{self._started[role]}"
         setup = Setup(self._cluster, self._url, Host(name), release, self._folder / f"{name}.log")
         serve = partial(work, self._seed) if role == "worker" else partial(serve_http, self._listener)
-        process = Worker(setup, serve, PRELOADED)
+        process = Worker(setup, serve)
         self._running.append(process)
+        self._is_open.clear()
         await process.started()
+        self._is_open.set()
         return process
 
     async def _end(self, process: Worker, number: signal.Signals) -> None:

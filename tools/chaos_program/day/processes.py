@@ -18,7 +18,6 @@ from zmqagents.http import create_app
 from zmqagents.http.server import serve
 
 MAX_IDLE_BYTES = 2 << 20  # a few conversations, so that even a short day unloads most
-PRELOADED = [__name__, f"{__package__}.agents", "zmqagents.langgraph", "zmqagents.pydantic_ai"]
 
 
 async def work(seed: int, setup: Setup, conductor: Connection) -> None:

@@ -44,6 +44,8 @@ class Work:
     """How the archive's job spends its time: in one sleep, in steps, or awaiting a child job of the research stage."""
     is_repeat: bool = False
     """Set on a reminder that was set again after an error, and on what it causes. The first may run too."""
+    tags: frozenset[str] = frozenset("abcdef")
+    """Each process writes these in another order, which must not make a repeat look new."""
 
     @property
     def is_archived_by_job(self) -> bool:

@@ -1,6 +1,6 @@
 """A process that hosts all stages of the pipeline until SIGTERM, or until it is killed.
 
-A run starts many, so they are forked from a server process that has done the imports.
+Each is a new interpreter. Forks would start faster, but share one hash seed, and so the order of their sets.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -27,7 +27,6 @@ from zmqagents import ZmqAgentRuntime
 from zmqagents.errors import StoreError
 
 DRAIN_S = 0.3  # less than many handlers take
-PRELOADED = [__name__, "zmqagents.discovery.mdns", "zmqagents.state.redis", "zmqagents.state.postgresql"]
 _UNSKEWED_NS = time.time_ns
 
 
@@ -50,10 +49,9 @@ Serve: TypeAlias = Callable[[Setup, Connection], Awaitable[None]]
 class Worker:
     """The conductor's handle on one. With ``serve``, it runs that instead of the stages."""
 
-    def __init__(self, setup: Setup, serve: Serve | None = None, preloaded: Sequence[str] = ()) -> None:
+    def __init__(self, setup: Setup, serve: Serve | None = None) -> None:
         self.setup, self.name = setup, setup.log.stem
-        context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload([*PRELOADED, *preloaded])
+        context = multiprocessing.get_context("spawn")
         self._pipe, theirs = context.Pipe()
         self._process = context.Process(target=_run, args=(serve or _serve, setup, theirs), name=self.name)
         with theirs:

@@ -25,6 +25,7 @@ class Deposit:
 
     amount: int
     pause_s: float = 0.0
+    tags: frozenset[str] = frozenset("abcdef")
 
 
 @dataclass
