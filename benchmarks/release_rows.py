@@ -82,7 +82,7 @@ RELEASE_ROWS = (
         "cpu-jobs",
         f"CPU of a job that changes a state, {IN_FLIGHT} in flight",
         "µs",
-        dict.fromkeys((_ON_POSTGRESQL, STATEFUL_JOBS["sqlite"], STATEFUL_JOBS["redis"]), _NO_SLOWER),
+        dict.fromkeys((_ON_POSTGRESQL, STATEFUL_JOBS["sqlite"], STATEFUL_JOBS["redis"]), _HOT_PATH),
         how=job_measures.cpu_per_job,
     ),
     *(
@@ -302,6 +302,13 @@ RELEASE_ROWS = (
         tuple(name + suffix for name in STORES for suffix in ("", f"-{LATEST}")),
         how_alone=stores.calls,
         goals=tuple(Goal(name, f"{name}-{LATEST}", must=0.95, aim=1.0) for name in STORES),
+    ),
+    _time_row(
+        "cpu-named-calls",
+        f"CPU of a persisted call with a message id, {IN_FLIGHT} in flight, on SQLite",
+        "µs",
+        {"store-sqlite": _HOT_PATH},
+        how_alone=stores.named_calls,
     ),
     *(
         Row(

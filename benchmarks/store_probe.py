@@ -93,6 +93,26 @@ async def calls(url: str, seconds: float) -> dict[str, float]:
         return {"value": count / (time.monotonic() - begun_s), "cpu_us": (time.process_time() - cpu_s) / count * 1e6}
 
 
+async def named_calls(url: str, seconds: float) -> dict[str, float]:
+    """Microseconds of CPU time for a call between two runtimes whose outcome is stored, as it has a message id."""
+
+    async def send_batch() -> None:
+        agents = (AgentId("conversation", str(key)) for key in range(IN_FLIGHT))
+        await asyncio.gather(*(sender.send_message(Say(0), one, message_id=f"call-{batches}") for one in agents))
+
+    cluster, batches = secrets.token_hex(8), 0
+    host, sender = ZmqAgentRuntime(cluster=cluster, state=url), ZmqAgentRuntime(cluster=cluster)
+    await Conversation.register(host, "conversation", Conversation)
+    async with host, sender:
+        await sender.wait_for_agents("conversation")
+        await send_batch()
+        until_s, cpu_s = time.monotonic() + seconds, time.process_time()
+        while time.monotonic() < until_s or not batches:
+            batches += 1
+            await send_batch()
+        return {"value": (time.process_time() - cpu_s) / (batches * IN_FLIGHT) * 1e6}
+
+
 async def plain(url: str, seconds: float, *, events: bool) -> dict[str, float]:
     """Messages for each second of CPU time, between two runtimes that have a store but no use for it."""
 
@@ -156,6 +176,6 @@ async def export(url: str, agents: float) -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    probes: dict[str, Any] = {"calls": calls, "appends": appends, "export": export}
+    probes: dict[str, Any] = {"calls": calls, "named-calls": named_calls, "appends": appends, "export": export}
     probes |= {"plain-calls": partial(plain, events=False), "plain-events": partial(plain, events=True)}
     sys.stdout.write(json.dumps(asyncio.run(probes[sys.argv[1]](sys.argv[2], *map(float, sys.argv[3:])))))

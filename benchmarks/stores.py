@@ -25,6 +25,11 @@ async def calls(bench: Bench, contender: Contender) -> Sample:
     return await _probe(bench, contender, "calls", bench.settings.seconds)
 
 
+async def named_calls(bench: Bench, contender: Contender) -> Sample:
+    """CPU time of a persisted call with a message id."""
+    return await _probe(bench, contender, "named-calls", bench.settings.seconds)
+
+
 async def plain_calls(bench: Bench, contender: Contender) -> Sample:
     """Calls to an agent that is not persisted, for each second of CPU time."""
     return await _probe(bench, contender, "plain-calls", bench.settings.seconds)
