@@ -73,10 +73,6 @@ class Account(RoutedAgent):
         use = message["use"] if isinstance(message, Struct) else message.use
         self.effects[f"{use} {type(message).__name__}"] += 1
 
-    @rpc
-    async def on_text(self, message: str, ctx: MessageContext) -> str:
-        return json.dumps(self.effects)
-
     async def save_state(self):
         return dict(self.effects)
 
@@ -136,9 +132,10 @@ async def main(store, cluster, _start):
     await host(worker, grant, name="grant", adapter=FunctionAdapter)
     async with worker, ZmqAgentRuntime(**settings, seeds=[f"tcp://127.0.0.1:{port}"]) as caller:
         seen = await repeat(worker, caller)
-        # A call waits for the events that its sender has published before.
-        seen["effects"] = json.loads(await worker.send_message("effects", ACCOUNT))
         seen["reminders"] = Counter(reminder.message_type for reminder in await worker.reminders(ACCOUNT))
+        account = await worker.try_get_underlying_agent_instance(ACCOUNT, Account)
+        await worker.stop_when_idle()  # a repeated event may still be on its way
+        seen["effects"] = account.effects
     print(json.dumps(seen))  # noqa: T201
 
 
