@@ -50,6 +50,7 @@ TABLE = {
     "Renamed": {"e_mail": "ann@example.com", "kind": "gift"},
     "Ignored": {"name": "Ann"},
     "Address": {"address_line_1": "Main Street"},
+    "FixedAddress": {"address_line_2": "Floor 3"},
     "NamedAddress": {"address_line_1": "Main Street"},
     "Optionals": {"note": (str, None), "size": 3},
     "Nested": {
@@ -99,6 +100,7 @@ CONFIGS = {
 # The transfers that are not simply right, by class and receiver.
 OF_BOTH = {
     ("Address", "Python"): "warning",
+    ("FixedAddress", "Python"): "warning",
     ("Unbounded", "Python"): "error",
     ("Unbounded", "C#"): "warning",
     ("Misspelled", "Python"): "error",

@@ -145,3 +145,19 @@ async def test_stop_finishes_services_and_handlers_and_then_disposes_of_agents(c
     disposed = sorted(await reported(service, "disposed", 4))
     assert disposed == ["till/a with 0 handlers", "till/broken with 0 handlers", "tool", "tool"]
     assert await reported(service, "log") == [["Error", "till/broken could not be disposed", "the drawer is stuck"]]
+
+
+async def test_agent_is_disposed_as_soon_as_it_has_moved(cluster, start_service):
+    python = await cluster.host()
+    old = await start_service()
+    assert await within(python.send_message(Number(2), AgentId("counter", "a"))) == Number(2)
+    endless = asyncio.create_task(python.send_message(Number(-1), agent("till")))
+    await reported(old, "began")
+    await start_service()
+
+    old.signal(signal.SIGTERM)
+    assert await reported(old, "disposed") == ["counter/a with 2"]
+    assert await within(python.send_message(Number(3), AgentId("counter", "a"))) == Number(5)
+    assert not endless.done()
+    endless.cancel()
+    assert await old.exit_code() == 0

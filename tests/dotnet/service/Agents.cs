@@ -71,3 +71,20 @@ sealed class Till(Tool tool) : RoutedAgent, IAsyncDisposable
         }
     }
 }
+
+/// <summary>Keeps its total in a hand-off.</summary>
+sealed class Counter : RoutedAgent, IDisposable
+{
+    private int _total;
+
+    [RpcMethod]
+    public Task<Number> On(Number number) => Task.FromResult(new Number(_total += number.Value));
+
+    public override Task<IDictionary<string, object>> SaveStateAsync() =>
+        Task.FromResult<IDictionary<string, object>>(new Dictionary<string, object> { ["total"] = _total });
+
+    public override Task LoadStateAsync(IDictionary<string, object> state) =>
+        Task.FromResult(_total = Convert.ToInt32(state["total"]));
+
+    public void Dispose() => Reports.Write("disposed", $"{Id} with {Interlocked.Exchange(ref _total, 0)}");
+}

@@ -44,6 +44,11 @@ record Strict(string Name);
 readonly record struct Point(int X, int Y);
 record Derived(string Name, int Count, bool IsGift) : Line(Name, Count);
 
+class FixedAddress(string? addressLine2 = null)
+{
+    public string? AddressLine2 { get; } = addressLine2;
+}
+
 class Entity
 {
     public required string Name { get; init; }
@@ -69,6 +74,7 @@ sealed class Dtos : RoutedAgent
         new Renamed("ann@example.com", "gift"),
         new Ignored("Ann"),
         new Address("Main Street"),
+        new FixedAddress("Floor 3"),
         new NamedAddress("Main Street"),
         new Optionals(null, null),
         new Nested([new("tea", 2)], null, new() { ["GreenTea"] = [1] }),

@@ -22,7 +22,7 @@ var builder = Host.CreateApplicationBuilder();
 builder.Logging.ClearProviders().AddProvider(new ReportedLogs());
 builder.Services.AddScoped<Db>().AddKeyedScoped("archive", (_, _) => new Db { Name = "archive" }).AddTransient<Tool>();
 builder.Services.AddZmqAgents().AddAgent<Orders>("orders").AddAgent<Till>("till").AddAgent<Dtos>("dtos");
-builder.Services.AddHostedService<Farewell>();
+builder.Services.AddAgent<Counter>("counter").AddHostedService<Farewell>();
 using var host = builder.Build();
 var runtime = host.Services.GetRequiredService<DistributedRuntime>();
 var health = host.Services.GetRequiredService<HealthCheckService>();
