@@ -61,6 +61,7 @@ namespace ZmqAgents.Tests
                     await Within(waits.Task);
 
                     await (isShutdown ? host.StopAsync(TimeSpan.Zero) : Task.Run(() => source.Cancel()));
+                    await Within(Task.WhenAny(call));  // it ends, however that is
 
                     for (var end = DateTime.UtcNow + Deadline; lab.Log == "" && DateTime.UtcNow < end;)
                     {
