@@ -121,7 +121,10 @@ class Day:
 
     async def _receive_users(self, http: httpx.AsyncClient) -> None:
         """Let users visit, one after the other."""
-        while await self._is_open.wait() and (self._spared is None or self._arrived < self._users):
+        while self._spared is None or self._arrived < self._users:
+            if not self._is_open.is_set():
+                await self._is_open.wait()
+                continue
             self._arrived += 1
             name = f"u{self._arrived}"
             visitor = Visitor(Browser(http, name), self._journal, name, self._seed)
