@@ -72,6 +72,12 @@ SINCE_0_8_0 = {
     "zmqagents state export --user",
     "http route PATCH /conversations/{}/{}",
 }
+SINCE_0_9_0 = {
+    "zmqagents.ZmqAgentRuntime.peer_changes",
+    "zmqagents.conversations.Conversation.import_messages",
+    "zmqagents.conversations.host takes citations=",
+    "zmqagents.conversations.tool_call_key",
+}
 FIRST_RELEASED = {
     "0.1.0": ONE_OF_EACH_KIND,
     "0.3.0": SINCE_0_3_0,
@@ -80,6 +86,7 @@ FIRST_RELEASED = {
     "0.6.0": SINCE_0_6_0,
     "0.7.0": SINCE_0_7_0,
     "0.8.0": SINCE_0_8_0,
+    "0.9.0": SINCE_0_9_0,
 }
 
 
