@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fcntl
+import itertools
 import json
 import os
 import subprocess
@@ -56,11 +57,12 @@ StartActor: TypeAlias = Callable[..., Awaitable[Actor]]
 async def actors(command: list[str]) -> AsyncIterator[StartActor]:
     """A ``StartActor``, whose programs have all ended when the block is left; ``command`` runs one."""
     started: list[Actor] = []
+    numbers = itertools.count()
 
     async def start(*, waits: bool = True, environment: Mapping[str, str] | None = None, **settings: Any) -> Actor:
         process = await asyncio.create_subprocess_exec(
             *command,
-            json.dumps({"instance_id": f"sharp-{len(started)}", **settings}),
+            json.dumps({"instance_id": f"sharp-{next(numbers)}", **settings}),
             env=clean_environment() | {"DOTNET_EnableDiagnostics": "0", "TERM": "dumb"} | dict(environment or {}),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

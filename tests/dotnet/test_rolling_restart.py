@@ -65,7 +65,7 @@ class Load:
         await within(self.callers)
         report = (await self.sharp.report("keep_calling"))["value"]
         assert report["counts"]
-        assert report["errors"] == []
+        assert not report["errors"], report["errors"][:3]
         self.counts.update(report["counts"])
 
     async def increment(self, key, delay_ms=0):
