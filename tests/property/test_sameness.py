@@ -5,11 +5,12 @@ import datetime as dt
 import enum
 from collections import OrderedDict
 from decimal import Decimal
+from itertools import permutations
 from typing import Any
 
 import pydantic
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from zmqagents.runtime.serialization.registry import PayloadRegistry
@@ -106,6 +107,8 @@ each_kind = pytest.mark.parametrize("make_class", [dataclass_with, model_with])
 
 
 @given(st.lists(values, min_size=8, max_size=24))
+@example([*LEAVES, *(wrap([leaf]) for leaf in LEAVES for wrap in (list, tuple, frozenset, Box, Bag))])
+@example([kind(items) for kind in (list, tuple, OrderedDict) for items in permutations([("a", 1), ("b", 1)])])
 def test_unequal_values_beside_a_set_never_share_a_form(contents):
     payloads, seen = PayloadRegistry(), {}
     for content in contents:
