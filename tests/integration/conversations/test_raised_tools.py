@@ -1,6 +1,7 @@
 """A tool pays, and then fails its turn. It refuses nothing, but the model or the operator learns of it."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -11,6 +12,7 @@ from tests.integration.http import clerks
 from tests.integration.http.clerks import CLERKS, IN_DOUBT
 from tests.support.clusters import eventually, within
 from tests.support.timeouts import NEVER_S
+from tests.unit.runtime.durable.steps.test_users import ANN, decide, inbox
 from zmqagents import JobCancelledError, Retry
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.conversations.admission import DECLINED_LATE
@@ -276,3 +278,21 @@ async def test_tool_that_raises_after_a_question_is_kept_as_in_doubt(there):
         await shops.as_job(chat, answers={request.id: "Mine."})
     await chat.dismiss(keep=True)
     assert RAISED_CLOSING in str(await chat.export_messages())
+
+
+async def test_approver_can_decline_after_a_failed_approval(desk):
+    await desk.open(approvers={"refund": "managers"})
+    await desk.say("<m1 refund>", user=ANN)
+    desk.log.add("bank raises")
+    await decide(desk.runtime, *await inbox(desk.runtime), True)
+    await eventually(lambda: desk.payments)
+    await within(_until_idle(desk.chat))
+    await decide(desk.runtime, *await inbox(desk.runtime), False)
+    await within(_until_idle(desk.chat))
+    assert desk.outcome() == (1, True, 1)
+
+
+async def _until_idle(chat):
+    if (turn := await chat.active_turn()) is not None:
+        with suppress(Exception):
+            await turn.result()
