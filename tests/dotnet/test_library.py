@@ -27,7 +27,7 @@ async def test_dotnet_unit_tests_pass(runtime: str, tmp_path_factory: pytest.Tem
     command = [*program, str(ROOT / "tests" / "vectors")]
     tests = await asyncio.create_subprocess_exec(*command, env=clean_environment(), stdout=PIPE, stderr=STDOUT)
     try:
-        output, _ = await within(tests.communicate(), 6 * DEADLINE_S)  # for the whole suite
+        output, _ = await within(tests.communicate(), 3 * DEADLINE_S)  # for the whole suite
     finally:
         if tests.returncode is None:
             tests.kill()
