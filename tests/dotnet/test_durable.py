@@ -1,0 +1,212 @@
+"""A DurableAgent and its sidecar, with callers in Python and in C#."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator
+
+import psutil
+import pytest
+from autogen_core import AgentId, TopicId
+from autogen_core.exceptions import UndeliverableException
+
+from tests.dotnet.ledgers import Site, becomes, new_site
+from tests.dotnet.programs import MARKS
+from tests.support import commands
+from tests.support.clusters import eventually, within
+from tests.support.forwarders import get
+from tests.support.ledgers import Act, ledger
+from tests.support.timeouts import DEADLINE_S
+from zmqagents import PeerLost, RemoteCallError
+
+pytestmark = [*MARKS, pytest.mark.slow]
+
+COMMAND = "zmqagents run zmqagents.sidecar:setup"
+
+
+@pytest.fixture
+async def site(tmp_path_factory, tmp_path) -> AsyncIterator[Site]:
+    async with new_site(tmp_path_factory, tmp_path) as made:
+        yield made
+
+
+def is_hosted(site: Site) -> bool:
+    return any("ledger" in peer.agent_types for peer in site.caller.peers())
+
+
+async def test_call_that_lost_its_host_runs_again_under_its_id_and_has_one_effect(site: Site) -> None:
+    stalling = await site.served(stalls=True)
+    call = asyncio.create_task(site.ask("add", "tea", message_id="order-1"))
+    await stalling.report("hangs")
+    await site.sharp()
+    stalling.kill()
+    with pytest.raises(PeerLost) as lost:
+        await call
+    assert lost.value.executed is None
+    assert [await site.ask("add", "tea", message_id="order-1") for _ in range(2)] == ["1", "1"]
+    assert await site.ask("read") == "tea"
+
+
+async def test_jobs_and_events_that_lose_their_host_run_elsewhere_in_order(site: Site) -> None:
+    stalling = await site.served(stalls=True)
+    jobs = [await site.caller.submit(Act("add", text), ledger("ann")) for text in "abc"]
+    for text in "xyz":
+        await site.caller.publish_message(Act("add", text), TopicId("acts", "bob"), durable=True)
+    await stalling.all_reports("hangs", 2)
+    stalling.kill()
+    await site.sharp()
+    assert [await within(job.result()) for job in jobs] == ["1", "2", "3"]
+    await site.reads("x,y,z", key="bob")
+
+
+async def test_work_waits_while_no_csharp_process_hosts_the_type_and_calls_fail(site: Site) -> None:
+    stalling = await site.served(stalls=True, sidecar_waits_s=0.3)
+    jobs = [await site.caller.submit(Act("add", text), ledger("ann")) for text in "abc"]
+    await stalling.report("hangs")
+    stalling.kill()
+    await eventually(lambda: not is_hosted(site))
+    jobs.append(await site.caller.submit(Act("add", "d"), ledger("ann")))
+    await site.caller.publish_message(Act("add", "x"), TopicId("acts", "bob"), durable=True)
+    with pytest.raises(UndeliverableException):
+        await site.ask("add", "lost", key="eve")
+    await site.sharp()
+    assert [await within(job.result()) for job in jobs] == ["1", "2", "3", "4"]
+    await site.reads("x", key="bob")
+    assert await site.ask("read", key="eve") == ""
+
+
+@pytest.mark.parametrize("library", ["hosting", "plain"])
+async def test_handler_that_throws_leaves_neither_changes_nor_events(site: Site, library: str) -> None:
+    await site.served(library=library)
+    with pytest.raises(ValueError, match="it failed"):
+        await site.ask("fail", "lost")
+    await site.ask("post", "kept")
+    assert await site.ask("read") == "kept"
+    await site.reads("kept", key="ann-copy")
+    with pytest.raises(RemoteCallError, match="DeadlockError: ledger/ann was called by its own handler"):
+        await site.ask("call", "ledger/ann")
+    assert await site.ask("user", user="ann") == "ann"
+
+
+async def test_csharp_caller_sends_once_submits_and_reminds(site: Site) -> None:
+    sharp = await site.served(library="plain")
+    assert [await sharp.ask("send once", text="a", id="order-1") for _ in range(2)] == ["1", "1"]
+    for _ in range(2):
+        assert await sharp.ask("submit", verb="fail once", text="b", id="job-1", attempts=2) is None
+    assert await sharp.ask("result", id="job-1") == "2"
+    assert "JobConflictError" in await sharp.ask("submit", text="other", id="job-1")
+    assert "JobNotFoundError" in await sharp.ask("result", id="job-2")
+
+    await sharp.ask("remind", agent="ledger/bob", text="r", id="often")
+
+    async def has_repeated() -> bool:
+        return "r,r" in await site.ask("read", key="bob")
+
+    await becomes(has_repeated, wanted=True)
+    assert [await sharp.ask("cancel", agent="ledger/bob", id="often") for _ in range(2)] == [True, False]
+
+
+async def test_csharp_caller_gets_the_errors_of_a_direct_call(site: Site) -> None:
+    stalling = await site.served(stalls=True)
+    sharp = await site.sharp("none")
+    own = "RemoteException: System.InvalidOperationException "
+    assert (await sharp.ask("send", verb="fail", text="own")).startswith(own)
+    await sharp.ask("submit", verb="fail", text="own", id="job-1")
+    assert (await sharp.ask("result", id="job-1")).startswith(own)
+    await sharp.tell("send once", id="order-1")
+    await stalling.report("hangs")
+    stalling.kill()
+    assert (await sharp.report("send once"))["value"].startswith("PeerLostException")
+
+
+async def test_id_that_a_handler_passes_on_has_one_effect_even_if_it_was_generated(site: Site) -> None:
+    await site.served()
+    generated = "01234567-89ab-8def-8123-456789abcdef"
+    assert [await site.ask("pass on", "ledger/bob", message_id=generated) for _ in range(2)] == ["1", "1"]
+
+
+async def test_job_waits_if_its_handler_calls_a_type_that_is_down(site: Site) -> None:
+    await site.served(sidecar_waits_s=0.3)
+    other = await site.sharp("none")
+    await other.ask("register", type="cart", state="Cart")
+    await site.caller.wait_for_agents("cart", timeout_s=DEADLINE_S)
+    await other.stop()
+    await eventually(lambda: all("cart" not in peer.agent_types for peer in site.caller.peers()))
+    job = await site.caller.submit(Act("call", "cart/ann"), ledger("ann"))
+
+    async def has_waited() -> bool:
+        status = await job.status()
+        return status.state != "running" and status.last_error is not None
+
+    await becomes(has_waited, wanted=True)
+    await (await site.sharp("none")).ask("register", type="cart", state="Cart")
+    assert await within(job.result()) == "0.10"
+
+
+async def test_sidecar_serves_the_other_types_if_it_must_refuse_one(site: Site) -> None:
+    await site.start_caller()
+    sidecar, sharp = await asyncio.gather(site.python("sidecar", placements={"cart": "random"}), site.sharp("none"))
+    for name in ("a cart", "cart", "basket"):
+        assert await sharp.ask("register", type=name, state="Cart") is None
+    await sidecar.log("agents of type 'a cart' can't be served")
+    await sidecar.log("agents of type 'cart' can't be served: the setting `placements`")
+    assert await within(site.caller.send_message(Act("add"), AgentId("basket", "ann"))) == "0.10"
+
+
+async def test_everything_names_the_command_while_there_is_no_sidecar(site: Site) -> None:
+    await site.start_caller(discovery_timeout_s=0.1)
+    sharp = await site.sharp()
+    await sharp.tell("send")
+    await sharp.tell("submit", id="job-1")
+    with pytest.raises(UndeliverableException, match=COMMAND):
+        await site.ask("add")
+    health = await sharp.ask("health")
+    assert health.startswith("Degraded")
+    for text in (health, (await sharp.report("send"))["value"], (await sharp.report("submit"))["value"]):
+        assert COMMAND in text
+    await sharp.log(f"a DurableAgent gets no messages, since no sidecar serves 'ledger': start one with `{COMMAND}`")
+    await site.python("sidecar")
+    await becomes(lambda: sharp.ask("health"), "Healthy: ")
+
+
+async def test_plain_agent_logs_that_it_drops_a_durable_event(site: Site) -> None:
+    await site.start_caller()
+    sharp = await site.sharp("routed")
+    await site.caller.publish_message(Act("fail"), TopicId("acts", "ann"))
+    await sharp.log("ledger/ann")
+    assert "DurableAgent" not in sharp.stderr
+    await site.caller.publish_message(Act("fail"), TopicId("acts", "bob"), durable=True)
+    await sharp.log("ledger/bob (the event is durable, and is dropped all the same: only a DurableAgent")
+
+
+@pytest.mark.real_start
+async def test_command_serves_agents_under_their_own_type_and_message_class(site: Site) -> None:
+    await site.start_caller()
+    sharp = await site.sharp()
+    where = ["--cluster", site.cluster.name, "--seed", site.network["seeds"], "--discovery", "none"]
+    run = ["run", "zmqagents.sidecar:setup", *where, "--state", site.store, "-v"]
+    async with commands.command(*run, ZMQAGENTS_METRICS="127.0.0.1:0") as process:
+        await site.caller.wait_for_agents("ledger", timeout_s=DEADLINE_S)
+        await site.ask("add", "tea")
+        hanging = asyncio.create_task(site.ask("hang"))
+        await sharp.report("hangs")
+        inspected = await commands.run("inspect", "ledger/ann", *where, "--state", site.store)
+        hanging.cancel()
+        assert re.search(
+            r"ledger/ann is active on .*Running: 1 handler\s+Act .*State: \d+ bytes", inspected.stdout, re.DOTALL
+        )
+
+        [sidecar] = [peer for peer in site.caller.peers() if "ledger" in peer.agent_types]
+        stats = await site.caller.stats(sidecar)  # all that the dashboard and `top` show of a process
+        assert stats.agents == {"ledger": 1}
+        assert {(row.to, row.message) for row in stats.handled} == {("ledger", "Act")}
+        ports = [one.laddr.port for one in psutil.Process(stats.pid).net_connections() if one.status == "LISTEN"]
+        announced = [int(one.rpartition(":")[2]) for one in (sidecar.endpoint, *sidecar.gossip_endpoints)]
+        [metrics_port] = set(ports) - set(announced)  # so it has no others, whatever its types
+        _, page = await get(f"127.0.0.1:{metrics_port}", "/metrics")
+        assert 'zmqagents_agent_type="ledger"' in page
+        assert 'rpc_method="ledger/Act"' in page
+
+        process.terminate()
+        assert (await commands.ended(process)).status == 0
