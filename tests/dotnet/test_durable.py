@@ -87,6 +87,8 @@ async def test_handler_that_throws_leaves_neither_changes_nor_events(site: Site,
     with pytest.raises(RemoteCallError, match="DeadlockError: ledger/ann was called by its own handler"):
         await site.ask("call", "ledger/ann")
     assert await site.ask("user", user="ann") == "ann"
+    await site.caller.publish_message(Act("fail once", "retried"), TopicId("acts", "bob"), durable=True)
+    await site.reads("retried", key="bob")
 
 
 async def test_csharp_caller_sends_once_submits_and_reminds(site: Site) -> None:

@@ -18,7 +18,8 @@ from tests.support.processes import Program
 from tests.support.timeouts import DEADLINE_S
 from zmqagents import SerializationError
 
-pytestmark = [*MARKS, pytest.mark.slow, pytest.mark.parametrize("library", ["hosting", "plain"])]
+pytestmark = [*MARKS, pytest.mark.slow]
+each_library = pytest.mark.parametrize("library", ["hosting", "plain"])
 
 CART = AgentId("cart", "ann")
 UNREADABLE = {
@@ -52,6 +53,7 @@ async def stored(site: Site, agent: AgentId = CART) -> str:
     return str((await within(site.caller.agent_save_state(agent)))["json"])
 
 
+@each_library
 async def test_added_member_survives_a_rolling_update_its_rollback_and_the_next_update(
     site: Site, library: str
 ) -> None:
@@ -82,6 +84,7 @@ async def test_added_member_survives_a_rolling_update_its_rollback_and_the_next_
     assert [json.loads(await stored(site, cart))["visits"] for cart in carts] == list(visits.values())
 
 
+@each_library
 async def test_state_that_would_lose_a_value_is_refused_by_the_members_name(site: Site, library: str) -> None:
     sharp = await host(site, library, "Cart")
     for key, (text, member) in UNREADABLE.items():
@@ -110,3 +113,11 @@ async def test_state_that_would_lose_a_value_is_refused_by_the_members_name(site
     await sharp.ask("register", type="renamed", state="RenamedCart")
     await within(site.caller.agent_load_state(AgentId("renamed", "ann"), {"json": '{"total":1.5,"lines":[]}'}))
     assert await change(site, AgentId("renamed", "ann")) == "1.60"
+
+
+async def test_hosting_keeps_extension_data_a_get_only_member_and_a_comparer(site: Site) -> None:
+    await host(site, "hosting", "OpenCart")
+    lines = [{"name": "tea", "size": 2}]
+    await within(site.caller.agent_load_state(CART, {"json": json.dumps({"lines": lines, "stock": {"tea": 1}})}))
+    assert await change(site) == "2"
+    assert json.loads(await stored(site)) == {"lines": lines, "stock": {"tea": 2}}

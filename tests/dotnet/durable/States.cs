@@ -1,4 +1,6 @@
 // State classes, some of which are versions of one another.
+using System.Text.Json;
+using System.Text.Json.Serialization;
 using ZmqAgents.Messages;
 
 namespace ZmqAgents.Tests;
@@ -68,6 +70,21 @@ public class CartWithSecret : Cart
     private int _discount;
 
     public override string Change() => $"{++_discount}";
+}
+
+public class OpenLine : Line
+{
+    [JsonExtensionData]
+    public Dictionary<string, JsonElement> Unknown { get; set; }
+}
+
+public class OpenCart : IChanging
+{
+    public List<OpenLine> Lines { get; } = [];
+
+    public Dictionary<string, int> Stock { get; set; } = new(StringComparer.OrdinalIgnoreCase);
+
+    public string Change() => $"{++Stock["TEA"]}";
 }
 
 public class RenamedCart : IChanging

@@ -34,9 +34,6 @@ class Ledger(RoutedAgent):
                 return f"{trace.get_current_span().get_span_context().trace_id:032x}"
             case "fail":
                 raise ValueError("it failed")
-            case "fail once" if not FAILED:
-                FAILED.append(message)
-                raise ValueError("it failed")
             case "hang":
                 report("hangs", value=message.text)
                 try:
@@ -59,9 +56,6 @@ class Ledger(RoutedAgent):
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
         self.entries = state["entries"]
-
-
-FAILED: list[Act] = []
 
 
 async def main() -> None:
