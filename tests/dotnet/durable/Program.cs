@@ -14,7 +14,8 @@ namespace ZmqAgents.Tests;
 /// </summary>
 internal static class Program
 {
-    public static void Say(string what, object value) => Console.WriteLine(JsonSerializer.Serialize(new { what, value }));
+    public static void Say(string what, object value) =>
+        Console.WriteLine(JsonSerializer.Serialize(new { what, value }));
 
     public static AgentId IdOf(string text) => new(text.Split('/')[0], text.Split('/')[1]);
 
