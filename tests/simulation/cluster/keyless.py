@@ -25,7 +25,8 @@ from zmqagents.runtime.limits.pool import RedirectedError
 SLOWDOWNS = (2, 0.25, 1)  # of the handlers, by the number of their process
 MAX_MOVES = 3
 MAX_FAILURES = 3  # after which a host takes no work from others for a while
-MAX_RUNS_IF_BROKEN = 14  # eight before it passes work on, and one after each rest
+BROKEN_AFTER = 8  # failures, after which it passes its own work on
+MAX_PROBES = 6  # for each slot: the message that it had admitted by then, and one after each rest
 BROKEN_PROCESS = 1
 IDLE_S = 1.5  # for which a host may idle beside another's queue
 LOST = Harm.KILLED | Harm.STOPPED | Harm.DISCONNECTED
@@ -210,7 +211,8 @@ class Model(RoutedAgent):
         # It can pass nothing on if the only other worker has a lower weight.
         settings = self.world.plan.settings
         may_keep_work = self.world.plan.faults or (settings.weighted and settings.workers == 2)
-        self.oracle.check(host.failures <= MAX_RUNS_IF_BROKEN or may_keep_work, "broken host keeps its work", prompt.id)
+        is_few = host.failures <= BROKEN_AFTER + MAX_PROBES * settings.slots
+        self.oracle.check(is_few or may_keep_work, "broken host keeps its work", prompt.id)
         raise HostBrokenError
 
     async def work(self, prompt, work_s):
