@@ -7,6 +7,8 @@ Each effect also publishes an event to a second ledger, which therefore must end
 from __future__ import annotations
 
 import asyncio
+import os
+import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -51,6 +53,9 @@ class Load:
             except (PeerLost, UndeliverableException, CallTimeoutError, StateError):
                 self.retries += 1
                 await asyncio.sleep(RETRY_S)
+            except Exception:  # exit at once, or the errors of the other senders would push this one out of the log
+                traceback.print_exc()
+                os._exit(1)
 
     async def faults(self) -> dict[str, dict[str, list[str]]]:
         """The entries that are missing or repeated, by ledger."""
@@ -78,7 +83,6 @@ async def main() -> None:
                     senders = [asyncio.create_task(load.send(key)) for key in KEYS]
                     report("begin", value=None)
                 case "count":
-                    await asyncio.gather(*filter(asyncio.Task.done, senders))  # raises an unexpected error
                     report("count", value=min(map(len, load.sent.values())))
                 case "audit":
                     load.is_over = True
