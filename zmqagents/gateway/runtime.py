@@ -14,9 +14,11 @@ from zmqagents.errors import ConfigError
 from zmqagents.gateway.tracing import tracer_provider
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.serialization import JSON, PROTOBUF, OpaquePayload, OpaquePayloads, PayloadRegistry
+from zmqagents.runtime.api.serialization import JSON, OpaquePayload, OpaquePayloads, PayloadRegistry, content_types
 
 __all__ = ["JSON", "PROTOBUF", "OpaquePayload", "OpaqueRuntime"]
+
+PROTOBUF = content_types.PROTOBUF
 
 
 class OpaqueRuntime(ZmqAgentRuntime):

@@ -9,7 +9,7 @@ import msgspec
 
 from zmqagents.protocol.wire.frames import MessagePayload
 from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.api.serialization import JSON, TAGGED_JSON, OpaquePayload, OpaquePayloads, content_types
+from zmqagents.runtime.api.serialization import JSON, OpaquePayload, OpaquePayloads, content_types
 
 
 class _Tagged(msgspec.Struct):
@@ -24,7 +24,7 @@ def _class_named(type_name: str) -> type[OpaquePayload]:
 def opaque(type_name: str, content_type: str, payload: MessagePayload) -> OpaquePayload:
     """Wrap a payload in a class of its own name, which statistics, spans and ``inspect`` then show."""
     data = bytes(payload)
-    if content_type == TAGGED_JSON:  # a stored message, whose sender didn't know that C# would read it
+    if content_type == content_types.TAGGED_JSON:  # a stored message, whose sender didn't know that C# would read it
         content_type, data = JSON, bytes(msgspec.json.decode(data, type=_Tagged).value)
     return _class_named(type_name)(type_name, content_type, data)
 
