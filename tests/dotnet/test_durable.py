@@ -61,10 +61,14 @@ async def test_jobs_and_events_that_lose_their_host_run_elsewhere_in_order(site:
 
 
 async def test_work_waits_while_no_csharp_process_hosts_the_type_and_calls_fail(site: Site) -> None:
-    stalling = await site.served(stalls=True, sidecar_waits_s=0.3)
+    stalling = await site.served(stalls=True, sidecar_waits_s=1.0)
     jobs = [await site.caller.submit(Act("add", text), ledger("ann")) for text in "abc"]
     await stalling.report("hangs")
+    queued = asyncio.create_task(site.ask("add", "lost"))
     stalling.kill()
+    with pytest.raises(UndeliverableException, match="no C# process hosts") as refused:
+        await queued
+    assert refused.value.executed is False
     await eventually(lambda: not is_hosted(site))
     jobs.append(await site.caller.submit(Act("add", "d"), ledger("ann")))
     await site.caller.publish_message(Act("add", "x"), TopicId("acts", "bob"), durable=True)

@@ -10,7 +10,7 @@ from autogen_core import RoutedAgent, TopicId
 
 from tests.unit.protocol.vectors import FOLDER
 from zmqagents import ConfigError, ZmqAgentRuntime
-from zmqagents.runtime.api.serialization import JSON, TAGGED_JSON
+from zmqagents.runtime.serialization.content_types import JSON, TAGGED_JSON
 from zmqagents.sidecar import setup
 from zmqagents.sidecar.payloads import opaque
 from zmqagents.sidecar.proxy import Result, invocation
