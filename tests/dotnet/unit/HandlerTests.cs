@@ -38,6 +38,11 @@ namespace ZmqAgents.Tests
 #endif
     }
 
+    public class Unmarked : RoutedAgent
+    {
+        public Task<int> Count(Word word) => Task.FromResult(word.Text.Length);
+    }
+
     [WireName("Everything")]
     public class Miscoloured
     {
@@ -96,6 +101,19 @@ namespace ZmqAgents.Tests
                 Expect.Contains("price can't be written: InvalidOperationException: not priced yet", error.Message);
                 error = await Expect.ThrowsAsync<SerializationException>(() => caller.SendMessageAsync(huge, Agent));
                 Expect.Contains("Everything.colour: expected one of Red, DarkGreen", error.Message);
+            }
+        }
+
+        public static async Task ClassWithoutHandlersIsNamedAtItsRegistration()
+        {
+            using (var lab = new Lab())
+            {
+                var runtime = await lab.Make();
+                await RoutedAgent.RegisterAsync(runtime, "calls", () => new Counting());
+                await RoutedAgent.RegisterAsync(runtime, "events", () => new Stuck());
+                await RoutedAgent.RegisterAsync(runtime, "neither", () => new Unmarked());
+                Expect.Equal(false, lab.Log.Contains("\n"), lab.Log);
+                Expect.Contains("Unmarked handles no messages: mark its handlers [RpcMethod]", lab.Log);
             }
         }
 
