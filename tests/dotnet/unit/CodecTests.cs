@@ -178,6 +178,25 @@ namespace ZmqAgents.Tests
             Expect.Contains("in the state of 'cart', TimeSpan: the built-in JSON loses its value", log.Single());
         }
 
+        public static void NumberThatComesBackRoundedIsNamedOnce()
+        {
+            var log = new List<string>();
+            var state = new Dictionary<string, object>
+            {
+                ["exact"] = new object[] { 19.99m, 2.5000000000000000000m, long.MinValue, 1.0 / 3, 1e-28m },
+                ["third"] = 100m / 3,
+                ["rates"] = new Dictionary<string, decimal> { ["a"] = decimal.MaxValue, ["b"] = -1m / 3 },
+                ["hash"] = ulong.MaxValue,
+            };
+            var codec = new Codec(log.Add);
+            codec.EncodeState(state, "cart");
+            codec.EncodeState(state, "cart");
+            codec.Encode(state);  // a message's reader knows its types
+
+            Expect.Equal("third rates hash", string.Join(" ", log.Select(line => line.Split('\'')[3])));
+            Expect.Contains("save it as a string", log[0]);
+        }
+
         public static void PythonsSpellingsAreRead()
         {
             Expect.Equal(2.50m, Respond<decimal>("str", "\"2.50\"", null));
