@@ -4,10 +4,11 @@ service/Dtos.cs has the C# half of each row. A value arrives equal, or there is 
 """
 
 import math
+import re
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from enum import Enum, IntEnum
+from enum import Enum, IntEnum, IntFlag
 from typing import Literal
 from uuid import UUID
 
@@ -30,6 +31,8 @@ LONG = Decimal("1234567890.1234567890123")
 Status = Enum("Status", {"OPEN": "Open", "IN_PROGRESS": "in_progress"})
 Stage = Enum("Stage", {"IN_PROGRESS": "in_progress"})
 Level = IntEnum("Level", {"LOW": 1, "HIGH": 2})
+Stay = Enum("Stay", ["OPEN", "CHECKED_IN"])  # 1 and 2, as with auto()
+Rights = IntFlag("Rights", ["READ", "WRITE"])
 
 
 @dataclass
@@ -85,6 +88,19 @@ TABLE = {
     "Durations": {"short": timedelta(seconds=1.5), "long": timedelta(days=400), "negative": timedelta(minutes=-90)},
     "Enums": {"first": Status.OPEN, "second": Status.IN_PROGRESS, "level": Level.HIGH},
     "Misspelled": {"stage": Stage.IN_PROGRESS},
+    "Counted": {"stay": Stay.OPEN},
+    "CountedOptional": {"stay": Stay.OPEN},
+    "CountedKeys": {"stays": (dict[Stay, int], {Stay.OPEN: 3})},
+    "CountedMember": {"stay": Stay.OPEN},
+    "CountedMeal": {"meal": Stay.OPEN},
+    "Digits": {"stay": "7"},
+    "EnumShapes": {
+        "given": Status.IN_PROGRESS,
+        "absent": (Status, None),
+        "counts": (dict[Status, int], {Status.IN_PROGRESS: 3}),
+        "levels": (dict[Level, Level], {Level.LOW: Level.HIGH}),
+    },
+    "Flagged": {"both": "Cot, View", "neither": 0, "rights": Rights.READ | Rights.WRITE},
     "Drawing": {"figure": Circle(1.5, "circle")},
     "Paired": {"pair": (tuple[int, str], (1, "a"))},
     "Strict": {"name": (str, None)},
@@ -97,19 +113,14 @@ CONFIGS = {
     "Base64Blob": ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"),
     "NamedInfinity": ConfigDict(ser_json_inf_nan="strings"),
 }
+BAD_ENUMS = ["Misspelled", "Counted", "CountedOptional", "CountedKeys", "CountedMember", "CountedMeal", "Digits"]
 # The transfers that are not simply right, by class and receiver.
 OF_BOTH = {
     ("Address", "Python"): "warning",
     ("FixedAddress", "Python"): "warning",
     ("Unbounded", "Python"): "error",
     ("Unbounded", "C#"): "warning",
-    ("Misspelled", "Python"): "error",
-    ("Misspelled", "C#"): "error",
-    ("Paired", "Python"): "error",
-    ("Paired", "C#"): "error",
-    ("Strict", "Python"): "error",
-    ("Strict", "C#"): "error",
-}
+} | {(name, receiver): "error" for name in [*BAD_ENUMS, "Paired", "Strict"] for receiver in ("Python", "C#")}
 EXPECTED = {
     "dataclass": OF_BOTH | {("NamedInfinity", "Python"): "error", ("NamedInfinity", "C#"): "error"},
     "model": OF_BOTH | {("LongMoney", "Python"): "warning", ("Blob", "Python"): "warning", ("Blob", "C#"): "warning"},
@@ -165,3 +176,8 @@ async def test_each_value_arrives_equal_or_with_an_error_or_a_warning(kind, clus
             elif outcome != "equal":
                 outcomes[name, receiver] = outcome
     assert outcomes == EXPECTED[kind]
+
+    for name in BAD_ENUMS:
+        refusal = await service.ask("fetch", name=name)
+        assert re.search(rf"enum (\w+) .*JsonNumberEnumConverter<\1>.*Path: \$\.{next(iter(TABLE[name]))}", refusal)
+    assert "1 is not one of Open, CheckedIn" in await service.ask("fetch", name="Counted")

@@ -35,6 +35,21 @@ enum Level { Low = 1, High = 2 }
 record Enums(Status First, Status Second, Level Level);
 enum Stage { InProgress }
 record Misspelled(Stage Stage);
+enum Stay { Open, CheckedIn }
+record Counted(Stay Stay);
+record CountedOptional(Stay? Stay);
+record CountedKeys(Dictionary<Stay, int> Stays);
+record CountedMember([property: JsonConverter(typeof(JsonStringEnumConverter))] Stay? Stay);
+[JsonConverter(typeof(JsonStringEnumConverter<Meal>))]
+enum Meal { Breakfast, Dinner }
+record CountedMeal(Meal Meal);
+record Digits(Stay Stay);
+record EnumShapes(Status? Given, Status? Absent, Dictionary<Status, int> Counts, Dictionary<Level, Level?> Levels);
+[Flags]
+enum Extras { Cot = 1, View = 2 }
+[Flags, JsonConverter(typeof(JsonNumberEnumConverter<Rights>))]
+enum Rights { Read = 1, Write = 2 }
+record Flagged(Extras Both, Extras Neither, Rights Rights);
 [JsonPolymorphic(TypeDiscriminatorPropertyName = "kind"), JsonDerivedType(typeof(Circle), "circle")]
 abstract record Figure;
 record Circle(double Radius) : Figure;
@@ -96,6 +111,14 @@ sealed class Dtos : RoutedAgent
         new Durations(TimeSpan.FromMilliseconds(1500), TimeSpan.FromDays(400), TimeSpan.FromMinutes(-90)),
         new Enums(Status.Open, Status.InProgress, Level.High),
         new Misspelled(Stage.InProgress),
+        new Counted(Stay.Open),
+        new CountedOptional(Stay.Open),
+        new CountedKeys(new() { [Stay.Open] = 3 }),
+        new CountedMember(Stay.Open),
+        new CountedMeal(Meal.Breakfast),
+        new Digits((Stay)7),
+        new EnumShapes(Status.InProgress, null, new() { [Status.InProgress] = 3 }, new() { [Level.Low] = Level.High }),
+        new Flagged(Extras.Cot | Extras.View, 0, Rights.Read | Rights.Write),
         new Drawing(new Circle(1.5)),
         new Paired((1, "a")),
         new Strict(null!),
