@@ -38,6 +38,8 @@ class _OwnClass(NamedTuple):
 
 
 _classes: list[_OwnClass] = []
+_extended: list[_OwnClass] = []
+"""Those of ``_classes`` that have gained fields since release 0.7.0."""
 
 
 def keep_hashes(
@@ -62,6 +64,8 @@ def keep_hashes(
     released = {"0.6.0": names[: names.index(last_of_0_6_0) + 1], "0.7.0": names[: names.index(last_of_0_7_0) + 1]}
     marker = max(always or names, key=len).encode()
     _classes.append(_OwnClass(defaults, frozenset(always or names), marker, released, explicit))
+    if names != released["0.7.0"]:
+        _extended.append(_classes[-1])
 
 
 def _encoded_default(field: dataclasses.Field[Any]) -> Any:
@@ -71,8 +75,7 @@ def _encoded_default(field: dataclasses.Field[Any]) -> Any:
 
 def current_form(data: bytes, codec: Any) -> bytes:
     """Return the bytes to hash for ``data``. ``codec`` is ``msgspec.json`` or ``msgspec.msgpack``."""
-    extended = [own for own in _classes if len(own.defaults) > len(own.released["0.7.0"])]
-    return _in_form(data, codec, extended, "0.7.0", is_sparse=False)
+    return _in_form(data, codec, _extended, "0.7.0", is_sparse=False) if _extended else data
 
 
 def earlier_forms(data: bytes) -> Iterator[bytes]:

@@ -29,6 +29,7 @@ def payload_of(message):
 @pytest.fixture(autouse=True)
 def _register(monkeypatch):
     monkeypatch.setattr(forms, "_classes", [])
+    monkeypatch.setattr(forms, "_extended", [])
     forms.keep_hashes(Extended, "text", "text")
 
 
