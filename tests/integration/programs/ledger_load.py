@@ -53,7 +53,7 @@ class Load:
             except (PeerLost, UndeliverableException, CallTimeoutError, StateError):
                 self.retries += 1
                 await asyncio.sleep(RETRY_S)
-            except Exception:  # exit at once, or the errors of the other senders would push this one out of the log
+            except Exception:  # noqa: BLE001 - exit at once, or the other senders' errors would bury this one
                 traceback.print_exc()
                 os._exit(1)
 
