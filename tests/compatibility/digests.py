@@ -1,4 +1,4 @@
-"""Prints each kind of stored identity, for values with sets. Every interpreter must print the same."""
+"""Prints each kind of stored identity, for values with sets or rows. Every interpreter must print the same."""
 
 import asyncio
 import collections
@@ -25,7 +25,7 @@ Color = enum.Enum("Color", sorted(WORDS))
 
 @dataclasses.dataclass(frozen=True)
 class Item:
-    name: str
+    name: typing.Any
 
 
 @dataclasses.dataclass
@@ -68,6 +68,34 @@ def of_messages():
     yield "child with an opaque value", digest_of_message([WORDS, pydantic.SecretStr("key")], codec)
 
 
+def of_rows():
+    from sqlmodel import Session, create_engine, select
+
+    from tests.support.rows import Member
+
+    engine, payloads = create_engine("sqlite://"), PayloadRegistry()
+    Member.metadata.create_all(engine)
+    with Session(engine) as session:
+        session.add(Member(id=7, credit=20))
+        session.commit()
+    with Session(engine) as session:
+        loaded = session.exec(select(Member)).one()
+    engine.dispose()
+    # The order of a loaded row's fields is random. With only two, that would not show in every run.
+    reordered = Member(id=7, credit=20)
+    vars(reordered)["id"] = vars(reordered).pop("id")
+    rows = loaded, reordered, Member(id=7, credit=20), payloads.decode(*payloads.encode(loaded, {}))
+    declared = pydantic.create_model("Model", value=(Member | None, None))
+    for name, wrap in {
+        "bare": lambda row: row,
+        "declared": lambda row: declared(value=row),
+        "undeclared": Item,
+    }.items():
+        [form] = {forms_of(wrap(row), payloads)[1][0] for row in rows}
+        assert form != forms_of(wrap(Member(id=7, credit=21)), payloads)[1][0]
+        yield f"row: {name}", form
+
+
 def of_adapters():
     from autogen_agentchat.messages import StructuredMessage
 
@@ -97,5 +125,5 @@ def of_adapters():
 
 if __name__ == "__main__":
     del os.environ["PYTHONHASHSEED"]  # it stands for a random one
-    for line in {"messages": of_messages, "adapters": of_adapters}[sys.argv[1]]():
+    for line in {"messages": of_messages, "rows": of_rows, "adapters": of_adapters}[sys.argv[1]]():
         print(*line, sep=" = ")  # noqa: T201
