@@ -14,6 +14,7 @@ namespace ZmqAgents.Members
 
         /// <summary>Says that a type has no sidecar, and how to start one.</summary>
         public static string Missing(string type) =>
-            $"no sidecar serves '{type}': start one with `zmqagents run zmqagents.sidecar:setup`";
+            (type == Service ? "no sidecar is running" : $"no sidecar serves '{type}'")
+            + ": start one with `zmqagents run zmqagents.sidecar:setup`";
     }
 }

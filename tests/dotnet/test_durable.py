@@ -169,11 +169,21 @@ async def test_everything_names_the_command_while_there_is_no_sidecar(site: Site
         await site.ask("add")
     health = await sharp.ask("health")
     assert health.startswith("Degraded")
-    for text in (health, (await sharp.report("send"))["value"], (await sharp.report("submit"))["value"]):
+    for text in (health, (await sharp.report("send"))["value"]):
         assert COMMAND in text
+    assert f"no sidecar is running: start one with `{COMMAND}`" in (await sharp.report("submit"))["value"]
     await sharp.log(f"a DurableAgent gets no messages, since no sidecar serves 'ledger': start one with `{COMMAND}`")
     await site.python("sidecar")
     await becomes(lambda: sharp.ask("health"), "Healthy: ")
+
+
+async def test_call_with_an_id_to_a_durable_agent_gets_no_warning(site: Site) -> None:
+    await site.start_caller()
+    await site.python("sidecar")
+    sharp = await site.sharp()
+    assert [await sharp.ask("send once", id="order-1") for _ in range(2)] == ["1", "1"]
+    await sharp.stop()
+    assert "SendOnceAsync" not in sharp.stderr
 
 
 async def test_plain_agent_logs_that_it_drops_a_durable_event(site: Site) -> None:

@@ -121,3 +121,14 @@ async def test_hosting_keeps_extension_data_a_get_only_member_and_a_comparer(sit
     await within(site.caller.agent_load_state(CART, {"json": json.dumps({"lines": lines, "stock": {"tea": 1}})}))
     assert await change(site) == "2"
     assert json.loads(await stored(site)) == {"lines": lines, "stock": {"tea": 2}}
+
+
+async def test_hosting_loads_an_enum_without_a_name_and_refuses_an_unknown_name(site: Site) -> None:
+    await host(site, "hosting", "SizedCart")
+    assert [await change(site), await change(site)] == ["0", "0"]
+    await within(site.caller.agent_load_state(CART, {"json": '{"size":"Large"}'}))
+    assert await change(site) == "Large"
+    await within(site.caller.agent_load_state(CART, {"json": '{"size":"Huge"}'}))
+    with pytest.raises(SerializationError, match=r"enum Size .* Small, Large.*\$\.size"):
+        await change(site)
+    assert await stored(site) == '{"size":"Huge"}'

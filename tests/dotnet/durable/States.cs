@@ -96,3 +96,16 @@ public class RenamedCart : IChanging
 
     public string Change() => FormattableString.Invariant($"{Sum += 0.10m}");
 }
+
+public enum Size
+{
+    Small = 1,
+    Large = 2,
+}
+
+public class SizedCart : IChanging
+{
+    public Size Size { get; set; }  // at first 0, which has no name
+
+    public string Change() => $"{Size}";
+}
