@@ -1,14 +1,20 @@
 """Sphinx configuration."""
 
+from base64 import b64encode
 from importlib.util import find_spec
+from pathlib import Path
 
+from docutils import nodes
 from sphinx.application import Sphinx
 from sphinx.highlighting import lexer_classes
 
-from zmqagents import __version__
+import zmqagents
+
+_HERE = Path(__file__).parent
+_VENDOR = Path(zmqagents.__file__).parent / "dashboard/static/vendor"
 
 project = "zmqagents"
-release = __version__
+release = zmqagents.__version__
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]  # napoleon: Args, Returns and Raises
 
 myst_heading_anchors = 4  # the anchors that GitHub generates
@@ -28,8 +34,8 @@ html_theme = "furo"
 html_title = f"{project} {release}"
 html_copy_source = False
 html_show_copyright = False
-html_static_path = ["static"]
-html_css_files = ["code.css", "tables.css"]
+html_static_path = ["static", str(_VENDOR / "dagre.LICENSE"), str(_VENDOR / "dagre.esm.js.LEGAL.txt")]
+html_css_files = ["code.css", "diagrams.css", "tables.css"]
 
 
 def _replace_factories(*event: object) -> tuple[str, object] | None:
@@ -41,7 +47,22 @@ def _replace_factories(*event: object) -> tuple[str, object] | None:
     return (signature.replace("<factory>", "..."), returns) if isinstance(signature, str) else None
 
 
+def _draw_diagrams(app: Sphinx, *event: object) -> None:
+    """Add diagrams.js and the dashboard's dagre to a page that has a Mermaid block.
+
+    Both are inlined, since a page that is opened as a file can't import another file.
+    """
+    *_, page = event
+    if isinstance(page, nodes.document) and any(
+        block.get("language") == "mermaid" for block in page.findall(nodes.literal_block)
+    ):
+        dagre = b64encode((_VENDOR / "dagre.esm.js").read_bytes()).decode()
+        script = (_HERE / "diagrams.js").read_text(encoding="utf-8")
+        app.add_js_file(None, type="module", body=f'import dagre from "data:text/javascript;base64,{dagre}";\n{script}')
+
+
 def setup(app: Sphinx) -> None:
     """Register the hooks with Sphinx."""
     app.connect("autodoc-process-signature", _replace_factories)
-    app.add_lexer("mermaid", lexer_classes["none"])  # as text, since drawing it takes a script from another site
+    app.connect("html-page-context", _draw_diagrams)
+    app.add_lexer("mermaid", lexer_classes["none"])  # text, until diagrams.js replaces it

@@ -6,10 +6,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from playwright.async_api import async_playwright, expect
 
+from tests.support.browsers import launch_chromium
 from tools.docs_program.api import api_pages
 from tools.docs_program.llms import write_llms_files
 from tools.docs_program.sources import SourceTree
+from zmqagents import conversations, errors
 from zmqagents.conversations.context import HOST_MEMBERS
 
 pytestmark = pytest.mark.integration
@@ -65,18 +68,37 @@ def test_build_fails_on_broken_links_and_an_unlisted_page(tmp_path):
 
 
 @pytest.mark.slow
-def test_reference_of_turn_context_omits_the_members_for_the_host(tmp_path):
+def test_reference_of_conversations_has_every_exported_name_but_no_member_for_the_host(tmp_path):
     (tmp_path / "index.rst").write_text(
         api_pages((ROOT / "docs/api.md").read_text())["api/zmqagents.conversations.rst"]
     )
     options = ["--quiet", "--fail-on-warning", "--conf-dir", ROOT / "tools/docs_program"]
     subprocess.run([sys.executable, "-m", "sphinx", *options, tmp_path, tmp_path / "site"], cwd=ROOT, check=True)
     page = (tmp_path / "site/index.html").read_text()
+    expected = {one for one in conversations.__all__ if not hasattr(errors, one)}  # errors have their own page
+    expected |= {f"SubmittedTurn.{method}" for method in ("result", "status", "parts", "retry", "cancel")}
+    assert expected <= set(re.findall(r'id="zmqagents\.conversations\.([\w.]+)"', page))
+    assert page.index("Agents from a factory") > page.rindex('id="zmqagents.conversations.')
     members = set(re.findall(r'id="zmqagents\.conversations\.TurnContext\.(\w+)"', page))
     assert members >= {"emit", "step", "input", "state"}
     assert members.isdisjoint(HOST_MEMBERS)
     assert 'id="zmqagents.conversations.Adapter.run"' in page
     assert "store_step" not in page
+
+
+@pytest.mark.slow
+async def test_site_draws_the_diagrams_of_the_architecture_without_a_server(tmp_path):
+    diagrams = re.findall(r"^```mermaid.*?^```", (ROOT / "ARCHITECTURE.md").read_text(), re.DOTALL | re.MULTILINE)
+    write_manual(tmp_path, calls="\n\n".join(diagrams))
+    built = build(tmp_path)
+    assert built.returncode == 0, built.stderr
+    async with async_playwright() as playwright:
+        browser = await launch_chromium(playwright)
+        page = await browser.new_page()
+        await page.goto((tmp_path / "build/docs/calls.html").as_uri())
+        await expect(page.locator(".diagram")).to_have_count(len(diagrams))
+        assert await page.locator(".diagram path").count() == "".join(diagrams).count(" --> ") > 0
+        await browser.close()
 
 
 INDEX = """\
