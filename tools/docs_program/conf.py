@@ -4,7 +4,6 @@ from base64 import b64encode
 from importlib.util import find_spec
 from pathlib import Path
 
-from docutils import nodes
 from sphinx.application import Sphinx
 from sphinx.highlighting import lexer_classes
 
@@ -47,15 +46,12 @@ def _replace_factories(*event: object) -> tuple[str, object] | None:
     return (signature.replace("<factory>", "..."), returns) if isinstance(signature, str) else None
 
 
-def _draw_diagrams(app: Sphinx, *event: object) -> None:
+def _draw_diagrams(app: Sphinx, _name: str, _template: str, context: dict[str, str], _tree: object) -> None:
     """Add diagrams.js and the dashboard's dagre to a page that has a Mermaid block.
 
     Both are inlined, since a page that is opened as a file can't import another file.
     """
-    *_, page = event
-    if isinstance(page, nodes.document) and any(
-        block.get("language") == "mermaid" for block in page.findall(nodes.literal_block)
-    ):
+    if "highlight-mermaid" in context.get("body", ""):
         dagre = b64encode((_VENDOR / "dagre.esm.js").read_bytes()).decode()
         script = (_HERE / "diagrams.js").read_text(encoding="utf-8")
         app.add_js_file(None, type="module", body=f'import dagre from "data:text/javascript;base64,{dagre}";\n{script}')

@@ -4,7 +4,7 @@
 const CHARACTER_PX = 7.3, LINE_PX = 15;  // of the font in diagrams.css
 
 function label(text, padding) {
-  const lines = text ? text.split("<br>") : [];
+  const lines = text ? text.split(/<br>|, /) : [];  // one name to a line keeps a diagram narrow
   const columns = Math.max(0, ...lines.map(line => line.length));
   return {lines, width: columns * CHARACTER_PX + 2 * padding, height: lines.length * LINE_PX + 2 * padding};
 }
@@ -13,7 +13,7 @@ function parse(source) {
   const [kind, ...lines] = source.split("\n").map(line => line.trim()).filter(Boolean);
   if (kind !== "stateDiagram-v2") return null;
   const graph = new dagre.graphlib.Graph({multigraph: true});
-  graph.setGraph({nodesep: 24, ranksep: 36, edgesep: 14, marginx: 8, marginy: 8});
+  graph.setGraph({nodesep: 16, ranksep: 36, edgesep: 8, marginx: 8, marginy: 8});
   for (const line of lines) {
     const [, from, to, text] = line.match(/^(\w+|\[\*])(?: --> (\w+))?(?:: (.*))?$/) ?? [];
     if (!from) return null;
@@ -21,7 +21,7 @@ function parse(source) {
       if (!graph.hasNode(name)) graph.setNode(name, label(name === "[*]" ? "" : name, 8));
     }
     if (to) graph.setEdge(from, to, {...label(text, text ? 2 : 0), labelpos: "c"}, line);
-    else if (text) graph.setNode(from, label(text.replace(/(\w+, \w+,) /g, "$1<br>"), 8));
+    else if (text) graph.setNode(from, label(text, 8));
   }
   return graph;
 }

@@ -89,7 +89,7 @@ def test_reference_of_conversations_has_every_exported_name_but_no_member_for_th
 @pytest.mark.slow
 async def test_site_draws_the_diagrams_of_the_architecture_without_a_server(tmp_path):
     diagrams = re.findall(r"^```mermaid.*?^```", (ROOT / "ARCHITECTURE.md").read_text(), re.DOTALL | re.MULTILINE)
-    write_manual(tmp_path, calls="\n\n".join(diagrams))
+    write_manual(tmp_path, index="Text\n\n## Guides\n\n- [Calls](calls.md)", calls="\n\n".join(diagrams))
     built = build(tmp_path)
     assert built.returncode == 0, built.stderr
     async with async_playwright() as playwright:
