@@ -11,8 +11,14 @@ It needs no message classes either: hosts describe their types, so a deploy of t
 Limits of the JSON routes:
 
 - Bytes travel as Base64. Protobuf messages are not served.
+- Clients don't get an exception's text, except for the reason why an attached file can't be read.
 - While an edit is the ``active_turn`` or the ``failed_turn``, the history still has the turns to be dropped. The edit's
   ``replaces`` and ``through`` name them.
+- ``?last=0`` omits the history. If the host's ``max_replaceable`` is above 1, a conversation lists the messages that
+  can be edited as ``replaceable``.
+- ``truncated`` marks an old turn whose content the history has dropped. It is unrelated to ``cut_off``.
+- A turn's ``/retry`` gets a 409 if the turn is no longer the last, was kept, or carried answers.
+- A running turn sends no ``changed`` event. A failed or cancelled one may not send it.
 - A stream of changes doesn't load its conversation. Its keep-alives come every 15 seconds, so a client that isn't a
   browser needs a longer read timeout.
 

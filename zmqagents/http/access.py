@@ -38,6 +38,10 @@ def user_key(user: User | str | int | UUID | None, key: str) -> str:
     Args:
         user: What ``authenticate`` returns; None for an app without it. A number or a UUID stands for its text.
         key: The key or id in the URL.
+
+    Note:
+        A tool sees this key in ``current_turn().conversation``. For the id in the URL, use
+        ``current_turn().conversation.removeprefix(user_key(current_user(), ""))``.
     """
     if user is None:
         return key
