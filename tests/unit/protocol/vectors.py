@@ -40,7 +40,7 @@ from zmqagents.transport.zeromq.curve import KeyPair
 
 FOLDER = Path(__file__).parents[2] / "vectors"
 VALID_FILES = ("control", "data", "gossip", "records", "causality", "stored_events", "releases", "censuses", "segments")
-FEATURE_FIELDS = ("cause", "stamp", "token", "crashes", "requires", "release")
+FEATURE_FIELDS = ("cause", "stamp", "token", "crashes", "requires", "release", "packed_bytes")
 """Fields at the end of a frame that vectors leave out where they are nil, as nodes without the feature do."""
 RECORD_FEATURE_FIELDS = ("write_behind", "censuses")
 """Fields of a record that vectors leave out where they are false or empty."""
@@ -92,7 +92,7 @@ def encode(form: str, value: Any) -> list[bytes]:
 def _trim(frame: list[Any], named: dict[str, Any]) -> None:
     """Remove the nils of FEATURE_FIELDS from the end of an encoded frame."""
     if named["kind"] == "LARGE":
-        _trim(frame[-1], named["frame"])
+        _trim(frame[2], named["frame"])
     for name in reversed(_KINDS[named["kind"]].__struct_fields__):
         if name not in FEATURE_FIELDS or frame[-1] is not None:
             return

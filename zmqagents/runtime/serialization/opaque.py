@@ -9,7 +9,7 @@ from autogen_core import UnknownPayload
 
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload
-from zmqagents.runtime.serialization.json_text import LongText
+from zmqagents.runtime.serialization.attachments import Encoded
 from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
 
 
@@ -35,7 +35,7 @@ class OpaquePayloads(PayloadRegistry):
         """Return a message's type name, which an opaque payload carries."""
         return message.type_name if isinstance(message, OpaquePayload) else super().name_of_message(message)
 
-    def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, bytes | LongText]:
+    def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, Encoded]:
         """Encode a message, passing an opaque payload through unchanged."""
         if isinstance(message, OpaquePayload):
             message = UnknownPayload(message.type_name, message.data_content_type, message.payload)

@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload, Part
 from zmqagents.runtime.serialization.annotations import find
+from zmqagents.runtime.serialization.attachments import write_into
 from zmqagents.runtime.serialization.json_text import LongText
 from zmqagents.runtime.serialization.names import describe
 from zmqagents.runtime.serialization.shape import bounded
@@ -42,7 +43,7 @@ class Serializer(Generic[T]):
     def serialize(self, message: T) -> bytes:
         """Encode a message. Raises SerializationError."""
         try:
-            return bytes(self.write(message))
+            return bytes(write_into(None, self.write, message))
         except Exception as error:  # noqa: BLE001 - the message class may raise anything
             raise unwritable(message, error) from bounded(error)
 

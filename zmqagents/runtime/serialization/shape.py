@@ -20,13 +20,17 @@ from __future__ import annotations
 
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from pydantic import ValidationError
 
 TypeTable = str | dict[str, Any] | list[Any]
 Dumped = tuple[Any, TypeTable | None]
+Path = tuple[Any, ...]
+"""A place in plain data: the keys of objects and the indexes of arrays that lead to it."""
+Joiner = Callable[[list[Any]], Any]
+"""Joins the parts of an attachment into what ``load`` takes instead of its Base64."""
 
 
 # Pydantic lists all errors of a payload, and a hostile one can have millions.
@@ -76,6 +80,13 @@ class Shape(ABC):
         """
         return value
 
+    def joiner_at(self, path: Path, table: TypeTable | None) -> Joiner | None:
+        """Return a joiner if ``load`` reads the data at this path as bytes or an array's content; None if in doubt.
+
+        Runs none of the application's code. Raises UnfitError only where ``load`` would.
+        """
+        return None
+
     @abstractmethod
     def accepts(self, value: Any) -> bool:
         """Return whether a value of this class is allowed here."""
@@ -124,6 +135,11 @@ def load_parts(shapes: Mapping[str, Shape], data: dict[str, Any], tables: dict[s
                 error.path.insert(0, name)
                 raise
     return values
+
+
+def joiner_in(shape: Shape | None, path: Path, tables: dict[str, Any]) -> Joiner | None:
+    """Return ``joiner_at`` of the shape that the path's first step leads to, if there is one."""
+    return None if shape is None else shape.joiner_at(path[1:], tables.get(str(path[0])))
 
 
 def join(key: str | None, children: dict[str, Any] | None) -> TypeTable | None:
