@@ -11,7 +11,7 @@ from .base import LOCALHOST, Adapter, Address, Side
 from .bursts import BurstCaller, BurstWorker, work
 
 # Each server also opens an HTTP port, which would otherwise be on every interface.
-_ON_LOOPBACK = {"host": LOCALHOST, "port": 0, "dashboard": False, "dashboard_address": f"{LOCALHOST}:0"}
+ON_LOOPBACK = {"host": LOCALHOST, "port": 0, "dashboard": False, "dashboard_address": f"{LOCALHOST}:0"}
 
 
 class DaskScheduler(Side):
@@ -20,7 +20,7 @@ class DaskScheduler(Side):
     async def start(self, address: Address) -> Address:
         """See Side."""
         dask.config.set(self.options.get("settings", {}))
-        self._scheduler = await Scheduler(**_ON_LOOPBACK)
+        self._scheduler = await Scheduler(**ON_LOOPBACK)
         return {**address, "scheduler": self._scheduler.address}
 
     async def stop(self) -> None:
@@ -33,7 +33,7 @@ class DaskWorker(BurstWorker):
 
     async def connect(self) -> None:
         """See BurstWorker."""
-        await self.stack.enter_async_context(Worker(self.address["scheduler"], nthreads=1, **_ON_LOOPBACK))
+        await self.stack.enter_async_context(Worker(self.address["scheduler"], nthreads=1, **ON_LOOPBACK))
 
 
 class DaskCaller(BurstCaller):
