@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, message_handler
@@ -93,6 +93,15 @@ async def test_large_messages_pass_both_ways(cluster: Cluster, start_actor: Star
     large = Text("x" * 5 * MIB)
     assert await within(python.send_message(large, agent("sharp"))) == large
     assert await actor.ask("call", agent="echo/a", content="0123456789abcdef", times=MIB // 4) == 4 * MIB
+
+
+async def test_large_bytes_reach_csharp_as_base64(cluster: Cluster, start_actor: StartActor) -> None:
+    python = await cluster.host()
+    await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="sharp")
+    binary_text = make_dataclass("Text", [("content", bytes)])  # C# reads the field as a string, and echoes it
+
+    for message in (binary_text(b"\xff" * 100_000), binary_text(b"\xff" * 2 * MIB)):
+        assert await within(python.send_message(message, agent("sharp"))) == message
 
 
 async def test_cancelling_caller_stops_the_handler_in_the_other_language(

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import re
 from collections.abc import AsyncIterator
+from dataclasses import make_dataclass
 
 import psutil
 import pytest
@@ -46,6 +48,15 @@ async def test_call_that_lost_its_host_runs_again_under_its_id_and_has_one_effec
     assert lost.value.executed is None
     assert [await site.ask("add", "tea", message_id="order-1") for _ in range(2)] == ["1", "1"]
     assert await site.ask("read") == "tea"
+
+
+async def test_large_bytes_pass_the_sidecar_as_base64(site: Site) -> None:
+    await site.served()
+    binary_act = make_dataclass("Act", [("verb", str), ("text", bytes)])
+    content = bytes(range(256)) * 200
+    await within(site.caller.send_message(binary_act("add", content), ledger("ann")))
+    entries = await within(site.caller.send_message(binary_act("read", b""), ledger("ann")))
+    assert entries == base64.b64encode(content).decode()
 
 
 async def test_jobs_and_events_that_lose_their_host_run_elsewhere_in_order(site: Site) -> None:
