@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from threading import Thread
@@ -57,7 +58,8 @@ async def on_private_loop(work: Callable[[], Awaitable[T]]) -> T:
     outcome: Future[T] = Future()
     outcome.set_running_or_notify_cancel()
 
-    async def run() -> None:  # the result doesn't wait for the loop to close, which waits for abandoned lookups
+    async def run() -> None:  # the result doesn't wait for the loop to close
+        asyncio.get_running_loop().getaddrinfo = _getaddrinfo  # type: ignore[method-assign]
         try:
             outcome.set_result(await work())
         except Exception as error:  # noqa: BLE001 - raised in the caller
@@ -65,3 +67,8 @@ async def on_private_loop(work: Callable[[], Awaitable[T]]) -> T:
 
     Thread(target=lambda: asyncio.run(run()), name="zmqagents-redis-discovery", daemon=True).start()
     return await asyncio.wrap_future(outcome)
+
+
+async def _getaddrinfo(host: Any, port: Any, **options: int) -> list[Any]:
+    """Resolve the name of a sentinel or cluster node like any server's, so that it too survives a DNS outage."""
+    return [info for address in await resolve_addresses(host) for info in socket.getaddrinfo(address, port, **options)]
