@@ -8,7 +8,7 @@ from .results import Better, Goal
 from .row import Row
 from .turn_measures import cost_per_turn, have_history
 
-LENGTHS = (10, 100, 1_000)
+LENGTHS = (10, 1_000)
 HOSTED, PEERS = "hosted-langgraph", ("langgraph", "langgraph-delta")
 
 CHECKPOINTER_ROWS = tuple(

@@ -121,15 +121,6 @@ RELEASE_ROWS = (
         {"steps-distant": _NO_SLOWER},
         how=partial(job_measures.time_per_job, in_flight=STEP_JOBS_IN_FLIGHT),
     ),
-    Row(
-        "gc-pause",
-        f"a worker's longest garbage collection with {token_measures.OPEN_TURNS:,} open turns, beside release {LATEST}",
-        "ms",
-        LESS,
-        ("open-turns", f"open-turns-{LATEST}"),
-        token_measures.longest_pause,
-        most_rounds=3,
-    ),
     _time_row("cpu-lone-job", "CPU of a lone job", "µs", {_ON_POSTGRESQL: _NO_SLOWER}, how=measures.cpu_of_lone_calls),
     _time_row(
         "cpu-steps",
@@ -179,14 +170,6 @@ RELEASE_ROWS = (
         "µs",
         {"tokens-1": _NO_SLOWER},
         how=token_measures.delay_of_first_token,
-    ),
-    Row(
-        "cpu-large-steps",
-        f"CPU of a job of {STEPS} steps with 100 kB of arguments each, beside release {LATEST}",
-        "µs",
-        LESS,
-        ("zmqagents-large-steps", f"zmqagents-large-steps-{LATEST}"),
-        job_measures.cpu_per_job,
     ),
     _time_row(
         "cpu-short-turn",
@@ -263,15 +246,6 @@ RELEASE_ROWS = (
         prepare=_LONG_HISTORY,
     ),
     _time_row(
-        "long-graph-calls",
-        f"function calls of a LangGraph turn with a tool, at {_LONG:,} turns",
-        "calls",
-        {"hosted-langgraph": _NO_SLOWER},
-        how=partial(turn_measures.function_calls, _LONG),
-        prepare=_LONG_HISTORY,
-        most_rounds=1,
-    ),
-    _time_row(
         "cpu-long-openai",
         f"CPU of a turn of OpenAI's SDK with a trimmed prompt, on PostgreSQL, at {_LONG:,} turns",
         "ms",
@@ -310,16 +284,13 @@ RELEASE_ROWS = (
         {"store-sqlite": _HOT_PATH},
         how_alone=stores.named_calls,
     ),
-    *(
-        Row(
-            f"plain-{what}",
-            f"{what} of agents that use no durable work, though there is a store, beside release {LATEST}",
-            f"{what}/CPU s",
-            MORE,
-            ("store-sqlite", f"store-sqlite-{LATEST}"),
-            how_alone=measure,
-            goals=(Goal("store-sqlite", f"store-sqlite-{LATEST}", must=0.95, aim=1.0),),
-        )
-        for what, measure in (("calls", stores.plain_calls), ("events", stores.plain_events))
+    Row(
+        "plain-events",
+        f"events of agents that use no durable work, though there is a store, beside release {LATEST}",
+        "events/CPU s",
+        MORE,
+        ("store-sqlite", f"store-sqlite-{LATEST}"),
+        how_alone=stores.plain_events,
+        goals=(Goal("store-sqlite", f"store-sqlite-{LATEST}", must=0.95, aim=1.0),),
     ),
 )

@@ -14,7 +14,6 @@ import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, redirect_stdout
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -113,13 +112,10 @@ async def named_calls(url: str, seconds: float) -> dict[str, float]:
         return {"value": (time.process_time() - cpu_s) / (batches * IN_FLIGHT) * 1e6}
 
 
-async def plain(url: str, seconds: float, *, events: bool) -> dict[str, float]:
-    """Messages for each second of CPU time, between two runtimes that have a store but no use for it."""
+async def plain_events(url: str, seconds: float) -> dict[str, float]:
+    """Events for each second of CPU time, between two runtimes that have a store but no use for it."""
 
     async def send_batch() -> None:
-        if not events:
-            await asyncio.gather(*(sender.send_message(Say(0), agent) for _ in range(IN_FLIGHT)))
-            return
         for _ in range(8 * IN_FLIGHT):
             await sender.publish_message(Say(0), topic)
         await sender.send_message(Say(0), agent)  # arrives after them
@@ -177,5 +173,5 @@ async def export(url: str, agents: float) -> dict[str, float]:
 
 if __name__ == "__main__":
     probes: dict[str, Any] = {"calls": calls, "named-calls": named_calls, "appends": appends, "export": export}
-    probes |= {"plain-calls": partial(plain, events=False), "plain-events": partial(plain, events=True)}
+    probes |= {"plain-events": plain_events}
     sys.stdout.write(json.dumps(asyncio.run(probes[sys.argv[1]](sys.argv[2], *map(float, sys.argv[3:])))))

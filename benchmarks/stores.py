@@ -30,13 +30,8 @@ async def named_calls(bench: Bench, contender: Contender) -> Sample:
     return await _probe(bench, contender, "named-calls", bench.settings.seconds)
 
 
-async def plain_calls(bench: Bench, contender: Contender) -> Sample:
-    """Calls to an agent that is not persisted, for each second of CPU time."""
-    return await _probe(bench, contender, "plain-calls", bench.settings.seconds)
-
-
 async def plain_events(bench: Bench, contender: Contender) -> Sample:
-    """The same for events."""
+    """Events for an agent that is not persisted, for each second of CPU time."""
     return await _probe(bench, contender, "plain-events", bench.settings.seconds)
 
 

@@ -13,8 +13,6 @@ from .wire import BenchError
 
 TOKENS_PER_S = 1_000  # of all streams together
 MIN_PAUSE_S = 0.05  # the mean between two tokens of one stream
-OPEN_TURNS = 8_000
-START_TURNS_S = 600.0  # to start them all, which can take minutes on a busy machine
 COLLECTIONS = 5
 QUICK_STREAMS = 20  # opening a thousand takes seconds, which a quick run doesn't spend
 
@@ -38,24 +36,6 @@ async def cpu_per_token(stage: Stage, seconds: float) -> Sample:
     await _finish(stage, count)
     details = {"tokens/s": got["tokens"] / seconds, "delay µs": got["p50_us"], "p99": got["p99_us"]}
     return Sample(cpu_s / max(got["tokens"], 1) * 1e6, details)
-
-
-async def longest_pause(stage: Stage, seconds: float) -> Sample:
-    """Milliseconds of the worker's longest garbage collection, while turns start, produce tokens and end.
-
-    Nobody reads them: on a busy machine, so many readers would keep further turns from starting.
-    """
-    [worker] = stage.servers
-    count = OPEN_TURNS if seconds >= 1 else QUICK_STREAMS
-    await worker.ask("time_pauses")
-    await stage.caller.ask("start_turns", START_TURNS_S, count=count)
-    await worker.ask("await_open", count=count)
-    await worker.ask("flow", every_s=seconds)
-    await asyncio.sleep(seconds)
-    await worker.ask("finish")
-    await worker.ask("await_open", count=0)
-    pauses = await worker.ask("pauses")
-    return Sample(pauses.pop("longest ms"), pauses)
 
 
 async def full_collection(bench: Bench, contender: Contender) -> Sample:

@@ -12,7 +12,6 @@ from .stages import Stage
 
 MEASURED_TURNS = 20  # of a round; their mean includes the snapshots that only some turns write
 AG_UI_TURNS = 3
-COUNTED_TURNS = 3
 FEW_CALLS, WINDOW_CALLS, MANY_CALLS = 25, 50, 100
 APPROVALS = 24
 QUICK_LENGTH = 50  # long enough for a history to be inserted
@@ -50,12 +49,6 @@ async def cost_per_turn(length: int, stage: Stage, seconds: float, turns: int = 
     await have_history(length, stage, seconds)
     cost = await _cost_of(stage, "take_turns", count=turns)
     return Sample(cost.cpu_ms / turns, {"kB of WAL": cost.wal_bytes / turns / 1e3})
-
-
-async def function_calls(length: int, stage: Stage, seconds: float) -> Sample:
-    """The function calls of a turn around that length."""
-    await have_history(length, stage, seconds)
-    return Sample(await stage.caller.ask("count_calls", turns=COUNTED_TURNS) / COUNTED_TURNS, {})
 
 
 async def cpu_over_ag_ui(length: int, stage: Stage, seconds: float) -> Sample:

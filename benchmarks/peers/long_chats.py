@@ -5,7 +5,6 @@ The texts are English, since PostgreSQL compresses large values.
 
 from __future__ import annotations
 
-import cProfile
 import functools
 import itertools
 import textwrap
@@ -91,11 +90,7 @@ class LongChat(HostingSide):
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
-        own: dict[str, Command] = {
-            "have_history": self.have_history,
-            "take_turns": self.take_turns,
-            "count_calls": self.count_calls,
-        }
+        own: dict[str, Command] = {"have_history": self.have_history, "take_turns": self.take_turns}
         return super().commands() | own
 
     async def have_history(self, least: int, most: int) -> None:
@@ -113,12 +108,6 @@ class LongChat(HostingSide):
         for _ in range(count):
             await self.take_turn()
             self.turns += 1
-
-    async def count_calls(self, turns: int) -> int:
-        """Take turns, and return the calls of Python and C functions that they make on the event loop's thread."""
-        with cProfile.Profile() as profile:
-            await self.take_turns(turns)
-        return sum(entry.callcount for entry in profile.getstats())
 
     async def take_turn(self) -> None:
         """Take one turn. Raises BenchError if the model's prompt or the answer is wrong."""

@@ -44,16 +44,10 @@ class Model:
         self._flowing = asyncio.Event()
         self._finished = asyncio.Event()
         self._every_s = 0.0
-        self._open = 0
 
     def commands(self) -> dict[str, Command]:
         """For the side that runs it."""
-        return {"flow": self.flow, "finish": self.finish, "await_open": self.await_open}
-
-    async def await_open(self, count: int) -> None:
-        """Return once exactly so many responses are open."""
-        while self._open != count:  # noqa: ASYNC110 - an event would add to the cost of each response
-            await asyncio.sleep(0.05)
+        return {"flow": self.flow, "finish": self.finish}
 
     async def flow(self, every_s: float) -> None:
         """Let each open response produce tokens, with this mean pause."""
@@ -69,7 +63,6 @@ class Model:
     async def tokens(self) -> AsyncIterator[str]:
         """One response."""
         flowing, finished = self._flowing, self._finished
-        self._open += 1
         yield f"@{_now_us()} "
         await flowing.wait()
         pause_s = random.random() * self._every_s  # the responses are out of step
@@ -77,7 +70,6 @@ class Model:
             await asyncio.sleep(pause_s)
             yield f"@{_now_us()} "
             pause_s = random.uniform(0.5, 1.5) * self._every_s
-        self._open -= 1
 
     def pydantic_agent(self) -> Any:
         """An agent of Pydantic AI on this model."""
@@ -117,7 +109,7 @@ class TokenReader(Caller):
     def commands(self) -> dict[str, Command]:
         """See Side."""
         own: dict[str, Command] = {"open_streams": self.open_streams, "delays": self.delays, "ends": self.ends}
-        return super().commands() | own | {"start_turns": self.start_turns}
+        return super().commands() | own
 
     async def start(self, address: Address) -> Address:
         """See Side."""
@@ -125,17 +117,6 @@ class TokenReader(Caller):
         self._delays_us: list[int] = []
         self._readers: list[asyncio.Task[bool]] = []
         return address
-
-    async def start_turns(self, count: int) -> None:
-        """Start turns that nobody reads."""
-
-        async def start_some(numbers: range) -> None:
-            reader, writer = await asyncio.open_connection(LOCALHOST, self._port)
-            for _ in numbers:
-                await _submit_turn(reader, writer)
-            writer.close()
-
-        await asyncio.gather(*(start_some(range(first, count, REQUESTS_AT_ONCE)) for first in range(REQUESTS_AT_ONCE)))
 
     async def open_streams(self, count: int) -> None:
         """Start turns, and return once each has delivered its first token."""

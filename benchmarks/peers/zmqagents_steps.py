@@ -21,12 +21,6 @@ from .kept_agents import AGENTS, Counting
 from .zmqagents_jobs import JobCaller, JobServer
 from .zmqagents_runtime import MEET_TIMEOUT_S
 
-HISTORY = [{"role": "user", "content": f"{number:80}"} for number in range(1_000)]  # 100 kB
-
-
-def _echo(text: str, _history: object) -> str:
-    return text
-
 
 @dataclass
 class Plan:
@@ -35,8 +29,6 @@ class Plan:
     text: str
     steps: int = 0
     waits: bool = False
-    is_large: bool = False
-    """Whether each step also gets ``HISTORY``."""
 
 
 class Planner(RoutedAgent):
@@ -50,7 +42,7 @@ class Planner(RoutedAgent):
         """Run the steps, and then wait."""
         text = message.text
         for _ in range(message.steps):
-            text = await (step("echo", _echo, text, HISTORY) if message.is_large else step("echo", str, text))
+            text = await step("echo", str, text)
         return Answer(await wait_for_signal("go") if message.waits else text)
 
 
@@ -86,7 +78,7 @@ class StepServer(JobServer):
 
 
 class StepCaller(JobCaller):
-    """Option ``steps``: how many each job has. Option ``large``: whether they have large arguments."""
+    """Option ``steps``: how many each job has."""
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
@@ -100,7 +92,7 @@ class StepCaller(JobCaller):
 
     async def call(self, prepared: Ask) -> Answer:
         """See Caller."""
-        plan = Plan(prepared.text, self.options["steps"], is_large=self.options.get("large", False))
+        plan = Plan(prepared.text, self.options["steps"])
         job = await self._runtime.submit(plan, next(self._targets))
         answer: Answer = await job.result()
         return answer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from starlette.types import ASGIApp
 
-from benchmarks.pauses import PauseTimer
+from benchmarks.pauses import collect
 from benchmarks.serving import Command
 from zmqagents import conversations
 from zmqagents.conversations import TextDelta, TurnContext, TurnResponse, TurnResult
@@ -46,7 +46,7 @@ class TokenHost(Server):
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
-        return super().commands() | MODEL.commands() | PauseTimer().commands()
+        return super().commands() | MODEL.commands() | {"collect": collect}
 
     async def start(self, address: Address) -> Address:
         """See Side."""
