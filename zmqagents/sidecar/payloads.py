@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import lru_cache
 
 import msgspec
 
@@ -16,17 +15,12 @@ class _Tagged(msgspec.Struct):
     value: msgspec.Raw
 
 
-@lru_cache(maxsize=4_096)
-def _class_named(type_name: str) -> type[OpaquePayload]:
-    return type(type_name, (OpaquePayload,), {})
-
-
 def opaque(type_name: str, content_type: str, payload: MessagePayload) -> OpaquePayload:
     """Wrap a payload in a class of its own name, which statistics, spans and ``inspect`` then show."""
     data = bytes(payload)
     if content_type == content_types.TAGGED_JSON:  # a stored message, whose sender didn't know that C# would read it
         content_type, data = JSON, bytes(msgspec.json.decode(data, type=_Tagged).value)
-    return _class_named(type_name)(type_name, content_type, data)
+    return OpaquePayload.named(type_name)(type_name, content_type, data)
 
 
 class RelayedPayloads(OpaquePayloads):

@@ -2,6 +2,7 @@
 
 import logging
 
+import httpx
 import pytest
 from autogen_core import EVENT_LOGGER_NAME, AgentId, MessageContext, RoutedAgent, rpc
 from opentelemetry.sdk.trace import TracerProvider
@@ -11,7 +12,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http import shop
 from tests.support.clusters import eventually, within
+from tests.support.messages import Text
 from zmqagents.conversations import Conversation, host
+from zmqagents.http import create_app
 
 pytestmark = pytest.mark.integration
 
@@ -77,7 +80,30 @@ class TestTraces:
             return outer
 
         await say(await serve(worker, wrap=instrumented), "ai-sdk", "c", PARENT)
-        assert len({span.context.trace_id for span in await self.spans(exporter, "http")}) == 1
+        spans = await self.spans(exporter, "http")
+        assert len({span.context.trace_id for span in spans}) == 1
+        assert [span.attributes for span in spans if span.name == "http"] == [{}]
+
+    @pytest.mark.parametrize(("text", "code"), [("hi", 200), (7, 422), ("", 500)])
+    async def test_span_of_a_request_has_its_outcome(self, cluster, worker, provider, exporter, text, code):
+        await Parrot.register(worker, "parrot", lambda: Parrot(""))
+        server = await cluster.host(tracer_provider=provider)
+        await within(server.wait_for_agents("parrot"))
+        app = create_app(server, agents=["parrot"], authenticate=lambda _: "ann")
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
+            assert (await client.post("/agents/parrot/a/calls/Text", json={"content": text})).status_code == code
+        [request] = [span for span in exporter.get_finished_spans() if span.name == "POST /agents"]
+        expected = {"http.request.method": "POST", "http.route": "/agents", "http.response.status_code": code}
+        assert request.attributes == expected | ({"error.type": "500"} if code == 500 else {})
+        assert request.status.status_code.name == ("ERROR" if code == 500 else "UNSET")
+        calls = [span.name for span in exporter.get_finished_spans() if span.kind.name == "CLIENT"]
+        assert calls == ([] if code == 422 else ["parrot/Text"])
+
+
+class Parrot(RoutedAgent):
+    @rpc
+    async def on_text(self, message: Text, ctx: MessageContext) -> str:
+        return message.content[0]
 
 
 class Echo(RoutedAgent):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import lru_cache
 from typing import Any
 
 from autogen_core import UnknownPayload
@@ -10,6 +11,7 @@ from autogen_core import UnknownPayload
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload
 from zmqagents.runtime.serialization.attachments import Encoded
+from zmqagents.runtime.serialization.exceptions import wire_text
 from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
 
 
@@ -18,6 +20,18 @@ class OpaquePayload(UnknownPayload):
 
     sent: asyncio.Future[None] | None = None
     """A future that is created when the message is queued, and done once it is sent. An event's recipients share it."""
+
+    @staticmethod
+    @lru_cache(maxsize=4_096)
+    def named(type_name: str) -> type[OpaquePayload]:
+        """Return a subclass for messages of this type, since statistics, spans and ``inspect`` show class names."""
+        name = wire_text(type_name).replace("\0", "")  # it may not have been validated yet, and ``type`` would raise
+        return type(name, (OpaquePayload,), {})
+
+
+def shown_class(message: Any) -> type:
+    """Return the class by which a message is named: its own, or for an ``UnknownPayload`` that of its type name."""
+    return OpaquePayload.named(str(message.type_name)) if type(message) is UnknownPayload else type(message)
 
 
 class OpaquePayloads(PayloadRegistry):
