@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
@@ -15,7 +17,10 @@ import pytest
 from tests.deploy.files import ROOT
 from tests.support.timeouts import DEADLINE_S
 from tools.chaos_program.day.people import Browser
+from tools.deploy_test_program.commands import DeployError
 from tools.deploy_test_program.inside.counting import CountingTransport
+from tools.deploy_test_program.kubernetes import Kubernetes
+from tools.deploy_test_program.site import Build
 from tools.deploy_test_program.trial import Outcome
 
 # Notes its arguments. At the verb that deploys, it does what the test says.
@@ -41,7 +46,19 @@ def run_tool(folder: Path, *arguments: str, at_start: str = "exit 1") -> tuple[i
     return done.returncode, calls.read_text().splitlines()
 
 
-@pytest.mark.parametrize("arguments", [["--no-compose"], ["--push", "push"], ["--context", ""], ["--repeat", "-1"]])
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["--no-compose"],
+        ["--push", "push"],
+        ["--context", ""],
+        ["--repeat", "-1"],
+        ["--drain-node"],
+        ["--lose-node", "push"],
+        ["--context", "mine", "--lose-node", ""],
+        ["--context", "mine", "--drain-node", "--repeat", "0"],
+    ],
+)
 def test_invalid_arguments_run_nothing(tmp_path: Path, arguments: list[str]) -> None:
     assert run_tool(tmp_path, *arguments) == (2, [])
 
@@ -65,6 +82,45 @@ def test_ctrl_c_removes_the_namespace_and_the_images(tmp_path: Path) -> None:
         f"docker image rm zmqagents-example:{name}",
     ]
     assert all(call.startswith("kubectl --context mine ") for call in calls if call.startswith("kubectl"))
+
+
+def events_on(monkeypatch: pytest.MonkeyPatch, nodes: dict[str, str], calls: list[str], **flags: Any) -> dict[str, Any]:
+    """The events of a fake cluster, given the node of each role's pod. Its drains fail."""
+    pods = [
+        {"metadata": {"name": role, "labels": {"app": role}}, "spec": {"nodeName": node}, "status": {}}
+        for role, node in nodes.items()
+    ]
+
+    def run(*command: str) -> str:
+        calls.append(" ".join(command).removeprefix("kubectl --context mine --namespace test "))
+        if "drain" in command:
+            raise DeployError("a budget blocks it")
+        return json.dumps({"items": pods if "Pod" in command else []})
+
+    monkeypatch.setattr("tools.deploy_test_program.kubernetes.run", run)
+    monkeypatch.setattr("tools.deploy_test_program.kubernetes.POLL_S", 0)
+    site = Kubernetes(Build("test", Path(), "image", None), "mine", **flags)
+    return dict(site.planned() + site.unplanned(lambda **_: None))
+
+
+def test_no_node_is_disturbed_without_a_flag(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert not [name for name in events_on(monkeypatch, {}, []) if "node" in name]
+
+
+def test_node_is_uncordoned_after_a_failed_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[str] = []
+    events = events_on(monkeypatch, {"database": "one", "load": "one", "worker": "two"}, calls, drains=True)
+    with pytest.raises(DeployError, match="budget"):
+        events["drain a node"]()
+    assert calls[-1] == "uncordon two"
+
+
+def test_node_of_the_database_is_never_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[str] = []
+    events = events_on(monkeypatch, {"database": "one", "worker": "one", "server": "two"}, calls, lose_command="off")
+    with pytest.raises(DeployError, match="three nodes"):
+        events["lose a node"]()
+    assert calls == ["get Pod --output json"]
 
 
 async def test_failed_requests_count_although_their_repeat_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:

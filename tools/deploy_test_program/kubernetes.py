@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import time
 from collections.abc import Callable
 from functools import partial
@@ -30,6 +31,10 @@ spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 1
       securityContext: {{runAsNonRoot: true, seccompProfile: {{type: RuntimeDefault}}}}
+      affinity:  # beside the store, so that any other node can be drained or lost
+        podAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {{topologyKey: kubernetes.io/hostname, labelSelector: {{matchLabels: {{app: {store}}}}}}}
       containers:
         - name: load
           image: {image}
@@ -49,21 +54,27 @@ for worker in json.load(urllib.request.urlopen("http://127.0.0.1:8080/healthz"))
 
 
 class Kubernetes(Site):
-    """Every command names the context and the namespace."""
+    """Every command names the context and the namespace.
+
+    Only two events reach beyond that namespace: the drain of a node, with ``drains``, and its loss by ``lose_command``.
+    """
 
     title = "Kubernetes"
 
-    def __init__(self, build: Build, context: str) -> None:
+    def __init__(self, build: Build, context: str, *, drains: bool = False, lose_command: str | None = None) -> None:
         super().__init__()
         self._build = build
         self._prefix = ["kubectl", "--context", context, "--namespace", build.name]
         self._releases = count(2)
+        self._store = "redis" if build.forwarder_image else "database"
+        self._drains = drains
+        self._lose_command = lose_command
 
     def start(self) -> None:
         """See ``Site``."""
         overlay = self._build.folder / "test"
         overlay.mkdir()
-        (overlay / "load.yaml").write_text(LOAD_MANIFEST.format(image=self._build.image))
+        (overlay / "load.yaml").write_text(LOAD_MANIFEST.format(image=self._build.image, store=self._store))
         (overlay / "kustomization.yaml").write_text(json.dumps(self._kustomization()))
         self._kubectl("create", "namespace", self._build.name)
         secret = run("docker", "run", "--rm", self._build.image, "python", "make_secrets.py", "--manifest")
@@ -90,6 +101,7 @@ class Kubernetes(Site):
             Event("roll back", partial(self._change, "rollout", "undo", *BOTH)),
             Event("scale", self._scale),
             *([forwarders] if self._build.forwarder_image else []),
+            *([Event("drain a node", self._drain_node)] if self._drains else []),
         ]
 
     def unplanned(self, announce: Callable[..., object]) -> list[Event]:
@@ -104,11 +116,13 @@ class Kubernetes(Site):
 
         def restart_database() -> None:
             announce(do="outage")
-            self._change("delete", "pod", self._pod_of("redis" if self._build.forwarder_image else "database"))
+            self._change("delete", "pod", self._pod_of(self._store))
 
+        command = self._lose_command
         return [
             Event("kill a worker", partial(kill, "worker")),
             Event("kill a server", partial(kill, "server")),
+            *([Event("lose a node", partial(self._lose_node, command, announce))] if command else []),
             Event("restart the database", restart_database),
         ]
 
@@ -152,6 +166,36 @@ class Kubernetes(Site):
     def _scale(self) -> None:
         for replicas in (3, 1, 2):
             self._change("scale", *BOTH, f"--replicas={replicas}")
+
+    def _drain_node(self) -> None:
+        node, _ = self._node_of_a_worker()
+        try:
+            self._change("drain", node, "--ignore-daemonsets", "--delete-emptydir-data", f"--timeout={READY_S}s")
+        finally:
+            self._kubectl("uncordon", node)
+
+    def _lose_node(self, command: str, announce: Callable[..., object]) -> None:
+        """Run the command, and replace the node's pods once Kubernetes has noticed. The node stays lost."""
+        node, pods = self._node_of_a_worker()
+        for pod in pods:
+            announce(do="kill", container=pod)
+        run(*shlex.split(command), node)
+        try:
+            self._kubectl("wait", "pod", *pods, "--for=condition=Ready=false", f"--timeout={READY_S}s")
+        finally:  # Kubernetes would replace them only after five minutes, and they would block the namespace's removal
+            self._kubectl("delete", "pod", *pods, "--force", "--grace-period=0", "--ignore-not-found")
+        self._settle()
+
+    def _node_of_a_worker(self) -> tuple[str, list[str]]:
+        """Return a node that has a worker, but neither the store nor the load, and the names of our pods there."""
+        roles: dict[str, dict[str, str]] = {}
+        for pod in self._objects("Pod"):
+            roles.setdefault(pod["spec"]["nodeName"], {})[pod["metadata"]["name"]] = pod["metadata"]["labels"]["app"]
+        for node, pods in roles.items():
+            if {"worker", self._store, "load"}.intersection(pods.values()) == {"worker"}:
+                print(f"  {node} has {', '.join(pods)}", flush=True)
+                return node, list(pods)
+        raise DeployError("every worker shares its node with the store or the load; use a cluster with three nodes")
 
     def _pod_of(self, role: str) -> str:
         return next(name for name, found in self.containers().items() if found == role)

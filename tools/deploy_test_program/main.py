@@ -44,7 +44,8 @@ It is 2 if the test can't run.
 examples:
   tools/deploy-test
   tools/deploy-test --context kind-kind --push "kind load docker-image"
-  tools/deploy-test --context staging --registry registry.example/shop --push "docker push" --no-compose --repeat 5"""
+  tools/deploy-test --context staging --registry registry.example/shop --push "docker push" --no-compose --repeat 5
+  tools/deploy-test --context kind-kind --push "kind load docker-image" --lose-node "docker kill" --drain-node"""
 
 
 def parse_options() -> argparse.Namespace:
@@ -61,11 +62,21 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--no-compose", action="store_true", help="test only on Kubernetes")
     parser.add_argument("--forwarders", action="store_true", help="test the overlay with forwarders and Redis")
     parser.add_argument("--repeat", metavar="N", type=int, default=1, help="rounds of planned changes (default: 1)")
+    nodes = parser.add_argument_group(
+        "events that disturb the whole cluster", "Each takes a node that has a worker, but not the database."
+    )
+    nodes.add_argument("--drain-node", action="store_true", help="evict all its pods, whose emptyDir data is lost")
+    nodes.add_argument("--lose-node", metavar="COMMAND", help="switches it off for good; its name is appended")
     options = parser.parse_args()
-    if not options.context and (options.push or options.no_compose or options.context is not None):
+    needs_cluster = options.push or options.no_compose or options.drain_node or options.lose_node
+    if not options.context and (needs_cluster or options.context is not None):
         parser.error("name the cluster with --context NAME")
     if options.repeat < 0:
         parser.error("--repeat can't be negative")
+    if options.drain_node and not options.repeat:
+        parser.error("--drain-node is a planned change, and --repeat 0 skips those")
+    if options.lose_node is not None and not options.lose_node.strip():
+        parser.error("--lose-node needs a command")
     return options
 
 
@@ -147,7 +158,8 @@ def passes(options: argparse.Namespace) -> bool:
             for image in filter(None, (build.image, build.forwarder_image)):
                 run(*shlex.split(options.push), image)
         if options.context:
-            verdicts.append(passes_on(Kubernetes(build, options.context), build.name, options.repeat))
+            site = Kubernetes(build, options.context, drains=options.drain_node, lose_command=options.lose_node)
+            verdicts.append(passes_on(site, build.name, options.repeat))
     return all(verdicts)
 
 
