@@ -15,6 +15,7 @@ TEST_PACKAGES+=(chromium-headless-shell) # faster than chromium, where a test dr
 TEST_PACKAGES+=(protobuf-compiler) # generates the classes that Python and C# share
 TEST_PACKAGES+=(sqlite3) # for the procedure that restores a backup
 TEST_PACKAGES+=(nginx) # its default site would listen on every interface: see disable_nginx
+TEST_PACKAGES+=(prometheus) # evaluates the alert rules; its service would listen there too: see disable_prometheus
 
 have() { command -v "$1" >/dev/null 2>&1; }
 
@@ -50,6 +51,12 @@ disable_nginx() {
   [[ ! -s /run/nginx.pid ]] || nginx -s stop # the machine's own policy has let it start
 }
 
+# disable_prometheus: the same for a Prometheus that was installed just now.
+disable_prometheus() {
+  update-rc.d prometheus disable || return
+  service prometheus stop
+}
+
 # install_packages NAME...: installs the missing ones; doesn't call apt if all are installed.
 install_packages() {
   local name missing=()
@@ -61,7 +68,8 @@ install_packages() {
   local had_nginx=false
   [[ ! -e /etc/nginx ]] || had_nginx=true
   run_quietly apt_install "${missing[@]}" || return
-  if [[ " ${missing[*]} " == *" nginx "* ]] && ! $had_nginx; then run_quietly disable_nginx; fi
+  if [[ " ${missing[*]} " == *" nginx "* ]] && ! $had_nginx; then run_quietly disable_nginx || return; fi
+  if [[ " ${missing[*]} " == *" prometheus "* ]]; then run_quietly disable_prometheus; fi
 }
 
 # provide_dotnet: puts the .NET SDK on the PATH, which Debian doesn't have. Where it is missing, micromamba installs it
