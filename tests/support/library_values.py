@@ -78,7 +78,7 @@ class Address(BaseModel):
     post_code: str = pydantic.Field("", alias="postCode")
 
 
-class Offer(SQLModel):
+class Bargain(SQLModel):
     """Has no table, and aliases for a front end."""
 
     unit_price: Decimal = Field(Decimal(0), schema_extra={"validation_alias": "unitPrice"})
@@ -86,7 +86,7 @@ class Offer(SQLModel):
 
 
 class Offers(BaseModel):
-    offers: list[Offer]
+    offers: list[Bargain]
 
 
 class Delivery(Table, table=True):
@@ -121,7 +121,7 @@ def invoice(**changes):
 
 
 def offer():
-    return Offer(unitPrice=3, address=Address(postCode="1010"))
+    return Bargain(unitPrice=3, address=Address(postCode="1010"))
 
 
 def chat():
