@@ -32,7 +32,7 @@ Status = Enum("Status", {"OPEN": "Open", "IN_PROGRESS": "in_progress"})
 Stage = Enum("Stage", {"IN_PROGRESS": "in_progress"})
 Level = IntEnum("Level", {"LOW": 1, "HIGH": 2})
 Stay = Enum("Stay", ["OPEN", "CHECKED_IN"])  # 1 and 2, as with auto()
-Rights = IntFlag("Rights", ["READ", "WRITE"])
+Permits = IntFlag("Permits", ["READ", "WRITE"])
 
 
 @dataclass
@@ -100,7 +100,7 @@ TABLE = {
         "counts": (dict[Status, int], {Status.IN_PROGRESS: 3}),
         "levels": (dict[Level, Level], {Level.LOW: Level.HIGH}),
     },
-    "Flagged": {"both": "Cot, View", "neither": 0, "rights": Rights.READ | Rights.WRITE},
+    "Flagged": {"both": "Cot, View", "neither": 0, "rights": Permits.READ | Permits.WRITE},
     "Drawing": {"figure": Circle(1.5, "circle")},
     "Paired": {"pair": (tuple[int, str], (1, "a"))},
     "Strict": {"name": (str, None)},

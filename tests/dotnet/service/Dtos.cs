@@ -47,9 +47,9 @@ record Digits(Stay Stay);
 record EnumShapes(Status? Given, Status? Absent, Dictionary<Status, int> Counts, Dictionary<Level, Level?> Levels);
 [Flags]
 enum Extras { Cot = 1, View = 2 }
-[Flags, JsonConverter(typeof(JsonNumberEnumConverter<Rights>))]
-enum Rights { Read = 1, Write = 2 }
-record Flagged(Extras Both, Extras Neither, Rights Rights);
+[Flags, JsonConverter(typeof(JsonNumberEnumConverter<Permits>))]
+enum Permits { Read = 1, Write = 2 }
+record Flagged(Extras Both, Extras Neither, Permits Permits);
 [JsonPolymorphic(TypeDiscriminatorPropertyName = "kind"), JsonDerivedType(typeof(Circle), "circle")]
 abstract record Figure;
 record Circle(double Radius) : Figure;
@@ -118,7 +118,7 @@ sealed class Dtos : RoutedAgent
         new CountedMeal(Meal.Breakfast),
         new Digits((Stay)7),
         new EnumShapes(Status.InProgress, null, new() { [Status.InProgress] = 3 }, new() { [Level.Low] = Level.High }),
-        new Flagged(Extras.Cot | Extras.View, 0, Rights.Read | Rights.Write),
+        new Flagged(Extras.Cot | Extras.View, 0, Permits.Read | Permits.Write),
         new Drawing(new Circle(1.5)),
         new Paired((1, "a")),
         new Strict(null!),
