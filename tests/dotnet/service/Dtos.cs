@@ -49,7 +49,7 @@ record EnumShapes(Status? Given, Status? Absent, Dictionary<Status, int> Counts,
 enum Extras { Cot = 1, View = 2 }
 [Flags, JsonConverter(typeof(JsonNumberEnumConverter<Permits>))]
 enum Permits { Read = 1, Write = 2 }
-record Flagged(Extras Both, Extras Neither, Permits Permits);
+record Flagged(Extras Both, Extras Neither, Permits Rights);
 [JsonPolymorphic(TypeDiscriminatorPropertyName = "kind"), JsonDerivedType(typeof(Circle), "circle")]
 abstract record Figure;
 record Circle(double Radius) : Figure;
