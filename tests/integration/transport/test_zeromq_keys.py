@@ -16,6 +16,7 @@ import zmq
 from zmq.utils import z85
 
 from tests.contract.transports import FAST, Node, at_ports_of, eventually
+from tests.support.zmtp import greet
 from zmqagents.transport.base import TransportOptions
 from zmqagents.transport.zeromq import ZeroMqTransport, admission
 
@@ -71,6 +72,8 @@ async def test_key_mismatch_is_reported_on_both_sides_and_nothing_passes(
     else:
         a.transport.subscribe(endpoint)
     await a.seen.until(lambda: bool(turned_away(a)), "word here")
+    if not (dialling and bound):
+        await greet(endpoint, b"CURVE" if dialling else b"NULL")
     await b.seen.until(lambda: any(told_there in reason for _, reason in turned_away(b)), "word there")
     for host, reason in turned_away(a):  # several, if a hung up on b before that had seen why
         assert host == "127.0.0.1"

@@ -18,6 +18,7 @@ from autogen_core.exceptions import UndeliverableException
 from tests.support.agents import Echo, agent
 from tests.support.clusters import Cluster, endpoint_of, eventually, joined_peers, node_of, within
 from tests.support.messages import Text
+from tests.support.zmtp import greet
 from zmqagents import ConfigError, ZmqAgentRuntime
 from zmqagents.discovery.advert import write_txt
 from zmqagents.discovery.base import Advertisement
@@ -80,10 +81,13 @@ async def test_process_with_a_wrong_or_missing_key_starts_but_is_refused_and_log
     stranger = await cluster.host(cluster_key=here, discovery_timeout_s=0.2, join_timeout_s=1.0)
     with pytest.raises(UndeliverableException):
         await within(stranger.send_message(Text("hi"), agent("echo")))
-    await eventually(lambda: len(lines) >= 2)
+    if None in (there, here):
+        await greet(endpoint_of(host), b"CURVE" if here else b"NULL")
+    await eventually(lambda: all(text in "".join(lines) for text in (endpoint_of(host), "from it was refused: ")))
     by_host = [line for line in lines if "a connection from it was refused: " in line]
     by_stranger = [line for line in lines if endpoint_of(host) in line]
-    assert len(by_host) == len(by_stranger) == 1
+    assert len(by_stranger) == 1
+    assert len(by_host) == len({line.partition(": ")[0] for line in by_host})  # an unknown address counts apart
     assert said_there in by_host[0]
     assert said_here in by_stranger[0]
     for line in lines:
