@@ -41,6 +41,11 @@ def is_turn(job: Job) -> bool:
     return _STOP_ID.fullmatch(job.id) is None
 
 
+def is_unfinished(job: Job) -> bool:
+    """Return whether a job was queued, running or waiting when it was listed."""
+    return _status(job).state in UNFINISHED
+
+
 async def jobs_in_line(runtime: ZmqAgentRuntime, agent: AgentId) -> list[Job]:
     """Return the unfinished jobs that later ones wait for, in order: turns that have had an attempt, and stops."""
     jobs = [job async for job in runtime.jobs(agent, state=UNFINISHED)][::-1]

@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import pytest
 from autogen_core import AgentId
@@ -14,7 +15,8 @@ from tests.support.clusters import eventually, within
 from tests.unit.runtime.durable.steps.test_users import ANN, BOB, decide, inbox
 from zmqagents import ConfigError, InvalidAnswerError, JobNotFoundError, NotApproverError, Retry
 from zmqagents.conversations import Conversation, Decision, ask, host
-from zmqagents.conversations.messages import DECLINE
+from zmqagents.conversations.messages import DECLINE, ConversationQuery
+from zmqagents.runtime.api.client import internals_of
 from zmqagents.runtime.durable.store import approvals
 from zmqagents.testing import AgentCluster
 
@@ -230,6 +232,18 @@ async def test_decision_that_is_written_after_the_deadline_has_won_is_refused(de
     desk.clerk.gate.set()
     await advancing
     assert desk.clerk.paid == [([False], ANN)]
+
+
+async def test_decision_that_was_stored_in_time_stands_although_its_worker_was_not_notified(desk, monkeypatch):
+    await desk.start()
+    await desk.ask("9000")
+    assert await desk.chat.active_turn() is None  # which the worker now has in its cache
+    monkeypatch.setattr(internals_of(desk.client)._scheduler(), "announce", AsyncMock())
+    await decide(desk.client, *await inbox(desk.client), True)
+    [request] = await desk.chat.pending()
+    await desk.client.send_message(ConversationQuery(deadline_of=request.id), AGENT)  # the reminder, before any sweep
+    await desk.advance(DAY_S + 600)
+    assert desk.clerk.paid == [([True], ANN)]
 
 
 async def test_requester_cannot_decline_in_the_name_of_the_deadline(desk):
