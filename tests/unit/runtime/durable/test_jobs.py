@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+from dataclasses import dataclass
 
+import numpy as np
 import pytest
 from autogen_core import AgentId, DefaultInterventionHandler, DropMessage, UnknownPayload
 from autogen_core.exceptions import MessageDroppedException
@@ -20,6 +22,7 @@ from zmqagents import (
     JobConflictError,
     JobFailedError,
     JobNotFoundError,
+    JsonSerializer,
     MessageTooLargeError,
     Retry,
     SerializationError,
@@ -49,6 +52,23 @@ async def test_same_id_names_the_same_job(host, caller):
     with pytest.raises(JobConflictError):
         await caller.submit(Work("b"), WORKER, job_id="1")
     assert started == ["a"]
+
+
+@dataclass
+class CaptionedPixels:
+    pixels: np.ndarray
+    caption: str = ""
+
+
+async def test_job_with_an_array_is_the_same_after_its_class_has_gained_a_field(host):
+    host.add_message_serializer(serializer := JsonSerializer(CaptionedPixels))
+    old = serializer.serialize(CaptionedPixels(np.arange(4))).replace(b',"caption":""', b"")
+    assert b"caption" not in old
+    await host.submit(UnknownPayload("CaptionedPixels", "application/json", old), WORKER, job_id="1", in_s=60)
+    await host.submit(CaptionedPixels(np.arange(4)), WORKER, job_id="1")
+    for other in (CaptionedPixels(np.arange(1, 5)), CaptionedPixels(np.arange(4), "A rose")):
+        with pytest.raises(JobConflictError):
+            await host.submit(other, WORKER, job_id="1")
 
 
 async def test_submit_that_misses_its_deadline_can_be_repeated(caller, data):

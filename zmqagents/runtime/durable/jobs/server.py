@@ -60,7 +60,6 @@ from zmqagents.runtime.durable.store.journal_records import (
 from zmqagents.runtime.durable.store.storage import Codec, take_fitting
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec, Responder
 from zmqagents.runtime.schema import key_of
-from zmqagents.runtime.serialization.sameness import are_equal
 from zmqagents.state.records import Write
 
 T = TypeVar("T")
@@ -332,9 +331,7 @@ class JobServer:
         await self._scheduler.announce(stored)
         # A parent's later attempt may resubmit a child with a different message, because generated prompts vary.
         is_repeat = insertion.is_applied or _is_resubmitted(stored.parent, given.parent)
-        if not is_repeat and not are_equal(
-            decode_body(stored.body or b"").message, given.body.message, self._codec.decode
-        ):
+        if not is_repeat and not self._codec.are_equal(decode_body(stored.body or b"").message, given.body.message):
             raise JobConflictError(f"{job.label} exists with another message: use another job_id")
 
     async def _stored_elsewhere(self, key: str) -> None:
