@@ -1,13 +1,13 @@
-"""The store contract: each engine, the in-memory twin and the guide's example pass the same tests."""
+"""The store contract: each engine, the in-memory twin and the example pass the same tests."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-import re
 from collections.abc import AsyncIterator, Callable
+from importlib import import_module
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import pytest
 
@@ -18,10 +18,9 @@ from zmqagents.state import Change, Row, Store, open_store
 Connect: TypeAlias = Callable[[], Store]
 """Another connection to the same data, as another process has it."""
 
-GUIDE = Path(__file__).parents[2] / "docs/state-stores.md"
 ENGINES = [
     "memory",
-    "guide",
+    "example",
     *(pytest.param(name, marks=pytest.mark.integration) for name in ("sqlite", "redis", "postgresql")),
 ]
 
@@ -42,14 +41,9 @@ KEYS = [
 KEYS += ["cart/ä", "cart/\ufffd", "cart/\U0001f34e", "carts/1", "x'); --/1"]
 
 
-def store_of_the_guide() -> Callable[[Path], Store]:
-    snippets = re.findall(r"^```python\n(.*?)^```", GUIDE.read_text(), re.DOTALL | re.MULTILINE)
-    [code] = [snippet for snippet in snippets if "class FileStore" in snippet]
-    names: dict[str, Any] = {}
-    pytest.importorskip("fcntl", reason="the store of the guide needs POSIX file locks")
-    exec(code, names)
-    made: Callable[[Path], Store] = names["FileStore"]
-    return made
+def store_of_the_example() -> Callable[[Path], Store]:
+    pytest.importorskip("fcntl", reason="the example needs POSIX file locks")
+    return import_module("examples.stores.file_store").FileStore
 
 
 @pytest.fixture(params=ENGINES)
@@ -60,11 +54,11 @@ async def connect(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
         server: Server = request.getfixturevalue(f"{request.param}_server")
         url = server.fresh_url()
     made: list[Store] = []
-    of_guide = store_of_the_guide() if request.param == "guide" else None
+    of_example = store_of_the_example() if request.param == "example" else None
 
     def another() -> Store:
-        if of_guide is not None:
-            made.append(open_store(of_guide(tmp_path / "shop")))
+        if of_example is not None:
+            made.append(open_store(of_example(tmp_path / "shop")))
         else:
             made.append(open_store(MemoryStore(data) if request.param == "memory" else url))
         return made[-1]

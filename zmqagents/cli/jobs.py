@@ -369,7 +369,11 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
         run(work, as_json=as_json, verbose=verbose)
 
 
-_add_show_command(jobs, "Print a job's error, warnings, message, result and timeline.")
+_add_show_command(
+    jobs,
+    "Print a job's error, warnings, message, result and timeline.\n\n"
+    "Its crashes are counted since the job last made progress.",
+)
 _add_bulk_command(jobs, "cancel", "Cancel unfinished jobs. Those with steps clean up once a host runs.", CancelOptions)
 _add_bulk_command(
     jobs,

@@ -133,6 +133,14 @@ def forget(
     """Delete agents' states, reminders, jobs and event receipts.
 
     Each agent is recreated by its next message. Deletes nothing if one of them is unknown.
+
+    With --user, some data remains. What your code has stored in shared agents, their reminders, or conversations
+    without user_key stays until you delete it. Backups, logs, traces and the database's free pages last as you have
+    configured them.
+
+    A shared persisted agent keeps its responses to the user's calls for about eleven minutes. The user's signals to
+    other users' jobs, and their id on requests that they have decided, last as long as that job or conversation. Events
+    that are being handled stay until their handlers end.
     """
     from zmqagents.cli import state_actions
     from zmqagents.cli.store import StoreTarget

@@ -26,6 +26,9 @@ class Forwarder:
     """A forwarder. It listens from its creation, in the running event loop, until ``stop``.
 
     Raises ConfigError, leaving nothing open, if an address can't be bound.
+
+    ``/healthz`` suits both liveness and readiness probes, and returns 503 during the shutdown. SIGHUP reloads nothing:
+    it ends ``zmqagents-forwarder`` at once.
     """
 
     def __init__(self, settings: ForwarderSettings) -> None:

@@ -64,6 +64,16 @@ state back.
 ``host`` as ``adapter``. Your ``input_of`` must check ``turn.is_trusted`` itself.
 
 **Timelines.** An error that the graph handles itself, as with a ``RetryPolicy``, isn't marked. Log it in the node.
+
+**CopilotKit.** Without ``input_keys=["copilotkit"]``, a graph gets no ``state["copilotkit"]["context"]``, and the host
+logs a warning once. Each message of an HTTP client replaces its entries. An answer to a request leaves them as they
+are, as does a message from Python without ``context={"context": [...]}``. The list ``actions`` is always empty.
+
+**Changed questions.** If the node passes another value to ``interrupt`` after the answer, the graph asks again, and a
+second change in a row raises ``QuestionChangedError``.
+
+**Redaction.** ``PIIMiddleware`` sets ``nostream`` since LangChain 1.7; earlier versions stream unredacted text, and
+record unredacted tool results.
 """
 
 from zmqagents._extras import importing_extra

@@ -5,13 +5,14 @@ import re
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 from autogen_core import AgentId
 
 from tests.support.sampling import kill_points
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, script
-from zmqagents import durable_sleep, step
+from zmqagents import durable_sleep, step, wait_for_signal
 from zmqagents.testing import AgentCluster, crash_test, effect
 
 pytestmark = [
@@ -21,6 +22,10 @@ pytestmark = [
 ]
 
 DOCS = Path(__file__).parents[3] / "docs"
+FRAGMENTS = [
+    *re.findall(r"```py\n(.*?)```", (DOCS / "schedules.md").read_text(), re.DOTALL),
+    dedent(wait_for_signal.__doc__.partition("::\n")[2]),
+]
 ANN = AgentId("app", "ann")
 
 
@@ -34,9 +39,9 @@ class Payroll:
     pass
 
 
-def recipe(page, agent, **names):
-    """Run the page's fragment that defines the class ``agent``, and return its names with a ``setup``."""
-    [code] = [one for one in re.findall(r"```py\n(.*?)```", (DOCS / page).read_text(), re.DOTALL) if agent in one]
+def recipe(agent, **names):
+    """Run the fragment that defines the class ``agent``, and return its names with a ``setup``."""
+    [code] = [one for one in FRAGMENTS if agent in one]
     space = {"__name__": __name__, **names}
     exec(code, space)
 
@@ -61,7 +66,7 @@ async def send_readings(meter, runtime, cluster, senders, count):
 
 async def test_endless_job_handles_each_signal_of_concurrent_senders_once():
     booked = []
-    meter = recipe("steps.md", "Meter", book=booked.append, READINGS_PER_JOB=2)
+    meter = recipe("Meter", book=booked.append, READINGS_PER_JOB=2)
     async with AgentCluster() as cluster:
         runtime = cluster.runtime(state=cluster.store, strict_replay=True)
         await meter["setup"](runtime)
@@ -71,7 +76,7 @@ async def test_endless_job_handles_each_signal_of_concurrent_senders_once():
 
 
 async def test_endless_job_loses_no_signal_in_a_crash():
-    meter = recipe("steps.md", "Meter", book=lambda one: effect("book", one, key=str(one)), READINGS_PER_JOB=2)
+    meter = recipe("Meter", book=lambda one: effect("book", one, key=str(one)), READINGS_PER_JOB=2)
 
     async def scenario(runtime, cluster):
         await send_readings(meter, runtime, cluster, senders=2, count=5)
@@ -89,7 +94,7 @@ async def test_scheduled_jobs_do_not_overlap():
         await durable_sleep(name, 2_700)
 
     fakes = {"pay_salaries": lambda key: effect("pay", key=key), "send_payslips": str, "step": slow_step}
-    accountant = recipe("schedules.md", "Accountant", Tick=Tick, Payroll=Payroll, **fakes)
+    accountant = recipe("Accountant", Tick=Tick, Payroll=Payroll, **fakes)
 
     async def scenario(runtime, cluster):
         await runtime.remind(ANN, Tick(), name="payroll", in_s=3_600, every_s=3_600)

@@ -69,7 +69,8 @@ version_6_in_soaks = pytest.mark.parametrize("build", ["ai-7", pytest.param("ai-
 
 
 def recipe_with(text):
-    [recipe] = (block for block in re.findall(r"(?s)```jsx\n(.*?)```", MANUAL) if text in block)
+    recipes = [*re.findall(r"(?s)```jsx\n(.*?)```", MANUAL), (ROOT / "examples/assistant_ui/Chat.jsx").read_text()]
+    [recipe] = (code for code in recipes if text in code)
     return recipe.replace('"http://localhost:8000', 'new URL(testApi).origin + "').replace("support", "keeping")
 
 

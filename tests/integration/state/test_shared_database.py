@@ -10,6 +10,7 @@ from tests.integration.state.stored import hosting, values
 from tests.support import commands
 from tests.support.clusters import endpoint_of
 from tests.support.databases import running
+from tests.support.processes import ROOT
 from tests.support.replication import sql
 from tests.support.shop_database import ShopDatabase, recipe
 from zmqagents.errors import StoreError
@@ -58,7 +59,7 @@ async def test_moved_store_keeps_its_data_and_the_former_url_warns(db, caplog):
     sql(db.admin_url, SUPABASE)
     await count(db.admin_url)
     caplog.clear()
-    sql(db.admin_url, recipe("CREATE ROLE") + recipe("SET SCHEMA"))
+    sql(db.admin_url, recipe("CREATE ROLE") + (ROOT / "examples/stores/move_out_of_public.sql").read_text())
     assert await count(db.store_url) == 2
     assert_is_private(db, caplog)
     await count(db.admin_url)
