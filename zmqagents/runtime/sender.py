@@ -83,7 +83,7 @@ class Sender:
         if chain is not None and (handler := running_handler()) is not None:
             call.lineage = handler.lineage
             if handler.token is not None:
-                work = as_call_of_job(call, work, needs_id=not message_id and parts is None)
+                work = as_call_of_job(call, work, needs_id=not message_id)
             if handler.contender is not None:
                 work = await_call(handler.contender, work)
         self._in_flight += 1

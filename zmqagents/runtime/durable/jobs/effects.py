@@ -38,6 +38,7 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
     """Register an agent call with the current job, if any, and return the coroutine to await instead of ``work``.
 
     With ``needs_id``, a call inside a step gets a reproducible id, for deduplication; see ``replay/scopes.py``.
+    A streamed call gets none.
     """
     attempt = current_attempt.get()
     if attempt is None or attempt.steps is None or not attempt.runs_this_code():
@@ -58,7 +59,10 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
         scope.handled_at_call = sys.exc_info()[1] or scope.handled_at_call
         if attempt.is_interrupted():
             steps.audit.record_stale_calls(scope.entry)
-    if not needs_id or attempt.is_interrupted():
+    if attempt.is_interrupted() or call.parts is not None:
+        return work
+    if not needs_id:
+        steps.audit.record_named_call(scope, scope.entry, call.key, call.message)
         return work
     step_call, is_repeat = scope.new_call(scope.entry, call.key, call.message)
     if is_repeat:

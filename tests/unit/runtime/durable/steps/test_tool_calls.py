@@ -21,6 +21,10 @@ async def by_call(runtime, message):
     return await runtime.send_message(message, SOLOIST)
 
 
+async def by_named_call(runtime, message):
+    return await runtime.send_message(message, SOLOIST, message_id=tool_call_key())
+
+
 async def by_job(runtime, message):
     return await (await runtime.submit(message, SOLOIST, job_id=tool_call_key())).result()
 
@@ -33,7 +37,7 @@ def deploy(request, framework, start_host, kill, tmp_path, monkeypatch):
     async def start_worker(send, fields, gate):
         async def charge() -> str:
             """Charges the customer."""
-            needs_step = framework is shops.langgraph and send is by_call  # a graph's tools are no steps
+            needs_step = framework is shops.langgraph and send is not by_job  # a graph's tools are no steps
             await (step("pay", paying) if needs_step else paying())
             return "<charged>"
 
@@ -62,14 +66,16 @@ def deploy(request, framework, start_host, kill, tmp_path, monkeypatch):
     return deploy
 
 
-async def test_call_with_the_same_message_is_applied_once(deploy):
-    assert await deploy(by_call, "euros", "euros") == (1, ())
+@pytest.mark.parametrize("send", [by_call, by_named_call])
+async def test_call_with_the_same_message_is_applied_once(deploy, send):
+    assert await deploy(send, "euros", "euros") == (1, ())
 
 
 async def test_job_with_the_key_of_the_tool_call_is_applied_once_despite_a_new_field(deploy):
     assert await deploy(by_job, "euros", "euros note") == (1, ())
 
 
-async def test_call_with_a_new_field_gets_a_warning_that_names_the_way_out(deploy):
-    _, [warning] = await deploy(by_call, "euros", "euros note")
+@pytest.mark.parametrize("send", [by_call, by_named_call])
+async def test_call_with_a_new_field_gets_a_warning_that_names_the_way_out(deploy, send):
+    _, [warning] = await deploy(send, "euros", "euros note")
     assert "job_id=tool_call_key()" in warning
