@@ -20,6 +20,7 @@ namespace ZmqAgents.Hosting
     {
         private const int AtOnce = 256;
         private const double RetrySeconds = 0.25, ListSeconds = 0.1;
+        private const double GossipSeconds = 2.5;  // news of a new member can take two heartbeats to arrive
 
         private readonly Node _node;
         private readonly Host _host;
@@ -27,6 +28,7 @@ namespace ZmqAgents.Hosting
         private Queue<Resident> _next = new Queue<Resident>();
         private double _listAt;
         private double _movedAt;
+        private double _lastChanceAt;
         private bool _isLastChance;
 
         public HandOff(Node node, Host host)
@@ -58,6 +60,7 @@ namespace ZmqAgents.Hosting
             if (!_isLastChance)
             {
                 _isLastChance = true;
+                _lastChanceAt = _node.Now;
                 _listAt = 0;
             }
             Advance();
@@ -144,8 +147,7 @@ namespace ZmqAgents.Hosting
                 resident.Stage = Stage.Serving;
                 _host.Release(resident.Id);
             }
-            else if (_node.Table.Members.Any(one =>
-                one.Phase == Phase.Joining && one.Types.ContainsKey(resident.Type.Name)))
+            else if (MayGetSuccessor(resident.Type.Name))
             {
                 Retry(resident, state);  // a deploy may stop this process before it hears that its successor is ready
             }
@@ -154,6 +156,11 @@ namespace ZmqAgents.Hosting
                 End(resident, _node.Homes.Conflict(resident.Id) ?? "no other process hosts its type");
             }
         }
+
+        /// <summary>Whether a host of the type is joining, or another member may yet tell of a new one.</summary>
+        private bool MayGetSuccessor(string type) => _node.Table.Members.Any(one =>
+            (one.Phase == Phase.Joining && one.Types.ContainsKey(type))
+            || (one.Phase == Phase.Active && _node.Now < _lastChanceAt + GossipSeconds));
 
         private void Answered(Resident resident, ArraySegment<byte> state, Call call)
         {

@@ -117,6 +117,14 @@ async def test_rolling_restart_under_load_loses_no_update_and_fails_no_call(pyth
     assert await load.stored() == load.counts
 
 
+async def test_host_hands_over_to_a_successor_that_it_has_not_heard_of_yet(cluster, python, start):
+    host = await start(type="tally")
+    await python.send_message(Increment(7), AgentId("tally", "ann"))
+    await cluster.host(Tally)
+    await stop(host)
+    assert await python.send_message(Increment(0), AgentId("tally", "ann")) == 7
+
+
 async def test_python_host_takes_the_states_over_under_load(cluster, python, start):
     host = await start(type="tally")
     async with Load(python, await start()) as load:
