@@ -455,7 +455,8 @@ class Lifecycle:
             is_busy = running.is_working() or self.startup_queue.busy or running.node.is_receiving
             return not is_busy and agents.is_empty
 
-        if not await driver.wait_until(is_drained, timeout_s) and not running.is_working():
+        await running.handoff.wait_for_successors(grace_s)
+        if not await driver.wait_until(is_drained, max(deadline_s - driver.now_s, 0.0)) and not running.is_working():
             await running.finish_handoff(grace_s)  # no handler has to be cancelled, so events keep flowing
         agents.refuse_events()
         await self.startup_queue.close(stopped)

@@ -19,7 +19,7 @@ from autogen_core import BaseAgent
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import counted
 from zmqagents.driver import Driver
-from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.activations.catalog import Catalog, close_agent
 from zmqagents.runtime.activations.persistence import has_state, snapshot_interval_s, state_of
@@ -32,6 +32,7 @@ PACKERS = 64  # agents that save their state at the same time; each may have to 
 MAX_IN_TRANSIT_BYTES = 32 << 20  # of states; beyond it, no further agent saves its state
 TURN_S = 0.005
 PAUSE_S = 0.01  # between the rounds of background tasks
+NEWS_S = 0.25  # for a member's record that is in flight; each stop that loses a state beside other members waits for it
 
 
 class Handoff:
@@ -131,6 +132,26 @@ class Handoff:
             self._tasks.spawn(close_agent(key, agent))
 
     # -- shutdown ----------------------------------------------------------------------------------------------
+
+    async def wait_for_successors(self, limit_s: float) -> None:
+        """Wait briefly for hosts of the types whose states would otherwise end with this process.
+
+        A deploy stops the old host as soon as the new one is ready, which can be before that news has arrived here.
+        """
+        node, catalog = self._node, self._catalog
+        types = {agent_type_of(key) for key in catalog.arrived} | {
+            agent_type_of(key)
+            for key in node.agents.active()
+            if key in catalog.instances and has_state(type(catalog.instances[key])) and catalog.states.get(key) is None
+        }
+
+        def may_come_from(*phases: Phase) -> bool:
+            is_missing = not all(map(node.directory.hosts, types))
+            return is_missing and any(other.phase in phases and not other.guest for other in node.membership.live())
+
+        await self._driver.wait_until(lambda: not may_come_from(Phase.ACTIVE, Phase.JOINING), min(limit_s, NEWS_S))
+        # A member may have finished joining before this process subscribed to its gossip. A heartbeat repairs that.
+        await self._driver.wait_until(lambda: not may_come_from(Phase.JOINING), max(limit_s - NEWS_S, 0.0))
 
     def log_lost_states(self) -> None:
         """Log the number of agents that lose their state in this shutdown, and the reason."""

@@ -9,9 +9,10 @@ from typing import Any, ClassVar
 import pytest
 
 from tests.support.agents import Counter, agent
-from tests.support.clusters import eventually, node_of, within
+from tests.support.clusters import endpoint_of, eventually, node_of, within
 from tests.support.internals import lifecycle_of
 from tests.support.messages import Number
+from tests.twins.store import MemoryStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.runtime.activations import migration as states
 
@@ -72,3 +73,41 @@ async def test_agent_whose_state_is_too_large_migrates_without_it_and_logs_the_l
     await within(host.stop())
     assert "the state of hoarder/default is lost on its way to another process: it has 1,048," in caplog.text
     assert await within(heir.send_message(Number(1), agent("hoarder"))) == Number(1)
+
+
+@pytest.mark.parametrize("registers_late", [False, True])
+async def test_state_reaches_a_successor_whose_news_is_in_flight(wired, caplog, registers_late):
+    host, caller = await wired.pair(Counter, drain_timeout_s=10.0, zmtp_heartbeat_s=10.0)
+    await within(caller.send_message(Number(7), agent("counter")))
+    wired.hub.freeze(node_of(host).node_id)
+    heir = await wired.host(*[] if registers_late else [Counter], seeds=[endpoint_of(caller)], join_timeout_s=0.1)
+    if registers_late:
+        await Counter.register(heir, "counter", Counter)
+    asyncio.get_running_loop().call_later(0.1, wired.hub.thaw, node_of(host).node_id)
+    await within(host.stop())
+    assert await within(caller.send_message(Number(0), agent("counter"))) == Number(7)
+    assert "the states of" not in caplog.text
+
+
+async def test_state_reaches_a_successor_that_is_still_joining(wired):
+    host, caller = await wired.pair(Counter, drain_timeout_s=10.0, zmtp_heartbeat_s=10.0)
+    await within(caller.send_message(Number(7), agent("counter")))
+    wired.hub.freeze(node_of(caller).node_id)  # the successor waits for its table
+    heir = wired.make(zmtp_heartbeat_s=10.0, join_timeout_s=2.0)
+    await Counter.register(heir, "counter", Counter)
+    heir.start()
+    await eventually(lambda: len(host.peers()) == 2)
+    asyncio.get_running_loop().call_later(3.0, wired.hub.thaw, node_of(caller).node_id)
+    await within(host.stop())
+    assert await within(heir.send_message(Number(0), agent("counter"))) == Number(7)
+
+
+@pytest.mark.parametrize(("has_store", "has_peer", "waits"), [(0, 1, True), (1, 1, False), (0, 0, False)])
+async def test_stop_waits_for_a_successor_only_if_one_could_save_a_state(wired, has_store, has_peer, waits):
+    host = await wired.host(Counter, state=MemoryStore() if has_store else None)
+    if has_peer:
+        await wired.host()
+    await within(host.send_message(Number(1), agent("counter")))
+    began_s = asyncio.get_running_loop().time()  # virtual
+    await within(host.stop())
+    assert (asyncio.get_running_loop().time() - began_s) // states.NEWS_S == waits
