@@ -323,7 +323,11 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
     """Add a command on one message, or on all that match."""
     examples = "researcher/alice r-17", "researcher --message-type Report --since 2h", "researcher/alice --all"
 
-    @app.command(name, help=text, epilog=_examples(*(f"{_SUBJECTS[app]} {name} {example}" for example in examples)))
+    @app.command(
+        name,
+        help=f"{text}\n\nIf this is refused for one match, the command continues with the rest, and exits with 1.",
+        epilog=_examples(*(f"{_SUBJECTS[app]} {name} {example}" for example in examples)),
+    )
     @takes_options("filters", narrowed)
     def command(
         *,
