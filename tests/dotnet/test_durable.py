@@ -234,6 +234,7 @@ async def test_command_serves_agents_under_their_own_type_and_message_class(site
         _, page = await get(f"127.0.0.1:{metrics_port}", "/metrics")
         assert 'zmqagents_agent_type="ledger"' in page
         assert 'rpc_method="ledger/Act"' in page
+        assert re.search(r'rpc_client_call_duration_seconds_count\{[^}]*rpc_method="ledger.handlers/', page)
 
         process.terminate()
         assert (await commands.ended(process)).status == 0
