@@ -20,7 +20,7 @@ from tests.support.clusters import eventually, within
 from tests.support.forwarders import get
 from tests.support.ledgers import Act, ledger
 from tests.support.timeouts import DEADLINE_S
-from zmqagents import PeerLost, RemoteCallError
+from zmqagents import JobConflictError, PeerLost, RemoteCallError
 
 pytestmark = [*MARKS, pytest.mark.slow]
 
@@ -238,3 +238,15 @@ async def test_command_serves_agents_under_their_own_type_and_message_class(site
 
         process.terminate()
         assert (await commands.ended(process)).status == 0
+
+
+async def test_job_is_the_same_after_its_python_class_has_gained_a_field(site: Site) -> None:
+    await site.served()
+    old_act = make_dataclass("Act", [("verb", str), ("text", str)])
+    new_act = make_dataclass("Act", [("verb", str), ("text", str), ("note", str, "")])
+    await within(site.caller.submit(old_act("add", "tea"), ledger("ann"), job_id="1"))
+    deployed = await site.cluster.host(**site.network)
+    job = await within(deployed.submit(new_act("add", "tea"), ledger("ann"), job_id="1"))
+    assert await within(job.result()) == "1"
+    with pytest.raises(JobConflictError):
+        await within(deployed.submit(new_act("add", "milk"), ledger("ann"), job_id="1"))

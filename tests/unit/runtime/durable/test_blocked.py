@@ -4,14 +4,14 @@ import asyncio
 from dataclasses import dataclass
 
 import pytest
-from autogen_core import AgentId, MessageContext, message_handler, type_subscription
+from autogen_core import AgentId, MessageContext, UnknownPayload, message_handler, type_subscription
 
 from tests.support.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.books import BOOK, NOTES, Note, SerialBook
 from tests.unit.runtime.durable.test_events import booked, stored
 from tests.unit.runtime.durable.workers import started
-from zmqagents import ZmqAgentRuntime, persistent
+from zmqagents import JobConflictError, ZmqAgentRuntime, persistent
 from zmqagents.errors import StoreError
 from zmqagents.runtime.administration.backup import export_records, import_records, parse_record, reminders_of
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
@@ -205,3 +205,31 @@ async def test_class_that_no_host_has_announced_does_not_wait(deploy, data, capl
     assert await within((await host.submit(Refund(2), AgentId("book", "2"))).result()) is None
     await eventually(lambda: not any(one.is_pending for one in stored(data)))
     assert caplog.text.count("has announced a handler for 'Refund'") == 1
+
+
+@pytest.mark.parametrize(
+    "first", [b'{"tags":["a","b"]}', b'{"tags":["a","b"],"note":""}', b'{"tags":["b","a"],"note":""}']
+)
+async def test_home_without_the_class_takes_a_job_again_in_another_form(wired, deploy, first):
+    @dataclass
+    class Gift:
+        tags: frozenset[str]
+        note: str = ""
+
+    class Giving(SerialBook):
+        @message_handler
+        async def on_gift(self, message: Gift, ctx: MessageContext) -> None:
+            started.append(message)
+
+    await deploy(Giving)
+    caller = await wired.host()
+    await caller.submit(UnknownPayload("Gift", "application/json", first), BOOK, job_id="1", in_s=60)
+    await deploy(SerialBook)
+    job = await caller.submit(Gift(frozenset("ab")), BOOK, job_id="1")
+    wrapped = UnknownPayload("Gift", "application/json", b'{"tags":["a","b"],"paper":"red"}')
+    for other in (Gift(frozenset("ac")), Gift(frozenset("ab"), "For Ann"), wrapped):
+        with pytest.raises(JobConflictError):
+            await caller.submit(other, BOOK, job_id="1")
+    await deploy(Giving)
+    await job.result()
+    assert started == [Gift(frozenset("ab"))]
