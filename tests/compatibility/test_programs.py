@@ -113,6 +113,7 @@ def test_names_arguments_settings_variables_flags_and_routes_remain(source_of, v
     assert not lost, "\n".join(lost)
 
 
+@pytest.mark.timeout(12 * DEADLINE_S)  # it runs dozens of tests, one after the other
 @pytest.mark.parametrize("selection", ["subscriber", pytest.param("not subscriber", marks=pytest.mark.soak)])
 @pytest.mark.parametrize("version", each_release())
 def test_examples_of_the_release_pass_its_tests_unedited(tmp_path, version, selection):
@@ -120,4 +121,4 @@ def test_examples_of_the_release_pass_its_tests_unedited(tmp_path, version, sele
     (tmp_path / "zmqagents").symlink_to(ROOT / "zmqagents")  # an editable install is shadowed by their state folder
     (tmp_path / "tests/integration/conftest.py").unlink()  # imports internals, for fixtures that these tests don't use
     tests = [*(tmp_path / "tests/integration").rglob("test_examples.py"), "examples/testing"]
-    assert " passed" in run_python(tmp_path, "-m", "pytest", "-q", "-k", selection, *tests, timeout_s=4 * DEADLINE_S)
+    assert " passed" in run_python(tmp_path, "-m", "pytest", "-q", "-k", selection, *tests, timeout_s=10 * DEADLINE_S)

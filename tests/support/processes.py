@@ -97,10 +97,10 @@ class Program:
 
     async def exit_code(self, deadline_s: float = DEADLINE_S) -> int:
         """Its exit status. AssertionError if it keeps running."""
-        try:
-            await asyncio.wait_for(asyncio.shield(self._reader), deadline_s)
-        except asyncio.TimeoutError:
-            raise AssertionError(f"{self} still runs after {deadline_s:g} s{self._so_far()}") from None
+        # Before Python 3.12, ``wait_for`` would swallow a cancellation that coincides with the exit.
+        await asyncio.wait([self._reader], timeout=deadline_s)
+        assert self._reader.done(), f"{self} still runs after {deadline_s:g} s{self._so_far()}"
+        self._reader.result()
         return await self._process.wait()
 
     async def stop(self) -> None:

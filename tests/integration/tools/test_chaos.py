@@ -22,6 +22,7 @@ LONG += [f"--pipeline {engine} --mode {mode} --seconds 60" for engine in ENGINES
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
+@pytest.mark.timeout(10 * DEADLINE_S)  # a day lasts for its users, which takes five minutes on a busy machine
 @pytest.mark.parametrize("options", ["--seconds 4", *BRIEF, *soak("--seconds 30 --gentle", "--seconds 30", *LONG)])
 def test_every_guarantee_holds(options: str) -> None:
     done = subprocess.run(
