@@ -23,6 +23,18 @@ def test_store_may_grow_with_the_load_when_a_busy_machine_recovers():
     assert excessive(lambda at: 200 if at < 40 else 400, users=lambda at: 3 * at + 3 * max(at - 40, 0)) == []
 
 
+def slowing(second):
+    return 6 * second - 3 * max(second - 40, 0)
+
+
+def test_store_that_shrinks_more_slowly_than_the_load_has_not_grown():
+    assert excessive(lambda at: 400 - 10 * max(at - 40, 0), users=slowing) == []
+
+
+def test_leak_is_noticed_although_the_load_falls():
+    assert excessive(lambda at: 400 + 4 * (slowing(at) + 72), users=slowing) == ["rows"]
+
+
 def test_run_without_load_has_no_verdict():
     with pytest.raises(ValueError, match="no users"):
         excessive(lambda _: 0, users=lambda _: 0)

@@ -43,8 +43,9 @@ def growths(samples: Sequence[Sample]) -> list[Growth]:
     """Raises ValueError if a third has too few samples."""
     second = [one for one in samples if 1 / 3 <= one.progress < 2 / 3]
     last = [one for one in samples if 2 / 3 <= one.progress <= 1]
-    # The store's steady size is proportional to the load, of which a busy machine skips some.
-    scale = _rate(second) / _rate(last)
+    # The store's steady size is proportional to the load, of which a busy machine skips some. But it lags behind a
+    # load that falls, so scaling it up would find growth in a store that shrinks.
+    scale = min(_rate(second) / _rate(last), 1.0)
     return [
         *(
             Growth(name, mean(one.store[name] for one in second), scale * mean(one.store[name] for one in last))
