@@ -15,6 +15,7 @@ from tests.support.messages import Number
 from tests.twins.store import MemoryStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.runtime.activations import migration as states
+from zmqagents.runtime.cluster import membership
 
 
 class Saving(Counter):
@@ -89,15 +90,14 @@ async def test_state_reaches_a_successor_whose_news_is_in_flight(wired, caplog, 
     assert "the states of" not in caplog.text
 
 
-async def test_state_reaches_a_successor_that_is_still_joining(wired):
-    host, caller = await wired.pair(Counter, drain_timeout_s=10.0, zmtp_heartbeat_s=10.0)
-    await within(caller.send_message(Number(7), agent("counter")))
-    wired.hub.freeze(node_of(caller).node_id)  # the successor waits for its table
-    heir = wired.make(zmtp_heartbeat_s=10.0, join_timeout_s=2.0)
+async def test_state_reaches_a_successor_that_is_still_joining(wired, monkeypatch):
+    host = await wired.host(Counter, drain_timeout_s=10.0)
+    await within(host.send_message(Number(7), agent("counter")))
+    monkeypatch.setattr(membership.Cluster, "_wait_for_the_others", lambda _: asyncio.sleep(2.0))
+    heir = wired.make()
     await Counter.register(heir, "counter", Counter)
     heir.start()
-    await eventually(lambda: len(host.peers()) == 2)
-    asyncio.get_running_loop().call_later(3.0, wired.hub.thaw, node_of(caller).node_id)
+    await eventually(host.peers)
     await within(host.stop())
     assert await within(heir.send_message(Number(0), agent("counter"))) == Number(7)
 
