@@ -247,6 +247,9 @@ class Claims:
                 for loser in sorted(losers):
                     if not self._enforce(key, loser):
                         self._resolved(key, loser)
+                    elif loser != self._state.node_id:
+                        # The loser may have sent its DISCLAIM to a later home. A RIVAL that names it asks for another.
+                        self._send(loser, f.Rival(key, loser))
         self._state.wake_by(self._contests_at_s)
 
     def _enforce(self, key: AgentKey, loser: NodeId) -> bool:
