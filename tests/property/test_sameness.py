@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.sameness import (
-    are_same,
+    are_same_messages,
     earlier_forms,
     forms_of,
     senders_forms,
@@ -115,7 +115,7 @@ def test_unequal_values_beside_a_set_never_share_a_form(contents):
         message = [content, {"a", "b"}]
         form, _ = forms_of(message, payloads)[1]
         assert seen.setdefault(form, content) == content
-        assert content == contents[0] or not are_same([content], contents[:1], payloads)
+        assert content == contents[0] or not are_same_messages([content], contents[:1], payloads)
 
 
 @each_kind

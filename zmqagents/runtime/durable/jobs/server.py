@@ -331,7 +331,8 @@ class JobServer:
         await self._scheduler.announce(stored)
         # A parent's later attempt may resubmit a child with a different message, because generated prompts vary.
         is_repeat = insertion.is_applied or _is_resubmitted(stored.parent, given.parent)
-        if not is_repeat and not self._codec.are_equal(decode_body(stored.body or b"").message, given.body.message):
+        message = given.body.message
+        if not is_repeat and not self._codec.are_equal_payloads(decode_body(stored.body or b"").message, message):
             raise JobConflictError(
                 f"{job.label} exists with another message: use another job_id for new work, or look that job up by"
                 " its id for its result"
