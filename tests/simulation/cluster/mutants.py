@@ -155,7 +155,7 @@ def draw_id(_original):
 
 
 def draw_name(original):
-    return lambda self, step, recipient, _message: original(self, step, recipient, operations.new_id())
+    return lambda self, step, recipient, _message, *rest: original(self, step, recipient, operations.new_id(), *rest)
 
 
 def one_log_after_another(_original):
