@@ -50,7 +50,7 @@ class Waiter(Struct, eq=False):
     stamp: f.Stamp | None
     since_s: float
     wake: Callable[[], None]
-    movable: bool = False
+    redirectable: bool = False
     """Whether the shell can hand it back, for the agent's next host."""
     woken: bool = False
     redirected: bool = False
@@ -219,13 +219,13 @@ class CausalOrder:
                 return
 
     def _redirect(self, lane: _Lane) -> None:
-        """Wake the lane's movable waiters, to be handed back.
+        """Wake the lane's redirectable waiters, to be handed back.
 
         They count as running handlers, so the migration would wait for them, and they for it.
         """
-        waiting, lane.waiting = lane.waiting, deque(waiter for waiter in lane.waiting if not waiter.movable)
+        waiting, lane.waiting = lane.waiting, deque(waiter for waiter in lane.waiting if not waiter.redirectable)
         for waiter in waiting:
-            if waiter.movable:
+            if waiter.redirectable:
                 lane.woken += 1
                 waiter.woken = waiter.redirected = True
                 waiter.wake()

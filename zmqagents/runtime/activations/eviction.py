@@ -104,8 +104,15 @@ class Evictor:
         for key in list(catalog.vacated):
             is_back = key in catalog.instances or key in catalog.arrived or catalog.is_activating(key)
             needs_no_retiring = is_back or self._agents.activations.get(key) is None
-            if needs_no_retiring or self._agents.retire(key):
+            if needs_no_retiring or self._retire(key):
                 catalog.vacated.remove(key)
+
+    def _retire(self, key: AgentKey) -> bool:
+        """Give up an idle agent, so that its next message goes to its home. Returns False if it has to stay."""
+        node = self._driver.node
+        if self._catalog.is_expected_here(key) and node.directory.home(key) != node.node_id:
+            return False
+        return self._agents.retire(key)
 
     def _surplus(self) -> dict[Activation, float]:
         """Return the ``Evictable`` agents that exceed their own ``idle_s`` or the bounds, with their last uses."""
@@ -175,7 +182,7 @@ class Evictor:
                 pending is not None for pending in (activation.timer, activation.request, activation.saving)
             )
             is_safe_to_drop = is_flushed and not activation.ended and not has_changes
-            if is_safe_to_drop and self._agents.retire(activation.key):
+            if is_safe_to_drop and self._retire(activation.key):
                 if isinstance(activation.agent, Evictable):
                     activation.agent.before_eviction()
                     reclaimer.note_eviction(activation.stored_bytes)

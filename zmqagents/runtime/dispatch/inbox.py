@@ -203,13 +203,15 @@ class Inbox:
         self._is_writable = True
         self.queues: dict[AgentKey, _EventQueue] = {}
 
-    async def handle(self, key: AgentKey, event: EventIdentity, run: _Run, *, movable: bool = True) -> Outcome | None:
+    async def handle(
+        self, key: AgentKey, event: EventIdentity, run: _Run, *, redirectable: bool = True
+    ) -> Outcome | None:
         """Return the result of ``run`` once the state is committed; None if the agent has handled the event before.
 
         Raises what creating the agent raises, or StateError if its state can't be saved although the store works.
         """
         # Earlier events may have been redirected. This one follows them, even if the store has just come back.
-        if movable and self._must_migrate(key):
+        if redirectable and self._must_migrate(key):
             raise RedirectedError
         while key in self.queues and (first := self.queues[key].entries.get(event.name)) is not None:
             if event.is_first and not event.is_unique:  # a different event that has the same message id

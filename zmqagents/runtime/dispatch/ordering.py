@@ -126,15 +126,15 @@ class Causality:
         self._activity.begin(handler, handler.key, cause)
         return (stamp is None and not cause.after) or self._order.admit(handler.key, cause, stamp)
 
-    async def wait_for_causes(self, handler: RunningHandler, *, movable: bool) -> bool:
+    async def wait_for_causes(self, handler: RunningHandler, *, redirectable: bool) -> bool:
         """Wait until the agent has received the events that led to the handler's message.
 
-        Returns False if one of them needs another host: a ``movable`` message has to follow it there.
+        Returns False if one of them needs another host: a ``redirectable`` message has to follow it there.
         """
         woken = asyncio.Event()
         after = () if handler.cause is None else handler.cause.after
-        movable = movable and not self._node.agents.chains.is_at(handler.key, handler.chain)
-        waiter = Waiter(handler.key, after, handler.stamp, self._driver.now_s, woken.set, movable)
+        redirectable = redirectable and not self._node.agents.chains.is_at(handler.key, handler.chain)
+        waiter = Waiter(handler.key, after, handler.stamp, self._driver.now_s, woken.set, redirectable)
         self._order.hold(waiter)
         self._driver.schedule_flush()  # sets the timer
         try:

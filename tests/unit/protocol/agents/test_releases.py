@@ -14,8 +14,8 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import Phase, Release
 
 
-def host(wiring: Wiring, name: int, classes: str, version=1, *, movable=True, **settings) -> Site:
-    release = Release(frozenset(["Text", *classes.split()]), version, movable)
+def host(wiring: Wiring, name: int, classes: str, version=1, *, saves_state=True, **settings) -> Site:
+    release = Release(frozenset(["Text", *classes.split()]), version, saves_state)
     return wiring.join(name, ["worker"], release=release, **settings)
 
 
@@ -53,13 +53,13 @@ def test_agent_migrates_with_its_state_for_a_new_class_and_stays(wiring, caller,
 
 
 def test_new_agent_is_activated_on_a_host_that_handles_its_first_message(wiring, caller):
-    old, new = host(wiring, 1, "Old", movable=False), host(wiring, 2, "New", movable=False)
+    old, new = host(wiring, 1, "Old", saves_state=False), host(wiring, 2, "New", saves_state=False)
     assert call(caller, keys_at(old)[0], "New") == "2:New"
     assert call(caller, keys_at(new)[0], "Old") == "1:Old"
 
 
 def test_agent_that_would_lose_its_state_stays(wiring, caller):
-    old, _ = host(wiring, 1, "", movable=False), host(wiring, 2, "New")
+    old, _ = host(wiring, 1, "", saves_state=False), host(wiring, 2, "New")
     [key] = keys_at(old)
     assert [call(caller, key, name) for name in ("Text", "New")] == ["1:Text", "1:New"]
 
@@ -182,7 +182,7 @@ class TestBusyAgent:
     def test_message_that_arrived_before_its_cause_is_handed_back(self, wiring, caller, busy):
         old, _, key = busy
         stamp = caller.node.order.stamp(None, fingerprint(key))
-        waiter = Waiter(key, (stamp,), None, wiring.now_s, lambda: None, movable=True)
+        waiter = Waiter(key, (stamp,), None, wiring.now_s, lambda: None, redirectable=True)
         old.node.order.hold(waiter)
         caller.node.deliver(replace(event("new", [key]), type_name="New", stamp=stamp), wiring.now_s)
         wiring.pass_time(1)
