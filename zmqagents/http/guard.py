@@ -17,11 +17,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zmqagents.endpoints import ip_or_none
 from zmqagents.http.access import IS_REVOKED, REVOKED_EVENT, USER
+from zmqagents.http.ai_sdk.unread import without_unread_values
 from zmqagents.http.bodies import BYTE_COST_S, decoded, measure
 from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.routing import BODY, own_path
 from zmqagents.http.settings import AppSettings
-from zmqagents.http.shares import UserShares
+from zmqagents.http.shares import MAX_VALUES_COST_S, UserShares
 from zmqagents.runtime.api.jobs import until
 from zmqagents.runtime.api.users import User, acting_as
 
@@ -42,6 +43,7 @@ _JSON = re.compile(r"application/([\w.-]+\+)?json\s*(;.*)?", re.IGNORECASE)
 _PUBLIC = re.compile(f"{HEALTH_PATH}|{READY_PATH}|(/a2a/[^/]+)?{re.escape(CARD_PATH)}")
 """The paths without authentication. Probes have no credentials, and an agent card says which ones a client needs."""
 _CALL = re.compile("/agents/[^/]+/[^/]+/calls/")
+_CHAT = re.compile("/ai-sdk/[^/]+")
 _CHANGES = re.compile("/conversations/[^/]+/[^/]+/events")
 _TOKEN_FIELD = b"access_token="
 _READING = ("GET", "HEAD")
@@ -117,6 +119,8 @@ class RequestGuard:
             with acting_as(user):  # every call, job and signal is that user's
                 has_body = b"content-length" in headers or not is_reading
                 body, values_s = await self._read_body(request, headers, shares) if has_body else (b"", 0.0)
+                if values_s > MAX_VALUES_COST_S and _CHAT.fullmatch(own_path(request)):
+                    body, values_s = await _reduce_chat(body, shares, user_id)
                 await self._serve_in_turn(request, shares, body, values_s, send)
         finally:
             shares.close(user_id)
@@ -226,6 +230,15 @@ class RequestGuard:
             return prepare()
         async with shares.preparing(request.scope[USER]):
             return await asyncio.to_thread(prepare)
+
+
+async def _reduce_chat(body: bytes, shares: UserShares, user_id: str | None) -> tuple[bytes, float]:
+    """Return what the server reads of a chat request, and its cost. The skipped bytes count for the user's share."""
+    async with shares.preparing(user_id):
+        reduced = await asyncio.to_thread(without_unread_values, body)
+        values_s = await asyncio.to_thread(measure, reduced)
+    shares.charge(user_id, (len(body) - len(reduced)) * BYTE_COST_S)
+    return reduced, values_s
 
 
 def _until_revoked(scope: Scope, send: Send) -> Send:

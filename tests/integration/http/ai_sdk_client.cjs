@@ -2,7 +2,7 @@
 globalThis.crypto ??= require("node:crypto").webcrypto;  // Node.js 18
 const MAX_REQUESTS = 10;  // for one command; more are a loop
 
-function openChat(ai, report, {api, id, token}) {
+function openChat(ai, report, {api, id, token, plain}) {
   const headers = {Authorization: `Bearer ${token}`};
   const changed = () => report("changed", {messages: state.messages});
   const state = {
@@ -21,7 +21,7 @@ function openChat(ai, report, {api, id, token}) {
     transport: new ai.DefaultChatTransport({
       api,
       headers,
-      prepareSendMessagesRequest: ({id, messages, trigger, messageId, body}) =>
+      prepareSendMessagesRequest: plain ? undefined : ({id, messages, trigger, messageId, body}) =>
         ({body: {...body, id, trigger, messageId, messages: messages.slice(-1)}}),
       fetch(url, options) {
         if (chat.requests.push(options.method) > MAX_REQUESTS) throw new Error("the client loops");

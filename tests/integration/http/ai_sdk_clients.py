@@ -46,8 +46,9 @@ class Page:
     def __init__(self, program, url, *, can_reset):
         self.program, self.url, self.can_reset = program, url, can_reset
 
-    async def open(self, name="support", chat="c", token="ann"):
-        self.address = {"api": f"{self.url}/ai-sdk/{name}", "id": chat, "token": token}
+    async def open(self, name="support", chat="c", token="ann", *, plain=False):
+        """A plain page sends its whole chat with each message."""
+        self.address = {"api": f"{self.url}/ai-sdk/{name}", "id": chat, "token": token, "plain": plain}
         await self.program.tell("open", **self.address)
         return await self.call("load")
 

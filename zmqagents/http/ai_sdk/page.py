@@ -13,6 +13,9 @@ from zmqagents.conversations.history.message_log import is_same_text
 from zmqagents.http.ai_sdk.answer import Part
 from zmqagents.http.bodies import encode_json
 
+UNREAD_OUTPUT = "zmqagents: an output that was not read"
+"""Stands for a tool's result that the page has, but that was skipped in its request."""
+
 _KEYED_DATA = ("data-request", "data-output")
 _UNKEYED = ("text", "reasoning", "file")
 
@@ -66,12 +69,14 @@ class PageMessage:
             if number > self._step_count:
                 yield self._start_step()
             if number == self._step_count:
-                yield from self._update_latest([self._unabridged(part) for part in _visible(parts)])
+                yield from self._update_latest(_visible(parts))
             else:
                 yield from (self.put(self._unabridged(part)) for part in parts if _id_of(part) in self._by_id)
 
-    def _update_latest(self, parts: list[Part]) -> Iterator[bytes]:
-        shown, wanted = _visible(self._unkeyed), [part for part in parts if not _id_of(part)]
+    def _update_latest(self, stored: list[Part]) -> Iterator[bytes]:
+        parts = [self._unabridged(part) for part in stored]
+        shown = _visible(self._unkeyed)
+        wanted = [part for part in parts if not _id_of(part)]
         has_right_texts = len(shown) <= len(wanted) and all(map(_is_same, shown, wanted))
         types = {_id_of(part): part["type"] for part in parts}
         has_right_calls = all(types.get(key) == self._by_id[key]["type"] for key in self._step_ids)
@@ -79,6 +84,9 @@ class PageMessage:
         if not (has_right_texts and has_right_calls):
             self._by_id = {key: part for key, part in self._by_id.items() if key not in self._step_ids}
             self._step_ids, self._unkeyed, shown = set(), [], []
+            for index, part in enumerate(parts):
+                if part.get("output") == UNREAD_OUTPUT:  # the reset erases the only whole copy
+                    parts[index] = stored[index]
             yield RESET
         for part in parts:
             if shown and not _id_of(part):  # the page has this part already

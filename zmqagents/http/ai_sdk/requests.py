@@ -95,7 +95,7 @@ class ChatRequest(Struct, rename="camel"):
     @property
     def message(self) -> UIMessage:
         """The message that is read."""
-        return next((message for message in self.messages if message.id == self.message_id), self.messages[-1])
+        return message_to_read(self.messages, self.message_id)
 
     @property
     def replaced_id(self) -> str:
@@ -118,6 +118,16 @@ class ChatRequest(Struct, rename="camel"):
     def is_new_message(self) -> bool:
         """Whether the page has just appended the message. Otherwise it has dropped all that followed a user's."""
         return self.message.role == "user" and self.message_id != self.message.id and not self.is_regeneration
+
+
+def message_to_read(messages: list[UIMessage], message_id: str | None) -> UIMessage:
+    """Return the message with this id, or else the last."""
+    return next((message for message in messages if message.id == message_id), messages[-1])
+
+
+def is_question(part: UIPart) -> bool:
+    """Return whether a tool part stands for a question, so that its output is the user's answer."""
+    return part.type == "tool-question" and part.tool_call_id.startswith(STAND_IN_PREFIX)
 
 
 class ChatStarter(TurnStarter):
@@ -199,12 +209,11 @@ def _answers_in(message: UIMessage) -> dict[str, Any]:
     """Return the answers in a message's last step, by the ids of their requests."""
     answers: dict[str, Any] = {}
     for part in message.parts:
-        is_question = part.type == "tool-question" and part.tool_call_id.startswith(STAND_IN_PREFIX)
         if part.type == "step-start":
             answers.clear()
         elif part.state == "approval-responded" and part.approval is not None:
             answers[part.approval.id] = part.approval
-        elif is_question and part.state.startswith("output-"):
+        elif is_question(part) and part.state.startswith("output-"):
             if part.output is UNSET:
                 raise ProblemError("invalid-answer", "answer a question with an `output`")
             answers[part.tool_call_id.removeprefix(STAND_IN_PREFIX)] = part.output
