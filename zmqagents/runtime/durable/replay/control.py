@@ -347,6 +347,9 @@ class Control:
 
     def unreached_wait(self) -> Entry | None:
         """Return the journal entry of an unfinished wait that the replay has yet to reach."""
+        # A first attempt replays nothing, and thousands of concurrent submissions would each search all the others.
+        if not self._journal.loaded_count:
+            return None
         begun = (entry for entry in self._journal.entries.directly_in(()) if not entry.outcome)
         waits = (entry for entry in begun if entry.kind not in ("step", "job", "note"))
         return next((entry for entry in waits if not self.identities.is_claimed(entry)), None)

@@ -34,6 +34,7 @@ from zmqagents import (
     wait_for_signal,
 )
 from zmqagents.runtime.calls.client import RpcClient
+from zmqagents.runtime.durable.core.entries import EntryIndex
 from zmqagents.runtime.durable.replay import audit, operations
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.schema import OWNED
@@ -341,3 +342,23 @@ async def test_child_is_retained_while_its_parent_can_run_again(host, data, stat
     status = await reach(job, state)
     await purge(MemoryRecordStore(data), OWNED, int(status.finished.timestamp() * 1_000) + 3_600_000)
     assert len([key for key in data.table("message/") if key.startswith("message/soloist")]) == (state == "failed")
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+async def test_concurrent_submissions_do_not_search_each_others_entries(host, monkeypatch, has_waited):
+    searched, directly_in = [], EntryIndex.directly_in
+
+    def counting(entries, path):
+        found = list(directly_in(entries, path))
+        searched.extend(found)
+        return found
+
+    async def parent(agent):
+        if has_waited:
+            await wait_for_signal("go")
+        return len(await asyncio.gather(*(agent.runtime.submit(script(pay), SOLOIST) for _ in range(50))))
+
+    monkeypatch.setattr(EntryIndex, "directly_in", counting)
+    job = await signalled(host, parent) if has_waited else await host.submit(script(parent), ACTOR)
+    assert await job.result() == "50"
+    assert len(searched) < 10 * 50
