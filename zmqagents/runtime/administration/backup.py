@@ -22,7 +22,8 @@ from zmqagents.runtime.administration.messages import PAGE, candidates_of, messa
 from zmqagents.runtime.context import user_in
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
 from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in
-from zmqagents.runtime.durable.retention import links_to
+from zmqagents.runtime.durable.retention import BODIES_PAGE, links_to
+from zmqagents.runtime.durable.store.state_pages import values_by_prefix
 from zmqagents.runtime.durable.store.storage import (
     MessageStore,
     by_prefix,
@@ -57,7 +58,7 @@ from zmqagents.runtime.schema import (
 from zmqagents.runtime.serialization.state import join_state, split_state
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
-from zmqagents.state.store import Change, Store, read_value
+from zmqagents.state.store import Change, read_value
 
 MAX_ATTEMPTS = 20  # to write an agent that others activate meanwhile
 # What a user's copy has of a message. Hosts, tracebacks and the like are about the application.
@@ -72,15 +73,14 @@ class _Exported(msgspec.Struct):
     body: bytes
 
 
-async def _rows_of(store: Store, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
+async def _rows_of(store: GroupCommit, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
     """Yield the rows whose keys have this prefix, if they have a value."""
-    async for page in by_prefix(store.rows, prefix, PAGE):
-        for row in page:
-            if row.value:
-                yield row.key, row.value
+    async for key, value in values_by_prefix(store, prefix, PAGE):
+        if value:
+            yield key, value
 
 
-async def agents_of(store: Store, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
+async def agents_of(store: GroupCommit, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
     """Yield the agents that have a state, with that state as JSON."""
     async for key, value in _rows_of(store, prefix):
         if not key.startswith("@"):
@@ -268,8 +268,11 @@ async def _records(
 ) -> AsyncIterator[StoredRecord]:
     """Yield the wanted records whose keys have this prefix, with their bodies."""
     async for page in by_prefix(store.list_records, prefix, PAGE):
-        for record in filter(None, await store.get_records([listed.key for listed in page if is_wanted(listed)])):
-            yield record
+        keys = [listed.key for listed in page if is_wanted(listed)]
+        for start in range(0, len(keys), BODIES_PAGE):
+            records = await store.get_records(keys[start : start + BODIES_PAGE])
+            for record in filter(None, records):
+                yield record
 
 
 def _is_reminder(record: StoredRecord) -> bool:

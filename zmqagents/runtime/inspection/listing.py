@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from zmqagents.runtime.context import user_prefix
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.approvals import is_open, read_requests
+from zmqagents.runtime.durable.store.state_pages import values_by_prefix
 from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, by_prefix, message_of
 from zmqagents.runtime.inspection import stored
 from zmqagents.runtime.inspection.queue_order import LATEST, forwards, latest_first
@@ -408,11 +409,10 @@ async def _approvers_requests(store: GroupCommit, part: str, prefix: str, after:
 
 async def _owners_requests(store: GroupCommit, prefix: str, after: str) -> _Scan:
     """Scan states for the requests that wait for a conversation's owner, which are stored nowhere else."""
-    async for rows in by_prefix(store.rows, prefix, LARGE_PAGE, after=after):
-        for row in rows:
-            for request in turns.owners_requests(row.key, row.value or b""):
-                yield _Scanned(None, request, cost=0)
-            yield _Scanned(Cursor("states", key=row.key), None, _cost_of(row.value))
+    async for key, state in values_by_prefix(store, prefix, LARGE_PAGE, after=after):
+        for request in turns.owners_requests(key, state):
+            yield _Scanned(None, request, cost=0)
+        yield _Scanned(Cursor("states", key=key), None, _cost_of(state))
 
 
 def _cost_of(content: bytes | None) -> int:
