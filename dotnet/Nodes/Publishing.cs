@@ -11,6 +11,7 @@ namespace ZmqAgents.Nodes
     /// <summary>
     /// Outgoing events (SPEC.md sections 8.5 and 8.6). Each is retained until its handlers have finished, and is resent
     /// if its process is lost. The events for one agent take one route at a time, so that they stay in order.
+    /// Those that this process publishes for a keyless agent have no route: each goes to the host chosen for it.
     /// </summary>
     internal sealed class Publishing
     {
@@ -78,7 +79,7 @@ namespace ZmqAgents.Nodes
                 {
                     outbox.Sent.Remove(number);
                     outbox.Load.Remove(sent.Weight);
-                    Ended(sent);
+                    Ended(node, sent);
                 }
             }
             while (outbox.Later.Count > 0 && outbox.HasRoom(outbox.Next.Frame.Hops))
@@ -139,9 +140,10 @@ namespace ZmqAgents.Nodes
         /// <summary>Sends the event, or queues it at the first of its destinations that has no capacity.</summary>
         private void Admit(Waiting one, NodeId? turn)
         {
-            foreach (string agent in one.Frame.Recipients)
+            var places = PlacesOf(one.Frame);
+            foreach (var place in places)
             {
-                var node = Locate(agent) ?? Nowhere;
+                var node = place ?? Nowhere;
                 if (!HasRoom(node) || (node != turn && _publishers.ContainsKey(node)))
                 {
                     Queue<Waiting> waiting;
@@ -153,7 +155,7 @@ namespace ZmqAgents.Nodes
                     return;
                 }
             }
-            Send(new Outgoing { Frame = one.Frame, Since = _node.Now });
+            Send(new Outgoing { Frame = one.Frame, Since = _node.Now }, places);
             one.Left.TrySetResult(true);
         }
 
@@ -178,29 +180,17 @@ namespace ZmqAgents.Nodes
             return node == Nowhere ? _held < MaxHeld : !_outboxes.TryGetValue(node, out outbox) || outbox.HasRoom(0);
         }
 
-        private void Send(Outgoing one)
+        private void Send(Outgoing one) => Send(one, PlacesOf(one.Frame));
+
+        private void Send(Outgoing one, NodeId?[] places)
         {
             var groups = new Dictionary<NodeId, List<string>>();
-            foreach (string agent in one.Frame.Recipients)
+            for (int i = 0; i < places.Length; i++)
             {
-                var node = Locate(agent);
-                Way way;
-                string key = KeyOf(one.Origin, agent);
-                bool isKnown = _ways.TryGetValue(key, out way);
-                if (isKnown && way.Node != null && (one.Origin != null || _node.Homes.IsKeyless(agent)))
-                {
-                    node = way.Node; // it follows its predecessors
-                }
-                if (isKnown && (way.Held.Count > 0 || way.Node != node))
-                {
-                    Hold(way, one, agent);
-                    continue;
-                }
+                string agent = one.Frame.Recipients[i];
+                var node = RouteOrHold(one, agent, places[i]);
                 if (node == null)
                 {
-                    _ways[key] = way = new Way { Agent = agent };
-                    Hold(way, one, agent);
-                    _node.Timers.Set(_node.Now + Homes.WaitSeconds, () => GiveUp(key, way));
                     continue;
                 }
                 List<string> agents;
@@ -209,16 +199,50 @@ namespace ZmqAgents.Nodes
                     groups.Add(node.Value, agents = new List<string>());
                 }
                 agents.Add(agent);
-                if (!isKnown)
-                {
-                    _ways[key] = way = new Way { Agent = agent, Node = node };
-                }
-                way.Unfinished++;
             }
             foreach (var group in groups)
             {
                 Send(group.Key, one.With(For(one.Frame, group.Value.ToArray())));
             }
+        }
+
+        /// <summary>Returns the node to which the event goes for one recipient, or holds it and returns null.</summary>
+        private NodeId? RouteOrHold(Outgoing one, string agent, NodeId? place)
+        {
+            Way way;
+            string key = KeyOf(one.Origin, agent);
+            if (_ways.TryGetValue(key, out way) && way.Held.Count > 0)
+            {
+                Hold(way, one, agent); // it must not overtake those
+                return null;
+            }
+            if (one.Origin == null && place != null && _node.Homes.IsKeyless(agent))
+            {
+                return place;
+            }
+            if (way == null)
+            {
+                way = Open(key, agent, place);
+            }
+            // When the agent has moved, a forwarded event follows its predecessors, and our own waits for their end.
+            if (way.Node == null || (way.Node != place && one.Origin == null))
+            {
+                Hold(way, one, agent);
+                return null;
+            }
+            way.Unfinished++;
+            return way.Node;
+        }
+
+        private Way Open(string key, string agent, NodeId? place)
+        {
+            var way = new Way { Agent = agent, Node = place };
+            _ways.Add(key, way);
+            if (place == null)
+            {
+                _node.Timers.Set(_node.Now + Homes.WaitSeconds, () => GiveUp(key, way));
+            }
+            return way;
         }
 
         private void Send(NodeId node, Outgoing one)
@@ -297,13 +321,18 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        private void Ended(Outgoing one)
+        private void Ended(NodeId node, Outgoing one)
         {
             foreach (string agent in one.Frame.Recipients)
             {
                 Way way;
                 string key = KeyOf(one.Origin, agent);
-                if (_ways.TryGetValue(key, out way) && --way.Unfinished == 0)
+                if (!_ways.TryGetValue(key, out way) || way.Node != node)
+                {
+                    continue; // it took no route; a later event may be waiting for a host
+                }
+                way.Unfinished--;
+                if (way.Unfinished == 0)
                 {
                     _ways.Remove(key);
                     Release(way);
@@ -329,6 +358,8 @@ namespace ZmqAgents.Nodes
                 _node.Traffic.Arrivals.Finish(one.Origin);
             }
         }
+
+        private NodeId?[] PlacesOf(Event frame) => Array.ConvertAll(frame.Recipients, Locate);
 
         private NodeId? Locate(string agent) => _node.Traffic.Calls.Locate(agent, isNested: false);
 

@@ -18,6 +18,9 @@ namespace ZmqAgents.Tests
         public static TaskCompletionSource<bool> Signal() =>
             new TaskCompletionSource<bool>(TaskCreationOptions.RunContinuationsAsynchronously);
 
+        /// <summary>Lets a task run whose outcome doesn't matter.</summary>
+        public static void Forget(Task task) => task.ContinueWith(ended => ended.Exception);
+
         /// <summary>Awaits the task, and fails if that takes longer than <see cref="Deadline"/>.</summary>
         public static async Task Within(Task task)
         {
