@@ -14,6 +14,7 @@ from tests.support.clusters import Cluster, endpoint_of, eventually, instance_of
 from tests.support.effort import soak
 from tests.support.internals import lifecycle_of, registry_of
 from tests.support.messages import Number, Text
+from zmqagents import concurrency
 from zmqagents.errors import CallTimeoutError, PeerLost, RemoteCallError, SerializationError
 
 pytestmark = [*MARKS, pytest.mark.parametrize("runtime", [RUNTIMES[0], *soak(*RUNTIMES[1:])])]
@@ -35,6 +36,32 @@ class Failing(RoutedAgent):
     @message_handler
     async def on_text(self, message: Text, ctx: MessageContext) -> Text:
         raise KeyError("no such key")
+
+
+@concurrency(per_agent=1)
+class Account(RoutedAgent):
+    def __init__(self) -> None:
+        super().__init__("makes a call between reading and writing its balance")
+        self.balance = 0
+
+    @message_handler
+    async def deposit(self, message: Number, ctx: MessageContext) -> Number:
+        balance = self.balance
+        await self.send_message(Text("ask account back"), agent("sharp"))
+        self.balance = balance + message.value
+        return Number(self.balance)
+
+    @message_handler
+    async def on_call_back(self, message: Text, ctx: MessageContext) -> Text:
+        return message
+
+
+async def test_lock_queues_parallel_calls_and_admits_call_backs(cluster: Cluster, start_actor: StartActor) -> None:
+    python = await cluster.host(Account)
+    await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="sharp")
+
+    await within(python.send_message(Text("fan account"), agent("sharp")))
+    assert await within(python.send_message(Number(0), AgentId("account", "default"))) == Number(5)
 
 
 async def test_python_and_dotnet_call_each_other(cluster: Cluster, start_actor: StartActor) -> None:

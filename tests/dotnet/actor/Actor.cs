@@ -67,6 +67,12 @@ namespace ZmqAgents.Tests
             {
                 await PublishMessageAsync(message, new TopicId(message.Content.Substring(5)));
             }
+            if (message.Content.StartsWith("fan ")) // calls another agent five times at once
+            {
+                var other = new AgentId(message.Content.Substring(4));
+                var one = new Number { Value = 1 };
+                await Task.WhenAll(Enumerable.Range(0, 5).Select(_ => SendMessageAsync<Number>(one, other)));
+            }
             if (message.Content.StartsWith("ask ")) // calls another agent, which may call this one
             {
                 var words = message.Content.Split(new[] { ' ' }, 3);

@@ -80,9 +80,10 @@ class SlotLeases:
             await asyncio.gather(*(self._request(pool, owner) for owner in sorted(owners)))
 
     def _other_hosts(self, pool: Pool) -> list[NodeId]:
+        """Return the hosts that lease slots. A quiet member passes lineages on, but has no limits."""
         node = self._node
         records = (node.membership.get(host) for host in node.directory.hosts(pool.agent_type) if host != node.node_id)
-        return [record.node_id for record in records if record is not None and LINEAGE in record.features]
+        return [record.node_id for record in filter(None, records) if LINEAGE in record.features and not record.quiet]
 
     async def _request(self, pool: Pool, owner: NodeId) -> None:
         wanted, held = pool.share.request(owner, demand=pool.demand, running=pool.running)
