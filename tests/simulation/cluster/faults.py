@@ -122,7 +122,8 @@ class Injector:
     @property
     def _has_grown(self):
         """Larger clusters would cost more time than they find faults."""
-        return len(self._fleet.workers) > self._world.plan.settings.workers
+        settings = self._world.plan.settings
+        return len(self._fleet.workers) > settings.workers + settings.is_crowded
 
     @property
     def _has_spare_worker(self):

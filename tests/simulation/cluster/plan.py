@@ -20,6 +20,7 @@ BURST = "burst"
 """The story of the keyless policies. It is drawn apart from the others, since it needs several workers."""
 BURST_SHARE = 0.4  # of the plans
 BROKEN_SHARE = 0.5  # of those
+SCALE_OUT_SHARE = 0.4  # of the plans without bursts
 STORIES = (
     *("calls", "jobs", "events", "reminders", "schedule", "letters"),
     *("saga", "repair", "month", "turns", "guide", "textbook", "revisions", BURST),
@@ -109,6 +110,9 @@ class Settings(_Data):
     rebalance: bool = False
     idle_s: float | None = None
     limit: str | None = None
+    keyed_slots: int = 3
+    """The value of ``limit``."""
+    movable: bool = False
     small_queues: bool = False
     """Whether a few jobs suffice for several pages and a backlog."""
     dormancy: bool = False
@@ -117,6 +121,11 @@ class Settings(_Data):
     """``per_process`` of the keyless types."""
     weighted: bool = False
     """Whether the slowest workers have a lower weight."""
+
+    @property
+    def is_crowded(self):
+        """Whether the plan is about a scale-out. Conversations then have the limit too, and another worker may join."""
+        return self.keyed_slots < 3
 
 
 class Story(_Data):
@@ -205,7 +214,36 @@ def plan_of(seed, stories=STORIES, faults=FAULTS):
     drawn_faults = _faults(draw, fault_kinds, drawn)
     plan = Plan(seed, drawn, drawn_faults, replace(settings, dormancy=draw.random() < 0.5))
     has_bursts = BURST in stories and (not keyed or draw.random() < BURST_SHARE)
-    return _with_bursts(draw, plan) if has_bursts else plan
+    if has_bursts:
+        return _with_bursts(draw, plan)
+    if "scale_up" in faults and (len(faults) == 1 or draw.random() < SCALE_OUT_SHARE):
+        return _with_scale_out(draw, plan)
+    return plan
+
+
+def _with_scale_out(draw, plan):
+    """The stories begin together and compete for few slots. Then a worker joins, so that queued agents move."""
+    has_own_keys = draw.random() < 0.7
+    stories = tuple(
+        replace(
+            story,
+            key=story.id if has_own_keys else story.key,
+            at_s=round(story.at_s / 4, 2),
+            count=min(story.count, 6),
+            work_s=draw.choice([0.5, 2]),
+        )
+        for story in plan.stories
+    )
+    settings = replace(
+        plan.settings,
+        workers=min(plan.settings.workers, 2),
+        limit="per_process",
+        keyed_slots=draw.choice([1, 1, 1, 2]),
+        movable=draw.random() < 0.6,
+    )
+    join = Fault("scale_up", at_s=round(draw.uniform(1, 3), 2), for_s=0.3)
+    faults = sorted((join, *plan.faults), key=lambda fault: fault.at_s)
+    return replace(plan, stories=stories, settings=settings, faults=tuple(faults))
 
 
 def _with_bursts(draw, plan):

@@ -83,6 +83,7 @@ def test_fixed_seeds_have_every_story_and_fault(seeds):
     moves = {move for plan in plans for story in plan.stories for move in story.moves}
     assert moves == {*SAGA_MOVES, *TURN_MOVES, *BURST_MOVES}
     assert any(story.has_broken_host for plan in plans for story in plan.stories)
+    assert {plan.settings.movable for plan in plans if plan.settings.keyed_slots == 1} == {False, True}
     assert {fault.kind for plan in plans for fault in plan.faults} == set(FAULTS)
 
 
