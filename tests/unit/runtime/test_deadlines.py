@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 import pytest
+from autogen_core import MessageContext, RoutedAgent, rpc
 
+from tests.support.agents import agent
 from zmqagents.runtime.context import call_timeout, current_deadline_s, earliest, set_deadline, until
 
 
@@ -64,7 +67,7 @@ async def test_until_replaces_the_enclosing_deadline() -> None:
 
 async def test_task_that_clears_its_deadline_does_not_affect_its_parent() -> None:
     async def forgetful() -> float | None:
-        set_deadline(None)
+        set_deadline(mock.Mock(), None)
         return current_deadline_s(None, None, 0.0)
 
     with call_timeout(5):
@@ -76,3 +79,34 @@ async def test_task_that_clears_its_deadline_does_not_affect_its_parent() -> Non
 async def test_timeout_that_leaves_no_time_is_a_value_error(timeout_s: float) -> None:
     with pytest.raises(ValueError, match="must be above 0"), call_timeout(timeout_s):
         raise AssertionError("it was entered")
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_background_task_has_its_handlers_deadline_only_until_that_ends(wired, is_remote: bool) -> None:
+    tasks = []
+
+    def remaining_s() -> int | None:
+        now_s = asyncio.get_running_loop().time()
+        deadline_s = current_deadline_s(None, None, now_s)
+        return None if deadline_s is None else round(deadline_s - now_s)
+
+    async def poll() -> list[int | None]:
+        with call_timeout(30):
+            during_s = remaining_s()
+            await asyncio.sleep(4)
+            after_s = remaining_s()
+        return [during_s, after_s, remaining_s()]
+
+    class Poller(RoutedAgent):
+        def __init__(self) -> None:
+            super().__init__("leaves a task behind")
+
+        @rpc
+        async def start(self, message: str, ctx: MessageContext) -> None:
+            tasks.append(asyncio.create_task(poll()))
+            await asyncio.sleep(1)
+
+    host, caller = await wired.pair(Poller)
+    with call_timeout(3):
+        await (caller if is_remote else host).send_message("start", agent("poller"))
+    assert await tasks[0] == [3, 26, None]
