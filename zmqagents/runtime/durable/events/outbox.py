@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -106,7 +106,7 @@ class Outbox:
         """
         held = self._held.get((token, message.agent))
         if held is None:
-            message = replace(message, runner=self._node_id, starts=max(message.starts, 1))
+            message = self._as_ours(message)
             held = HeldEvent(token, message, publisher, publisher is None, message.crashes)
             self._held[token, message.agent] = held
             self._by_recipient.setdefault(message.agent, OrderedDict())[held] = None
@@ -121,6 +121,28 @@ class Outbox:
         if publisher is not None:
             self._states.attach(publisher, held.message.key, partial(_write_with_state, held))
         return held
+
+    def _as_ours(self, message: DurableMessage) -> DurableMessage:
+        return replace(message, runner=self._node_id, starts=max(message.starts, 1))
+
+    def include(self, messages: Sequence[DurableMessage], publisher: AgentKey) -> asyncio.Future[None] | None:
+        """Commit or discard records with the changes of the publisher's handler, and return that commit, if any.
+
+        The records name this process as their holder, so call ``hold`` after the commit.
+        """
+        writes = [write for message in messages for write in _writes_of(self._as_ours(message))]
+        request = self._states.include(publisher, writes)
+        return None if request is None else request.committed()
+
+    @contextmanager
+    def reserving(self, token: str, message: DurableMessage) -> Iterator[None]:
+        """Count an event as held before it is, so that no scheduler takes its record for a forgotten one."""
+        self.keys.add(message.key)
+        try:
+            yield
+        finally:
+            if (token, message.agent) not in self._held:
+                self.keys.discard(message.key)
 
     def finish(self, held: HeldEvent) -> None:
         """Mark an event as done, and delete its stored record, if any, in the background."""
@@ -233,7 +255,11 @@ class Outbox:
 def _write_with_state(held: HeldEvent) -> list[Write]:
     """Build the writes that store an event with its publisher's state, and mark the event as possibly written."""
     held.is_written = True
-    return [Write(held.message.key, None, record_of(versioned(held.message))), *link_writes(held.message)]
+    return _writes_of(held.message)
+
+
+def _writes_of(message: DurableMessage) -> list[Write]:
+    return [Write(message.key, None, record_of(versioned(message))), *link_writes(message)]
 
 
 def _request_for(held: HeldEvent) -> EventRequest:
