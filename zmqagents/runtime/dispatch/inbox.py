@@ -37,6 +37,7 @@ from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.persistence import state_of
 from zmqagents.runtime.activations.state_manager import StateManager
+from zmqagents.runtime.cancel_scopes import shielded_from_scopes
 from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.dispatch.delivery import Outcome, Status, cause_of
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, decide
@@ -254,7 +255,7 @@ class Inbox:
                 return result
             result = replace(result, committed=True)
             try:
-                await self._receipts.commit(activation, entry.event)
+                await shielded_from_scopes(self._receipts.commit(activation, entry.event))
             except StateError:
                 if not await self._count_lost_commit(queue, entry, activation, started_s):
                     raise
