@@ -145,7 +145,29 @@ def has_state(cls: type[Any]) -> bool:
 
 def saves_state(cls: type[Any]) -> bool:
     """Return whether the class has both ``save_state`` and ``load_state`` from outside AutoGen's packages."""
-    return all(_is_own(cls, name) for name in ("save_state", "load_state"))
+    return not _missing_methods(cls)
+
+
+def persistence_remedy(cls: type[Any], *, is_keyed: bool, has_store: bool) -> str:
+    """Return what to change if a class asks to be persisted, but won't be; otherwise an empty string.
+
+    A class asks with ``@persistent``, or by defining one of the two methods where both would persist it.
+    """
+    has_opted_out = getattr(cls, _EVERY_S, 0.0) is None
+    if has_opted_out:
+        return ""
+    missing = _missing_methods(cls)
+    is_marked = hasattr(cls, _EVERY_S) and expire_s_of(cls) is None  # expiry also works without a state
+    is_half_written = len(missing) == 1 and has_store and is_keyed
+    if missing and (is_marked or is_half_written):
+        return f"define {' and '.join(missing)}"
+    if is_marked and not is_keyed:
+        return "place it by 'by_key' instead of a policy for stateless agents"
+    return ""
+
+
+def _missing_methods(cls: type[Any]) -> list[str]:
+    return [name for name in ("save_state", "load_state") if not _is_own(cls, name)]
 
 
 def _is_own(cls: type[Any], name: str) -> bool:
