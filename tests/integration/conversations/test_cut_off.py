@@ -43,7 +43,7 @@ async def response_to(shop, *replies, **given):
         pytest.param(framework, api, marks=[] if api == "completions" else pytest.mark.soak)
         for framework, apis in real_clients.APIS.items()
         for api in apis
-        if framework is not real_clients.openai_agents
+        if framework is not real_clients.openai_agents or api == "completions"
     ],
 )
 async def test_only_the_turn_that_meets_the_limit_is_cut_off(shop, there, framework, api, stream):
@@ -59,6 +59,21 @@ async def test_openai_agents_fail_the_turn_on_the_responses_api(shop, there, str
     await host(there, agent_of(shop, real_clients.openai_agents, "responses"), name="shop", stream=stream)
     with pytest.raises(Exception, match="max_output_tokens"):
         await response_to(shop, AT_LIMIT)
+
+
+@pytest.mark.parametrize("replies", [[AT_LIMIT, []], [[], AT_LIMIT]])
+async def test_model_of_an_openai_guardrail_does_not_count(shop, there, replies):
+    agents = pytest.importorskip("agents")
+    agent = agent_of(shop, real_clients.openai_agents)
+
+    @agents.output_guardrail
+    async def check(*_):
+        await agents.Runner.run(agent, "Is it polite?")
+        return agents.GuardrailFunctionOutput(None, tripwire_triggered=False)
+
+    await host(there, agent.clone(output_guardrails=[check]), name="shop")
+    response = await response_to(shop, *replies)
+    assert (response.cut_off, len(shop.provider.prompts)) == (replies[0] == AT_LIMIT, 2)
 
 
 async def test_graph_is_cut_off_although_a_later_node_calls_another_model(shop, there):
