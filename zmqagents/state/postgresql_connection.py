@@ -18,8 +18,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from zmqagents._platform.threads import in_daemon_thread
 from zmqagents._secret_files import read_passwords
 from zmqagents._secrets import masked
+from zmqagents.state.addresses import resolve_addresses
 from zmqagents.state.postgresql_passfile import Passfile
-from zmqagents.state.server import resolve_addresses
 
 
 async def connect(conninfo: str, password_file: str, **options: Any) -> AsyncConnection[Any]:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from redis.asyncio.connection import Connection, SSLConnection
 
-from zmqagents.state.server import resolve_addresses
+from zmqagents.state.addresses import resolve_addresses
 
 T = TypeVar("T")
 

@@ -1,19 +1,21 @@
 """A store that is known by a name reconnects while no name server responds. The name server is a fake."""
 
 import socket
+import sys
 import threading
 from contextlib import ExitStack
 
 import pytest
+import redis
 
-from tests.integration.state.stored import opened
+from tests.integration.state.stored import hosting, opened, values
 from tests.integration.state.test_store_failover import insert
 from tests.support.clusters import eventually, within
-from tests.support.databases import running
+from tests.support.databases import PostgresqlServer, RedisServer, running
 from tests.support.effort import soak
-from tests.support.replication import ClusterNode, Sentinel, TcpRedis
-from zmqagents.state import server
-from zmqagents.state.server import resolve_addresses
+from tests.support.replication import ClusterNode, Sentinel, Standby, TcpRedis, sql
+from zmqagents.state import addresses
+from zmqagents.state.addresses import resolve_addresses
 
 pytestmark = pytest.mark.integration
 
@@ -41,7 +43,7 @@ class NameServer:
 def names(monkeypatch):
     names = NameServer()
     monkeypatch.setattr(socket, "getaddrinfo", names.getaddrinfo)
-    monkeypatch.setattr(server, "_last_addresses", {})
+    monkeypatch.setattr(addresses, "_last_addresses", {})
     yield names
     names.responds.set()
 
@@ -65,7 +67,7 @@ async def test_late_answer_serves_the_next_attempt(names):
     assert await within(resolve_addresses(NAME)) == ["127.0.0.1"]
     names.answer = "127.0.0.2"
     names.responds.set()
-    await eventually(lambda: server._last_addresses[NAME] == ["127.0.0.2"])
+    await eventually(lambda: addresses._last_addresses[NAME] == ["127.0.0.2"])
     names.responds.clear()
     assert await within(resolve_addresses(NAME)) == ["127.0.0.2"]
 
@@ -86,3 +88,89 @@ async def test_redis_reconnects_while_the_name_server_is_silent(names, kind):
             names.responds.clear()
             assert primary.ask("CLIENT", "KILL", "USER", "default")
             assert await within(store.transact([insert("after")])) == [True]
+
+
+# -- a name that is switched to a new primary ----------------------------------------------------------------------
+
+OLD, NEW = "127.0.0.1", "127.0.0.2"
+
+
+@pytest.fixture
+def port():
+    """Is free at both addresses."""
+    with socket.socket() as unused:
+        unused.bind(("", 0))
+        return unused.getsockname()[1]
+
+
+def listening(server, *options):
+    command = [*server.command(), *map(str, options)]
+    server.command = lambda: command
+    return running(server)
+
+
+class RedisPair:
+    def __init__(self, stack, port):
+        self.url = f"redis://{{}}:{port}"
+        options = ["--port", port, "--repl-diskless-sync-delay", 0, "--protected-mode", "no"]
+        stack.enter_context(listening(RedisServer(), "--bind", OLD, *options))
+        stack.enter_context(listening(RedisServer(), "--bind", NEW, *options, "--replicaof", OLD, port))
+        self._old, self._new = [stack.enter_context(redis.Redis(address, port)) for address in (OLD, NEW)]
+
+    async def promote(self):
+        await eventually(lambda: self._new.info().get("master_link_status") == "up")
+        self._old.set("replicated", 1)
+        await eventually(lambda: self._new.get("replicated"))
+        self._new.replicaof("NO", "ONE")
+
+    def disconnect_clients(self):
+        self._old.client_kill_filter(_type="normal")
+
+
+class PostgresqlPair:
+    def __init__(self, stack, port):
+        self.url = f"postgresql://postgres@{{}}:{port}/postgres"
+        self._stack, self._port = stack, port
+        self._old = self._start(PostgresqlServer(), OLD)
+
+    def _start(self, server, address):
+        server._url += f"&port={self._port}"
+        return self._stack.enter_context(listening(server, "-h", address, "-p", self._port))
+
+    async def promote(self):
+        sql(self._start(Standby(self._old), NEW)._url, "SELECT pg_promote()")
+
+    def disconnect_clients(self):
+        sql(self._old._url, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE client_addr IS NOT NULL")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.parametrize(("start", "fault"), [(RedisPair, "slow"), (RedisPair, "failing"), (PostgresqlPair, "slow")])
+async def test_new_primary_gets_every_deposit_once_the_name_server_answers(names, port, start, fault, caplog):
+    with ExitStack() as stack:
+        pair = start(stack, port)
+        async with hosting(pair.url.format(NAME)) as add:
+            await add(1)
+            await pair.promote()
+            if fault == "slow":
+                names.responds.clear()
+            else:
+                names.answer = socket.EAI_AGAIN
+            pair.disconnect_clients()
+            await add(2)
+            assert await values(pair.url.format(OLD)) == {"counter/a": b'{"total": 3}'}
+            names.answer = NEW
+            names.responds.set()
+            await eventually(lambda: "a late DNS answer has other addresses" in caplog.text)
+            assert await add(4) == 7
+        assert await values(pair.url.format(NEW)) == {"counter/a": b'{"total": 7}'}
+
+
+@pytest.mark.parametrize(("answer", "wrong"), [([OLD], []), ([NEW, OLD], []), ([NEW], [NAME])])
+async def test_guess_is_wrong_only_if_the_answer_lacks_its_address(names, answer, wrong):
+    guesses = addresses.Guesses()
+    guesses.add(NAME, await resolve_addresses(NAME))
+    assert guesses.check() == []
+    addresses._last_addresses[NAME] = answer
+    assert (guesses.check(), guesses.unconfirmed) == (wrong, {})
