@@ -81,7 +81,7 @@ class Address(BaseModel):
 class Bargain(SQLModel):
     """Has no table, and aliases for a front end."""
 
-    unit_price: Decimal = Field(Decimal(0), schema_extra={"validation_alias": "unitPrice"})
+    unit_price: Decimal = pydantic.Field(Decimal(0), validation_alias="unitPrice")
     address: Address | None = None
 
 

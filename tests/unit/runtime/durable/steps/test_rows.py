@@ -3,17 +3,22 @@
 import datetime as dt
 import gc
 from decimal import Decimal
+from html import escape
+from typing import Annotated
 from uuid import UUID
 
 import pytest
-from pydantic import ConfigDict
-from sqlalchemy import PickleType
+from openai.types.chat import ChatCompletionMessageParam
+from pydantic import AfterValidator, Base64Bytes, Base64Str, ConfigDict, HttpUrl
+from sqlalchemy import JSON, PickleType, String
 from sqlmodel import Field, Session, create_engine
+from typing_extensions import TypedDict
 
 from tests.support.library_values import OPENAI_CHAT, Buyer, Invoice, Payment, Reminder, Table, chat, invoice
 from tests.unit.runtime.durable.steps.scripts import ACTOR, after_a_wait, script
 from zmqagents import CborSerializer, JsonSerializer, MsgpackSerializer, SerializationError, step
 from zmqagents.runtime.serialization import conversions, rows
+from zmqagents.runtime.serialization.json_codecs import TaggedJsonSerializer
 from zmqagents.runtime.serialization.state import decode_state, encode_state
 
 ID = UUID(int=7)
@@ -29,6 +34,40 @@ class Swatch(Table, table=True):
 
     id: int = Field(primary_key=True)
     colour: Colour | str = Field(sa_type=PickleType)
+
+
+class Place(TypedDict):
+    city: str
+
+
+class Visit(Place):
+    day: dt.date
+
+
+class Customer(Table, table=True):
+    id: int = Field(1, primary_key=True)
+    home: Place = Field(default_factory=lambda: {"city": ""}, sa_type=JSON)
+    visits: list[Visit] | None = Field(None, sa_type=PickleType)
+    chat: list[ChatCompletionMessageParam] | None = Field(None, sa_type=JSON)
+    company: Annotated[str, AfterValidator(escape)] | None = Field(None, sa_type=String)
+    gross: Annotated[Decimal, AfterValidator(lambda net: net * 2)] | None = Field(None, sa_type=PickleType)
+    site: Annotated[HttpUrl, AfterValidator(str)] | None = Field(None, sa_type=String)
+    note: Base64Str | None = Field(None, sa_type=String)
+    logo: Base64Bytes | None = Field(None, sa_type=PickleType)
+    scores: dict[int, float] | None = Field(None, sa_type=PickleType)
+
+
+COLUMNS = {
+    "home": {"city": "Ulm", "floor": 3},
+    "visits": [{"city": "Ulm", "day": dt.date(2026, 3, 4), "floor": 3}],
+    "chat": [{"role": "user", "content": [{"type": "text", "text": "Hi", "cached": True}], "id": 7}],
+    "company": "Tea &amp; Co",
+    "gross": Decimal("12.50"),
+    "site": "https://example.org",
+    "note": "tea",
+    "logo": b"tea",
+    "scores": {1: 0.5},
+}
 
 
 @pytest.fixture(autouse=True)
@@ -78,6 +117,20 @@ def test_expired_row_gets_one_warning(session, serializer, wrap, caplog):
     [warning] = caplog.messages
     assert "Invoice is sent or stored without its fields id, price, payment" in warning
     assert "session.refresh(row)" in warning
+
+
+@pytest.mark.parametrize("serializer", FORMATS)
+@pytest.mark.parametrize(("name", "value"), COLUMNS.items(), ids=COLUMNS)
+def test_merge_of_a_received_row_leaves_its_column_as_it_was(session, serializer, name, value):
+    row = Customer(**{name: value})
+    session.add(row)
+    session.commit()
+    session.refresh(row)
+    if serializer is JsonSerializer and not JsonSerializer(Customer).fits(row):  # as the runtime chooses
+        serializer = TaggedJsonSerializer
+    session.merge(arrived(row, serializer))
+    session.commit()
+    assert getattr(row, name) == value
 
 
 def test_loaded_relationship_gets_a_warning(session, caplog):
