@@ -11,9 +11,15 @@ from contextlib import closing
 from multiprocessing.util import Finalize
 from typing import Any, TypeVar
 
+from zmqagents._logging import get_logger
 from zmqagents._tasks import Exit, cancel_and_wait, catch_exit, result_or_exit
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
-from zmqagents.runtime.api.client import ZmqAgentRuntime, require_native_threads, this_process
+from zmqagents.runtime.api.client import (
+    ZmqAgentRuntime,
+    require_native_threads,
+    this_process,
+    types_hosted_in_this_loop,
+)
 
 T = TypeVar("T")
 
@@ -33,6 +39,7 @@ class RuntimeThread:
         self._process_id = this_process.id
         self._lock = threading.RLock()  # the garbage collector and signal handlers may close it at any point
         self._closing = False
+        self._has_warned_of_host = False
         self._stop = asyncio.Event()
         self._started: Future[None] = Future()
         self._loop = asyncio.SelectorEventLoop()  # Windows' default loop would take over the signal wake-up descriptor
@@ -51,6 +58,7 @@ class RuntimeThread:
             raise ForkedProcessError("this stream was opened before a fork: open a new one in this process")
         if threading.current_thread() is self._thread:
             raise RuntimeError("a BlockingClient can't be used by its own intervention handlers or callbacks")
+        self._warn_if_host_is_blocked()
         _wait_for(self._started)
         self._started.result()
         future = self.schedule(work)
@@ -63,6 +71,19 @@ class RuntimeThread:
         if future.cancelled():
             raise RuntimeNotStartedError("the BlockingClient was closed during the call")
         return result_or_exit(future.result())
+
+    def _warn_if_host_is_blocked(self) -> None:
+        """Warn once if the caller's event loop hosts agents. It is no error, since other processes still respond."""
+        if self._has_warned_of_host:
+            return
+        blocked = types_hosted_in_this_loop(self.runtime.config.cluster)
+        if blocked:
+            self._has_warned_of_host = True
+            get_logger().warning(
+                "a BlockingClient blocks the event loop that hosts agent type %r, so that host can't respond, and may"
+                " seem absent: await the runtime's own methods, or call the client with asyncio.to_thread",
+                min(blocked),
+            )
 
     def schedule(self, work: Callable[[], Awaitable[T]]) -> Future[T | Exit] | None:
         """Start ``work()`` without waiting for it. Returns None if this is closed, or belongs to the parent process."""

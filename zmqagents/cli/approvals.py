@@ -35,7 +35,7 @@ def list_approvals(
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """List the open requests of conversations and jobs, oldest first."""
+    """List the requests of conversations and jobs that wait for approvers, oldest first."""
     from zmqagents.cli.store import StoreTarget
 
     run(_list(StoreTarget(url, cluster), prefix, group, as_json=as_json), as_json=as_json, verbose=verbose)
@@ -103,7 +103,10 @@ async def _list(target: StoreTarget, prefix: str, group: str | None, *, as_json:
             if request.note is not None:
                 print_note(f"{request.id}: {request.note}")
     else:
-        print_note(f"no open approvals in {name}")
+        print_note(
+            f"no request waits for approvers in {name}. Requests to a conversation's own user aren't listed:"
+            " `zmqagents inspect NAME/CONVERSATION` shows them"
+        )
 
 
 async def _answer(target: StoreTarget, identifier: str, payload: Payload, user: str, *, as_json: bool) -> None:

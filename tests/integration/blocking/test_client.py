@@ -65,6 +65,16 @@ async def python(settings):
             await process.communicate()
 
 
+async def test_only_a_client_that_blocks_its_host_gets_a_warning(connect, caplog):
+    client = connect()
+    await to_thread(client.call, 1, CLERK)
+    assert "BlockingClient" not in caplog.text
+    for _ in range(2):
+        with pytest.raises(CallTimeoutError):
+            client.call(1, CLERK, timeout_s=0.05)
+    assert caplog.text.count("a BlockingClient blocks the event loop that hosts agent type 'clerk'") == 1
+
+
 async def test_threads_share_one_member_that_starts_on_first_use(connect, host):
     before = set(threading.enumerate())
     client = connect()

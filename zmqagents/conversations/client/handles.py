@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Generic, TypeVar, cast
 
@@ -36,6 +36,7 @@ MAX_QUERIES = 5
 KEEP_WAIT_S = 10.0  # for the job that keeps a stopped turn; later turns wait for it in any case
 KEEP_RETRY = Retry(attempts=3, backoff_s=0.5)
 KEEP_RETENTION_S = 60.0  # for its submitter to read the result
+_HOST_ADVICE = "A Conversation needs an agent that was passed to host(); call a Core agent with runtime.send_message"
 
 
 def check_runtime(runtime: object) -> None:
@@ -56,9 +57,30 @@ async def is_hosted(runtime: ZmqAgentRuntime, type_name: str) -> bool:
     return True
 
 
+def not_a_conversation(response: object) -> TypeError:
+    """Return the error for a response that no hosted agent gives. A Core agent without a handler responds with None."""
+    return TypeError(f"the agent has responded with {response!r:.80}. {_HOST_ADVICE}")
+
+
+@contextmanager
+def explaining_unknown(message: object) -> Iterator[None]:
+    """Add the likely cause if the agent's process lacks a message class that any host of conversations has."""
+    try:
+        yield
+    except SerializationError as error:
+        is_basic = type(message) in (ConversationTurn, ConversationQuery)
+        if is_basic and f"message type {type(message).__name__!r}" in str(error):
+            error.args = (f"{_HOST_ADVICE}. The agent's process has refused the conversation: {error}",)
+        raise
+
+
 async def query(runtime: ZmqAgentRuntime, agent: AgentId, message: ConversationQuery) -> ConversationView:
     """Ask a conversation, without waiting for its running turn."""
-    return cast("ConversationView", await read(runtime, agent, message))
+    with explaining_unknown(message):
+        view = await read(runtime, agent, message)
+    if view is None:
+        raise not_a_conversation(view)
+    return cast("ConversationView", view)
 
 
 async def read(runtime: ZmqAgentRuntime, agent: AgentId, message: object) -> Any:

@@ -159,6 +159,20 @@ async def stop_conflicting(own: Neighbour) -> None:
             await other.stop_quickly()
 
 
+def types_hosted_in_this_loop(cluster: str) -> set[str]:
+    """Return the cluster's agent types whose runtimes run in the caller's event loop; none outside a loop."""
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        return set()
+    types: set[str] = set()
+    for reference in _all.valuerefs():
+        runtime = reference()
+        if runtime is not None and runtime.loop is loop and runtime.config.cluster == cluster:
+            types |= runtime.hosted_types
+    return types
+
+
 def _older(own: Neighbour) -> Iterator[Neighbour]:
     """Yield the running runtimes that started earlier. Omitting newer ones keeps two starts from deadlocking."""
     for reference in _all.valuerefs():

@@ -81,6 +81,16 @@ async def test_long_wait_for_a_host_is_logged_once(
     assert all("in the same cluster?" in text for text in told())
 
 
+async def test_key_is_named_only_while_the_process_is_alone(cluster: Cluster) -> None:
+    caller = await cluster.host(discovery_timeout_s=0.05)
+    with pytest.raises(UndeliverableException, match="different machines need the same cluster key"):
+        await caller.send_message(Text("hi"), agent("echo"))
+    await cluster.host(Echo)
+    await caller.wait_for_agents("echo")
+    with pytest.raises(UndeliverableException, match=r"same cluster\? The cluster hosts echo"):
+        await caller.send_message(Text("hi"), agent("eco"))
+
+
 async def test_seed_that_refuses_is_named(cluster: Cluster) -> None:
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
