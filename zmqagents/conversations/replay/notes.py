@@ -40,7 +40,7 @@ class TurnNotes(RecordedSteps):
     """The names of the tool calls, results and whole messages that were streamed."""
     failures: dict[str, Any] = field(default_factory=dict)
     cancelled: dict[str, float] = field(default_factory=dict)
-    """The seconds after which each cancelled step was cancelled."""
+    """How many seconds its attempt had run when each cancelled step was cancelled. No timeout was longer."""
     order: list[str] = field(default_factory=list)
     """The order of the results and failures."""
     keys: list[Any] = field(default_factory=list)
@@ -136,7 +136,7 @@ class TurnNotes(RecordedSteps):
             self._add_to_order(key)
 
     def add_failure(self, path: Path, failure: Exception | float) -> None:
-        """Record a step's exception, or the seconds until its cancellation.
+        """Record a step's exception, or the seconds that the attempt had run at its cancellation.
 
         The step runs again unless the turn ``moves_on``.
         """

@@ -11,7 +11,7 @@ handler's asyncio tasks can react. These fields of an entry let a replay do the 
     Only one task had run steps or waits, so delivery needs no pause. Most jobs take only this fast path.
 ``elapsed_ms``
     How long the attempt had run when the handler began or cancelled the step. A replay uses this to estimate how long
-    the code outside steps will take.
+    the code outside steps will take, and as the longest that the handler's timeout can have been.
 ``overtakes``
     After a code change, the handler requested this entry but not some earlier entries. One replay has waited in vain
     for those requests, so later replays don't wait.
@@ -99,6 +99,8 @@ class Order:
         self._pause: asyncio.TimerHandle | None = None
         self._pauses = 0
         self._is_pause_over = False
+        self._has_lost_timeout = False
+        """Whether the handler has failed to cancel an entry again, so that its code must have changed."""
         self.is_sequential = True
         self._has_diverged = False
         """Whether a retried step has delivered a new outcome, after which the handler may take other branches."""
@@ -156,6 +158,9 @@ class Order:
             self._cursor = self._overtaken_from.pop()
         is_next = slot.position == self._cursor and not self._ticks
         slot.delivery = self._loop.create_future()
+        # A pause for this request may be running, and could end before the handler's timeout does.
+        if entry.outcome == "abandoned" and slot.position == self._cursor:
+            self._end_pause()
         if entry.outlasts_timeout:
             slot.withheld_for = self.timed_wait()
         # With a single task, both then and now, nothing can race: deliver without yielding to the event loop.
@@ -271,7 +276,7 @@ class Order:
                     return
             elif head.entry.outcome == "abandoned" and not self._is_pause_over:
                 # The handler cancelled this entry earlier, perhaps by a timeout. Give it as long to do so again.
-                self._pause_for(self._time_to_reach_s(head.entry) + PAUSE_S)
+                self._pause_for(self._time_to_cancel_s(head.entry) + PAUSE_S)
                 return
             # The step originally lost to a timeout of ``asyncio.wait``. An instant replay would make it win.
             elif any(slot.withheld_for is not None and not slot.withheld_for.has_ended for slot in batch):
@@ -279,6 +284,7 @@ class Order:
                 self._pause = self._loop.call_later(TIMEOUT_POLL_S, self._settle)
                 return
             else:
+                self._has_lost_timeout |= head.entry.outcome == "abandoned"
                 if all(slot.is_written for slot in batch):
                     self._deliver(batch)
                 return
@@ -342,6 +348,14 @@ class Order:
         """Estimate the seconds until the handler reaches ``entry``, based on the original attempt's timing."""
         elapsed_ms = self._journal.now_ms() - self._journal.job.started_ms
         return max(entry.elapsed_ms - elapsed_ms, 0) / 1_000
+
+    def _time_to_cancel_s(self, entry: Entry) -> float:
+        """Return how many seconds the handler may need to cancel ``entry`` again, now that it has requested it."""
+        # If a deploy has removed many timeouts, their full waits must not add up.
+        if self._has_lost_timeout:
+            return self._time_to_reach_s(entry)
+        # A slow replay may have started the timer only now, so the time that it has used doesn't count.
+        return entry.elapsed_ms / 1_000
 
     def _pause_for(self, pause_s: float) -> None:
         if self._pause is None:
