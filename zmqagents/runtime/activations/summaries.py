@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 import msgspec
 from msgspec import Struct
 
+from zmqagents.protocol.wire.codec import to_base_type
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.schema import CHANGED_SUMMARIES, summary_keys_of
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Write
@@ -50,7 +51,7 @@ def summary_writes(
     if not state:
         return [Write(key, None, None) for key in keys.values()]
     summary = StateSummary(agent, len(state), *summarize(state if saved is None else saved))
-    header = msgspec.msgpack.encode(summary)
+    header = msgspec.msgpack.encode(summary, enc_hook=to_base_type)
     version = zlib.crc32(header) + 1
     return [
         Write(key, None, StoredRecord(key, version, CHANGED_SUMMARIES.name + scope, place_of(summary.updated), header))

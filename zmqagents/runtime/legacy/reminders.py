@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Iterable
 import msgspec
 from msgspec.structs import astuple, replace
 
+from zmqagents.protocol.wire.codec import to_base_type
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.calls.client import Call, RpcClient
 from zmqagents.runtime.context import RunningHandler
@@ -100,7 +101,7 @@ class _RowWithHeader(ReminderRow, array_like=True):
     """The reminder's full header. Release 0.1.0 ignores it, and drops it when it rewrites the row."""
 
 
-encode = msgspec.msgpack.encode
+encode = msgspec.msgpack.Encoder(enc_hook=to_base_type).encode
 decode = msgspec.msgpack.Decoder(ReminderRow).decode
 _decode_with_header = msgspec.msgpack.Decoder(_RowWithHeader).decode
 

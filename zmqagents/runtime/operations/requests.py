@@ -29,6 +29,7 @@ from zmqagents.errors import CallTimeoutError, PeerLost, ZmqAgentsError
 from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.link.calls import SMALL, Window
 from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.codec import to_base_type
 from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, short
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.context import PartSender, current_chain
@@ -300,9 +301,9 @@ class Operations:
 def encode_json(value: object) -> bytes:
     """Encode an operation's argument or result."""
     try:
-        return msgspec.json.encode(value)
+        return msgspec.json.encode(value, enc_hook=to_base_type)
     except UnicodeEncodeError:  # a lone surrogate, which only the standard library escapes
-        return json.dumps(msgspec.to_builtins(value)).encode()
+        return json.dumps(msgspec.to_builtins(value, enc_hook=to_base_type)).encode()
 
 
 def _decode(payload: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:

@@ -16,10 +16,11 @@ import msgspec
 import orjson
 from pydantic_core import from_json
 
+from zmqagents.protocol.wire.codec import to_base_type
 from zmqagents.protocol.wire.frames import MessagePayload, Part
 from zmqagents.runtime.serialization.annotations import find
 
-_encode = msgspec.json.Encoder().encode
+_encode = msgspec.json.Encoder(enc_hook=to_base_type).encode
 _ESCAPED_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
 _SURROGATE_PAIR = re.compile("[\ud800-\udbff][\udc00-\udfff]")
 

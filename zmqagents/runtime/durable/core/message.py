@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmqagents.protocol.wire.codec import to_base_type
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.dispatch.failures import Cause, Work
 from zmqagents.runtime.durable.core.cron import Cron
@@ -165,7 +166,7 @@ class Body(Struct, omit_defaults=True, gc=False):
     event: EventHeader | None = None
 
 
-encode = msgspec.msgpack.Encoder().encode
+encode = msgspec.msgpack.Encoder(enc_hook=to_base_type).encode
 decode_body = msgspec.msgpack.Decoder(Body).decode
 
 

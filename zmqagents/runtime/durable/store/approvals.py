@@ -31,6 +31,7 @@ from pydantic_core import to_jsonable_python
 
 from zmqagents._platform import environment
 from zmqagents.errors import AlreadyDecidedError, InvalidAnswerError, JobFinishedError, JobNotFoundError
+from zmqagents.protocol.wire.codec import to_base_type
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import User, add_user
 from zmqagents.runtime.durable.core.entries import Entry
@@ -64,6 +65,8 @@ ID_PATTERN = "^[0-9]{13}-[0-9a-f]{32}$"
 
 _DECISION_KEYS = frozenset({"approved", "reason", "arguments"})
 _TURN_MESSAGE = "ConversationTurn"
+
+_encode_json = msgspec.json.Encoder(enc_hook=to_base_type).encode
 
 
 class JobRun(Struct, frozen=True, array_like=True, gc=False):
@@ -136,7 +139,7 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
 
     def write(self, content: Content | None = None, *, is_conditional: bool = True) -> Write:
         """Build a write that stores this request, keeping its stored content if ``content`` is None."""
-        body = None if content is None else msgspec.json.encode(content)
+        body = None if content is None else _encode_json(content)
         record = StoredRecord(self.key, new_version(), self.queue, self.created_ms, encode(self), body)
         return Write(self.key, self.version if is_conditional else None, record)
 
@@ -174,7 +177,7 @@ class Content(Struct, frozen=True, omit_defaults=True):
 
     def checked(self) -> Content:
         """Return this content, or raise MessageTooLargeError if its JSON exceeds ``MAX_REQUEST_BYTES``."""
-        check_fits(len(msgspec.json.encode(self)), MAX_REQUEST_BYTES)
+        check_fits(len(_encode_json(self)), MAX_REQUEST_BYTES)
         return self
 
 
@@ -197,7 +200,8 @@ class ApprovalAsked(Struct):
     def approval_for(self, job: DurableMessage, entry: Entry) -> Approval:
         """Build the request for the wait with this journal entry. Its id is the same in every attempt."""
         run = JobRun.of(job)
-        identifier = approval_id(entry.started_ms, msgspec.to_builtins(run), entry.path, self.group, self.identity)
+        plain_run = msgspec.to_builtins(run, enc_hook=to_base_type)
+        identifier = approval_id(entry.started_ms, plain_run, entry.path, self.group, self.identity)
         guard = Guard(identifier, self.group, self.requester, job.agent)
         key = approval_prefix_of(job.key) + digest_of(entry.path)
         return Approval(key, guard, "signal", entry.path[-1][0], deadline_ms=entry.deadline_ms, job=run)
@@ -353,7 +357,7 @@ async def read_inbox(
     by_group = await asyncio.gather(*(_read_group(records, user, group, after, limit) for group in user.groups))
     found = sorted((approval for group in by_group for approval in group), key=lambda approval: approval.id)
     requests = await _with_contents(records.store, found[:limit])
-    page = take_fitting(requests, lambda request: len(msgspec.json.encode(request)), max_bytes)
+    page = take_fitting(requests, lambda request: len(_encode_json(request)), max_bytes)
     if len(page) < len(requests):
         return page, page[-1].approval.id
     return page, found[limit - 1].id if len(found) > limit else None
@@ -544,7 +548,7 @@ def answering_turn(
 
     It runs as the requester, so that their client can watch its progress.
     """
-    turn = msgspec.json.encode({"input": {"answers": answers}, "id": turn_id})
+    turn = _encode_json({"input": {"answers": answers}, "id": turn_id})
     body = Body((_TURN_MESSAGE, "application/json", turn), trace=add_user(None, requester))
     return DurableMessage(
         Kind.JOB,
