@@ -78,6 +78,12 @@ SINCE_0_9_0 = {
     "zmqagents.conversations.host takes citations=",
     "zmqagents.conversations.tool_call_key",
 }
+SINCE_0_10_0 = {
+    "zmqagents.BlockingConversation",
+    "zmqagents.concurrency takes drop_abandoned=",
+    "zmqagents serve --metrics",
+    "telemetry zmqagents.store.unreachable",
+}
 FIRST_RELEASED = {
     "0.1.0": ONE_OF_EACH_KIND,
     "0.3.0": SINCE_0_3_0,
@@ -87,6 +93,7 @@ FIRST_RELEASED = {
     "0.7.0": SINCE_0_7_0,
     "0.8.0": SINCE_0_8_0,
     "0.9.0": SINCE_0_9_0,
+    "0.10.0": SINCE_0_10_0,
 }
 
 
