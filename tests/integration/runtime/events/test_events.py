@@ -21,6 +21,7 @@ from autogen_core import (
 from tests.support.agents import agent
 from tests.support.clusters import Cluster, eventually, node_of, within
 from tests.support.messages import Number, Text
+from tests.support.mistakes import NO_SUBSCRIBERS
 from zmqagents import DeadLetter, ZmqAgentRuntime
 
 pytestmark = pytest.mark.integration
@@ -280,6 +281,16 @@ async def test_events_that_nobody_is_subscribed_to_are_dead_letters_and_logged_o
     assert publisher.dead_letters_count == 3
     logged = [record for record in caplog.records if "has no subscribers" in record.getMessage()]
     assert [record.levelname for record in logged] == ["INFO", "INFO"]
+
+
+async def test_only_a_scripts_event_without_a_subscriber_gets_a_warning(cluster, caplog):
+    publisher = await cluster.host()
+    await within(publisher.publish_message(Text("hi"), TopicId("news", "k"), sender=agent("writer")))
+    assert caplog.messages == []
+    for source in "ab":
+        await within(publisher.publish_message(Text("hi"), TopicId("news", source)))
+    [warning] = caplog.messages
+    assert f"news/a {NO_SUBSCRIBERS}: give an agent @type_subscription('news')" in warning
 
 
 async def test_dead_letter_hook_that_raises_does_no_harm(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:

@@ -1,0 +1,25 @@
+"""Fails a test of the manual or of an example if the runtime has warned of a mistake in it.
+
+It reads what pytest has captured, so a test that collects a program's log itself must print it.
+"""
+
+import pytest
+
+# The tests of these warnings use the same constants, so a new wording can't disable the check.
+NOT_PERSISTED = "is not persisted, so its agents restart empty"
+NO_SUBSCRIBERS = "has no subscribers, and is dropped"
+HUNG_REMINDER = "skips its occurrences until it ends"
+BLOCKED_HOST = "a BlockingClient blocks the event loop"
+WARNINGS = (NOT_PERSISTED, NO_SUBSCRIBERS, HUNG_REMINDER, BLOCKED_HOST)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    if report.when == "teardown" and report.passed:  # that report has the output of all phases
+        lines = [line for _, output in report.sections for line in output.splitlines()]
+        mistakes = [line for line in lines if any(warning in line for warning in WARNINGS)]
+        if mistakes:
+            report.outcome = "failed"
+            report.longrepr = "\n".join(["code that users copy has logged a mistake:", *mistakes])
+    return report
