@@ -7,11 +7,10 @@ from typing import Any
 import msgspec
 from autogen_core import AgentId, BaseAgent, MessageContext
 
-from zmqagents.errors import RemoteCallError, StateError
+from zmqagents.errors import RemoteCallError
 from zmqagents.runtime.api.agents import placement
 from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.jobs import Retry
-from zmqagents.runtime.api.outages import UNAVAILABLE, unavailable_in
 from zmqagents.runtime.api.serialization import OpaquePayload
 from zmqagents.sidecar.payloads import opaque
 from zmqagents.sidecar.proxy import PASSED_ON
@@ -42,13 +41,7 @@ class Service(BaseAgent):
 
     async def on_message_impl(self, message: OpaquePayload, ctx: MessageContext) -> Any:  # noqa: ARG002
         """Perform one request."""
-        try:
-            return await self._perform(msgspec.json.decode(message.payload, type=_Request))
-        except StateError as error:
-            setattr(error, UNAVAILABLE, unavailable_in(error))  # its cause shows that, but is not sent
-            raise
-
-    async def _perform(self, request: _Request) -> Any:
+        request = msgspec.json.decode(message.payload, type=_Request)
         agent, body = AgentId.from_str(request.agent), opaque(request.type, request.content_type, request.base64)
         match request.action:
             case "submit":

@@ -14,9 +14,11 @@ from autogen_core import AgentId, BaseAgent, MessageContext, RoutedAgent, event,
 from tests.support.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import BackpressureError, MessageTooLargeError, PeerLost, RemoteCallError, StateError, StoreError
+from zmqagents.errors import StateStoreError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.runtime.api.client import internals_of
 from zmqagents.runtime.api.serialization import JSON, OpaquePayloads, content_types
+from zmqagents.runtime.schema import MESSAGE
 from zmqagents.runtime.serialization.exceptions import THE_STORE, UNAVAILABLE, ExceptionRegistry
 from zmqagents.sidecar import setup
 from zmqagents.sidecar.payloads import opaque
@@ -64,6 +66,7 @@ async def bank(wired):
         async def read(self, message: int, ctx: MessageContext) -> str:
             return " ".join(bank.heard)
 
+    bank.ledger_class = Ledger
     bank.caller = await wired.host()
     sharp = wired.make()
     payloads = OpaquePayloads((content_types.MSGPACK,))
@@ -109,18 +112,25 @@ async def test_call_that_met_an_outage_runs_again_under_its_id(bank):
 
 @pytest.mark.parametrize(("is_permanent", "unavailable"), [(False, THE_STORE), (True, None)])
 def test_store_error_names_its_outage_for_a_reader_that_lacks_its_class(is_permanent, unavailable):
-    frame = ExceptionRegistry().encode(1, ErrorCode.RAISED, StoreError("it failed", is_permanent=is_permanent))
-    assert msgspec.json.decode(frame.payload)["attributes"].get(UNAVAILABLE) == unavailable
+    of_submit = StateStoreError("the job may have been stored")
+    of_submit.__cause__ = StoreError("it failed", is_permanent=is_permanent)
+    for error in (of_submit, of_submit.__cause__):
+        frame = ExceptionRegistry().encode(1, ErrorCode.RAISED, error)
+        assert msgspec.json.decode(frame.payload)["attributes"].get(UNAVAILABLE) == unavailable
 
 
 # -- events --------------------------------------------------------------------------------------------------------
+
+
+def has_state(transactions):
+    return any(change.value for one in transactions for change in one.changes)
 
 
 def fail_next_commit(store, *, is_applied):
     transact = store.transact
 
     async def fail(transactions):
-        if not any(change.value for one in transactions for change in one.changes):
+        if not has_state(transactions):
             return await transact(transactions)
         store.transact = transact
         if is_applied:
@@ -193,3 +203,21 @@ async def test_committed_events_wait_in_order_for_an_absent_subscriber(bank):
     await starting
     await eventually(lambda: len(bank.heard) >= 42)
     assert bank.heard == [f"{word}{number}" for number in range(2, 23) for word in "ab"]
+
+
+async def test_event_that_a_new_host_refuses_after_the_commit_reaches_all_from_the_store(bank):
+    ledger = await bank.start_ledger()
+    await bank.ledger_class.register(bank.caller, "auditor", bank.ledger_class)
+    transact = bank.store.transact
+
+    async def replace_ledger_first(transactions):
+        if has_state(transactions):
+            bank.store.transact = transact
+            await bank.start_ledger(max_message_bytes=100_000)
+            await ledger.stop()
+        return await transact(transactions)
+
+    bank.store.transact = replace_ledger_first
+    assert await bank.book("a" * 200_000) == "1"
+    await eventually(lambda: not any(key.startswith(MESSAGE.prefix) for key in bank.data.records))
+    assert len(bank.heard) == 2

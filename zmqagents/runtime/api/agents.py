@@ -8,7 +8,6 @@ from zmqagents.runtime.autogen_compat import argument_of, patch
 from zmqagents.runtime.calls.agent_operations import streams
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.context import RunningHandler, running_handler
-from zmqagents.runtime.events.transaction import events_after_commit
 from zmqagents.runtime.limits.concurrency import concurrency, interleave, share_slots
 from zmqagents.runtime.limits.pool import UNKNOWN
 
@@ -20,7 +19,6 @@ __all__ = [
     "Stepwise",
     "argument_of",
     "concurrency",
-    "events_after_commit",
     "idempotent",
     "interleave",
     "patch",
