@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Generic, TypeVar
 from zlib import crc32
 
@@ -54,6 +54,13 @@ def paged(entries: Mapping[str, V]) -> Mapping[str, V]:
     for key, value in entries.items():
         pages[_page_index(key)][key] = value
     return Pages(tuple(map(MapPage, pages)))
+
+
+def values_of(entries: Mapping[str, V]) -> Iterable[V]:
+    """Return a map's values. ``Pages.values`` would look up each by its key."""
+    if isinstance(entries, Pages):
+        return (value for page in entries.pages for value in page.entries.values())
+    return entries.values()
 
 
 def changed(entries: Mapping[str, V], key: str, value: V | None) -> Mapping[str, V]:

@@ -32,8 +32,9 @@ from typing import NamedTuple
 
 from zmqagents._tasks import gather_all
 from zmqagents.errors import StoreError
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.protocol.wire.records import Record
+from zmqagents.protocol.wire.records import Phase, Record
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.persistence import usage_record
 from zmqagents.runtime.cluster.view import ClusterView
@@ -46,6 +47,7 @@ from zmqagents.runtime.durable.hosts.backfill import Backfiller
 from zmqagents.runtime.durable.retention import backfill_links, delete_unused_agent, purge
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.reader import Backlogs
+from zmqagents.runtime.durable.scheduler.rereads import EVERYTHING
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time, by_prefix, clock_of
 from zmqagents.runtime.identities import without_uuids
@@ -325,7 +327,9 @@ class EventUpkeep:
         self._subscribers = subscribers
         self._announcements = announcements
         self._retention_ms = announcements.retention_ms
-        self._has_lost_member = False
+        self._rereads_ms: dict[str, int] = {}
+        """The due time from which each type's queue may have events that a departed member held."""
+        self._must_load_subscribers = False
 
     async def start(self) -> None:
         """Load the stored subscriptions and start the chores, before any event is published. Raises StoreError."""
@@ -347,10 +351,29 @@ class EventUpkeep:
             await self._subscribers.save(self._records.store)
             await self._announcements.save(self._records.store, [self._view.node.record])
 
-    def wake(self, *, has_lost_member: bool = False) -> None:
+    def wake(self) -> None:
         """Run the upkeep soon, because hosts or subscriptions have changed."""
-        self._has_lost_member |= has_lost_member
         self._housekeeper.wake("upkeep")
+
+    def member_changed(self, change: MemberChange) -> None:
+        """Note a member's arrival, or look for the stored events that it was delivering when it went."""
+        if change.change is MemberEvent.JOINED:
+            self._scheduler.arrivals.add(change.record)
+        elif change.change in (MemberEvent.LEFT, MemberEvent.DIED):
+            self._member_lost(change.previous or change.record)
+
+    def _member_lost(self, member: Record) -> None:
+        arrival_ms = self._scheduler.arrivals.pop(member.node_id)
+        pinned_types = set(map(agent_type_of, member.pinned))
+        for agent_type in hosted_types(self._view.node.record):
+            was_host = agent_type in member.types and member.phase in (Phase.ACTIVE, Phase.LEAVING)
+            if agent_type in pinned_types:  # its instances have other homes now
+                self._rereads_ms[agent_type] = EVERYTHING
+            elif not was_host:  # else the scheduler reads the queue for the change of hosts
+                self._rereads_ms[agent_type] = min(arrival_ms, self._rereads_ms.get(agent_type, arrival_ms))
+        if not member.guest:  # it may have been the last host of a type
+            self._must_load_subscribers = True
+        self.wake()
 
     def _is_first(self) -> bool:
         """Return whether this process has the lowest id among the members that use the store."""
@@ -370,27 +393,34 @@ class EventUpkeep:
 
     async def _keep_up(self) -> None:
         """Renew stored subscriptions, requeue messages that now have a host, and find undelivered events."""
-        has_lost_member = self._has_lost_member
-        self._has_lost_member = False
+        rereads_ms = self._rereads_ms
+        self._rereads_ms = {}
+        must_load_subscribers = self._must_load_subscribers
+        self._must_load_subscribers = False
         own = self._view.node.record
         represented = self._represented()
-        await self._subscribers.save(self._records.store)
+        await self._subscribers.save(self._records.store, led_elsewhere=own.types.keys() - self._own_types())
         await self._announcements.save(self._records.store, [own, *represented])
         await self._blocked.release_runnable(self._own_types())
-        # No sweep reads the queues of members without the store. Our own may have events that the lost member held.
-        hosts = [own, *represented] if has_lost_member else represented
-        agent_types = {name for host in hosts for name in hosted_types(host)}
+        # No sweep reads the queues of members without the store.
+        agent_types = {name for host in represented for name in hosted_types(host)}
         if self._view.is_split:  # their hosts may be on another side, and can't ask which events we still hold
             agent_types.update(name for name in self._subscribers.known if not self._view.is_hosted(name))
-        await self._rescan_if_due(list(agent_types))
-        if has_lost_member:  # it may have been the last host of a type
+        await self._reread_if_due(rereads_ms | dict.fromkeys(agent_types, EVERYTHING))
+        if must_load_subscribers:
             await self._subscribers.load(self._records.store)
 
-    async def _rescan_if_due(self, agent_types: list[str]) -> None:
-        sizes = await self._records.store.queue_sizes([*map(queue_of, agent_types)], self._records.clock.now_ms())
-        for agent_type, size in zip(agent_types, sizes, strict=True):
-            if size.length:
-                self._scheduler.queue(agent_type).rescan()
+    async def _reread_if_due(self, rereads_ms: dict[str, int]) -> None:
+        """Read each type's queue from the given due time, unless nothing in it is due."""
+        oldest_ms = await self._records.oldest([*map(queue_of, rereads_ms)], self._records.clock.now_ms())
+        for (agent_type, since_ms), due_ms in zip(rereads_ms.items(), oldest_ms, strict=True):
+            if due_ms is None:
+                continue
+            queue = self._scheduler.queue(agent_type)
+            if since_ms == EVERYTHING:
+                queue.rescan()
+            else:
+                queue.reader.reread(since_ms)
 
     async def _release_overdue(self) -> None:
         await self._blocked.release_overdue(self._own_types())

@@ -19,6 +19,7 @@ class Scenario(World):
 
     agent_type = "ledger"
     settings = Settings(workers=3)
+    max_callbacks = MAX_CALLBACKS
 
     def __init__(self, *, seed, trace, has_store=True):
         super().__init__(Plan(seed, stories=(), settings=self.settings), trace)
@@ -59,7 +60,7 @@ class Scenario(World):
         [client] = self.fleet.clients
         kernel.at(CLIENTS_START_S, client.process.spawn, self._play_in(client))
         for until_s in range(1, MAX_DURATION_S + 1):
-            kernel.run(until_s, MAX_CALLBACKS)
+            kernel.run(until_s, self.max_callbacks)
             if self._has_ended:
                 break
         example = f"{kernel.callbacks} callbacks in {kernel.now_s:.0f} s; {self.oracle.open_work()}"

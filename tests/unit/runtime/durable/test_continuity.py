@@ -19,6 +19,7 @@ def hosts():
 @pytest.fixture
 def continuity(hosts):
     view = SimpleNamespace(hosts_digest=lambda _: b"".join(hosts), home=lambda _: next(iter(hosts), None))
+    view.hosts = lambda _: dict.fromkeys(hosts)
     return Continuity(view)
 
 
@@ -32,9 +33,18 @@ def test_stable_hosts_never_rescan(continuity):
     assert [submit(continuity, b"old") for _ in range(3)] == [False] * 3
 
 
-def test_each_home_rescans_once_after_a_change(continuity, hosts):
-    submit(continuity, b"old")
+def test_only_new_hosts_rescan_after_joins(continuity, hosts):
+    during_join = continuity.begin(AGENT, b"old")
     hosts.append(b"new")
+    continuity.accepted(during_join)
+    hosts.append(b"newer")
+    assert [submit(continuity, home) for home in (b"old", b"new", b"newer", b"new")] == [False, True, True, False]
+
+
+def test_each_home_rescans_once_after_a_host_has_gone(continuity, hosts):
+    hosts.append(b"gone")
+    submit(continuity, b"gone")
+    hosts[:] = [b"old", b"new"]
     assert [submit(continuity, home) for home in (b"new", b"new", b"old", b"old")] == [True, False, True, False]
 
 

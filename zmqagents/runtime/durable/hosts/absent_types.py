@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
@@ -20,6 +20,7 @@ import msgspec
 from zmqagents.errors import PeerLost, StateError, StateVersionError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.record_pages import values_of
 from zmqagents.protocol.wire.records import ANY_MESSAGE, STORES_EVENTS, Record, SubscriptionEntry, SubscriptionKind
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.failures import Cause
@@ -225,6 +226,8 @@ def _name_of(name: _Class) -> str:
 
 # -- subscriptions -------------------------------------------------------------------------------------------------
 
+FEW_SUBSCRIPTIONS = 100  # of a type; up to so many, every host stores each change
+
 Entries: TypeAlias = frozenset[SubscriptionEntry]
 _decode = msgspec.msgpack.Decoder(Entries).decode
 
@@ -232,6 +235,13 @@ _decode = msgspec.msgpack.Decoder(Entries).decode
 def _encode(entries: Entries) -> bytes:
     """Encode a set of subscriptions in sorted order, so that equal sets give equal bytes."""
     return encode(sorted(entries, key=encode))
+
+
+def _entries_in(record: StoredRecord | None) -> Entries:
+    if record is not None:
+        with suppress(msgspec.DecodeError):  # of a later release
+            return _decode(record.header)
+    return frozenset()
 
 
 class _Known(NamedTuple):
@@ -245,6 +255,9 @@ class Subscribers:
 
     They come from the store and from departed members. Hosts replace a type's whole record, so a subscription that a
     new version drops disappears when that version starts.
+
+    A change of a large record is left to the type's leader. Once the changes pause, and when they stop, the other hosts
+    check that it was stored.
     """
 
     def __init__(self, view: ClusterView, clock: Clock, retention_ms: int) -> None:
@@ -255,6 +268,8 @@ class Subscribers:
         """The last known subscriptions of each agent type, and the time at which to forget them."""
         self._records = RenewedRecords[Entries](SUBSCRIPTIONS, _encode, clock, retention_ms)
         self._saved_version = -1
+        self._left_to_leaders: set[str] = set()
+        """The agent types whose records may have changed, and have yet to be checked."""
         self.recipients: set[str] = set()
         """The agent types with stored events that may lack a subscription record, which event expiry needs."""
         self._matches: dict[str, list[str]] = {}
@@ -327,29 +342,42 @@ class Subscribers:
         async for page in by_prefix(store.list_records, SUBSCRIPTIONS.prefix, ends_at_short_page=True):
             found.update((record.key.removeprefix(SUBSCRIPTIONS.prefix), record) for record in page)
         for name, record in found.items():
-            with suppress(msgspec.DecodeError):  # of a later release
-                if entries := _decode(record.header):
-                    self.known[name] = _Known(entries, record.due_ms, is_stored=True)
+            if entries := _entries_in(record):
+                self.known[name] = _Known(entries, record.due_ms, is_stored=True)
         self._matches.clear()
         return found
 
-    async def save(self, store: RecordStore) -> None:
-        """Store or renew the subscriptions of the agent types that this process hosts. Raises StoreError."""
+    async def save(self, store: RecordStore, led_elsewhere: Iterable[str] = ()) -> None:
+        """Store or renew the subscriptions of the agent types that this process hosts. Raises StoreError.
+
+        ``led_elsewhere`` names the types whose leader is another process with the store.
+        """
         if self._records.begin_period_if_due():
             self._saved_version = -1
         version = self._view.version
         if version != self._saved_version:
-            await self._records.write(store, self._own_subscriptions())
+            large = {name for name in led_elsewhere if len(self._records.saved.get(name, ())) > FEW_SUBSCRIPTIONS}
+            await self._save_all_but(store, large)
             self._saved_version = version
+        elif self._left_to_leaders:
+            await self._save_all_but(store, set())
         # The hosts of these types know their subscriptions, so an empty record must not replace theirs.
         unlisted = self.recipients - self._records.saved.keys()
         await self._records.write(store, dict.fromkeys(unlisted, frozenset()), only_if_absent=True)
         self.recipients -= self._records.saved.keys()
 
-    def _own_subscriptions(self) -> dict[str, Entries]:
+    async def _save_all_but(self, store: RecordStore, skipped: set[str]) -> None:
+        """Store the subscriptions that have changed, except those that a leader has stored or is expected to."""
+        saved = self._records.saved
+        for name in sorted(self._left_to_leaders.intersection(saved) - skipped):
+            [record] = await store.get_records([SUBSCRIPTIONS.prefix + name])
+            saved[name] = _entries_in(record)
+        await self._records.write(store, self._own_subscriptions(skipped))
+        self._left_to_leaders = skipped
+
+    def _own_subscriptions(self, skipped: Container[str]) -> dict[str, Entries]:
         """Return each hosted type's subscriptions, with empty sets only to overwrite earlier records."""
-        own = self._view.node.record
-        current = _subscriptions(own, [own, *self._view.members()])
+        current = _subscriptions(self._view.node.record, self._view.members(), skipped)
         had_record = self.known.keys() | self._records.saved.keys()
         return {name: entries for name, entries in current.items() if entries or name in had_record}
 
@@ -364,13 +392,15 @@ def hosted_types(record: Record) -> set[str]:
     return {*record.types, *map(agent_type_of, record.pinned)}
 
 
-def _subscriptions(host: Record, members: Iterable[Record]) -> dict[str, Entries]:
+def _subscriptions(host: Record, members: Iterable[Record], skipped: Container[str] = ()) -> dict[str, Entries]:
     """Return the subscriptions of each agent type on ``host``, which any of the ``members`` may have added."""
-    names = () if host.guest else hosted_types(host)
     # A type with a UUID in its name, as in AgentChat's teams, never comes back, so nothing should wait for it.
-    found: dict[str, set[SubscriptionEntry]] = {name: set() for name in names if without_uuids(name) == name}
-    for member in members if found else ():
-        for entry in member.subscriptions.values():
+    names = [name for name in hosted_types(host) if name not in skipped and without_uuids(name) == name]
+    if host.guest or not names:
+        return {}
+    found: dict[str, set[SubscriptionEntry]] = {name: set() for name in names}
+    for member in members:
+        for entry in values_of(member.subscriptions):
             if entry.agent_type in found:
                 found[entry.agent_type].add(entry)
     return {name: frozenset(entries) for name, entries in found.items()}

@@ -308,7 +308,7 @@ class JobServer:
         )
         self._finder.on_submission()
         if given.rescan:
-            self._scheduler.rescan(agent_type_of(given.agent))
+            self._scheduler.rescan_recent(agent_type_of(given.agent))
         self._scheduler.insert(job, partial(self._inserted, given, responder))
 
     def _inserted(self, given: Submission, responder: Responder[JobReport | None], insertion: Insertion) -> None:

@@ -30,6 +30,8 @@ from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind, Rank
 from zmqagents.runtime.durable.scheduler.fair_shares import AgentQueue, FairShares, WaitingMessage
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, BlockedWork, DueBatch, QueueReader, SchedulerLimits
+from zmqagents.runtime.durable.scheduler.repeats import Repeats
+from zmqagents.runtime.durable.scheduler.rereads import EVERYTHING, Arrivals, Rereads
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.storage import START, MessageStore, Page
 from zmqagents.runtime.schema import MESSAGE
@@ -49,6 +51,7 @@ class QueueOwner(Protocol):
     limits: SchedulerLimits
     view: ClusterView
     blocked: BlockedWork
+    arrivals: Arrivals
 
     def is_ours(self, message: DurableMessage) -> bool:
         """Return whether this process schedules the message."""
@@ -93,8 +96,8 @@ class DueQueue:
         self.reader = QueueReader(
             agent_type, storage, tasks, self, owner.share, owner.limits, view=owner.view, is_ours=owner.is_ours
         )
-        self._hosts_digest = owner.view.hosts_digest(agent_type)
-        """A hash of the type's hosts at the last rescan. If it changes, the stored queue must be read again."""
+        self.repeats = Repeats(few=owner.limits.page_size)
+        self._rereads = Rereads(agent_type, owner.view, owner.arrivals, self._now_ms)
         self._upcoming: list[tuple[int, int, str]] = []
         """A heap of (due time, creation time, key) for messages that are not yet in their agent's queue.
 
@@ -118,15 +121,18 @@ class DueQueue:
     # -- for the scheduler -------------------------------------------------------------------------------------
 
     def rescan(self) -> None:
-        """Read the stored queue again, because the hosts have changed or another process may have written to it."""
-        self._hosts_digest = self._owner.view.hosts_digest(self.agent_type)
-        self.reader.rescan()
+        """Read the whole stored queue again, because another process may have written anywhere in it."""
+        self.reader.rescan(self._rereads.of_everything())
 
-    def _has_new_hosts(self) -> bool:
-        """Return whether the agent type's hosts have changed since the last ``rescan``."""
-        # A change of hosts gives agents new homes at once, but ``rescan`` is called only at the end of that iteration
-        # of the event loop.
-        return self._owner.view.hosts_digest(self.agent_type) != self._hosts_digest
+    def rescan_recent(self) -> None:
+        """Read the messages that other processes may have added to the stored queue since its last read."""
+        self.reader.rescan(self._rereads.of_recent_writes())
+
+    def hosts_changed(self) -> None:
+        """Read as much of the stored queue again as a change of the type's hosts requires."""
+        since_ms = self._rereads.for_hosts()
+        if since_ms is not None:
+            self.reader.rescan(since_ms)
 
     def changed(self, key: str, message: DurableMessage | None, *, in_backlog: bool = False) -> None:
         """Reschedule a message whose record has changed, or unschedule it if ``message`` is None."""
@@ -164,7 +170,7 @@ class DueQueue:
             return False
         # An earlier message may be unread, or due with its timer yet to fire.
         may_overtake = due_ms > self.reader.complete_ms or (self._upcoming and self._upcoming[0][0] <= due_ms)
-        return not may_overtake and not self._has_new_hosts() and self._shares.can_start(message.agent)
+        return not may_overtake and not self._rereads.has_new_hosts() and self._shares.can_start(message.agent)
 
     def start_new(self, job: DurableMessage, storage: MessageStore) -> None:
         """Start a job that ``can_start``, but is not stored yet. The attempt's first write inserts it."""
@@ -224,9 +230,12 @@ class DueQueue:
     # -- from the reader to an agent's queue -------------------------------------------------------------------
 
     async def prepare(self) -> None:
-        """Drop the agents that have a new home, and load our own backlogs and blocked jobs, before a full scan."""
+        """Drop the agents that have a new home, and load our own backlogs and blocked jobs, before a rescan."""
+        view = self._owner.view
         for agent in list(self._shares.agents.values()):
             if not self._owner.is_home(agent.key):
+                if agent.waiting and not view.has_store(view.home(agent.key) or b""):  # its events may still be ours
+                    self.reader.rewind(EVERYTHING)
                 self._waiting.difference_update(waiting.key for waiting in agent.waiting)
                 agent.waiting = []
                 agent.backlog = None
@@ -246,6 +255,10 @@ class DueQueue:
         """Return whether so many due messages are in memory that reading from the store has to pause."""
         return len(self._waiting) >= self._limits.max_waiting or self._unspilled >= self._limits.max_unspilled
 
+    def is_scheduled(self, key: str) -> bool:
+        """Return whether the message is in memory, waiting or in flight."""
+        return key in self._in_flight or key in self._waiting or key in self._headers
+
     def offer(self, message: DurableMessage, *, is_scanned: bool = False) -> None:
         """Schedule a pending message if it is ours and due soon. Call ``release`` afterwards.
 
@@ -254,8 +267,8 @@ class DueQueue:
         key = message.key
         due_ms = message.due_ms
         now_ms = self._now_ms()
-        is_scheduled = key in self._in_flight or key in self._waiting
-        if is_scheduled or due_ms > now_ms + self._limits.retain_ms:
+        is_released = key in self._in_flight or key in self._waiting
+        if is_released or due_ms > now_ms + self._limits.retain_ms:
             return
         # Of two versions of a message, keeping the earlier is safe: the record is read again when it starts.
         known = self._headers.get(key)
@@ -276,8 +289,9 @@ class DueQueue:
 
     def release(self) -> None:
         """Move due messages into their agents' queues, and set a timer for the next one."""
-        if self._has_new_hosts():  # earlier messages may have been passed over as another host's
-            self.rescan()
+        # Agents get their new homes at once, but the scheduler is told only at the end of that iteration of the loop.
+        if self._rereads.has_new_hosts():
+            self.hosts_changed()
         reader = self.reader
         upcoming = self._upcoming
         now_ms = self._now_ms()

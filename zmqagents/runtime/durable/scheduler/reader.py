@@ -103,6 +103,11 @@ class DueBatch(Struct):
     is_complete: bool = False
     """Whether no message of the range is missing. Release 0.3.0 omits cron reminders and jobs with approvers."""
 
+    @property
+    def begins_pass(self) -> bool:
+        """Whether the range begins at the start of the queue."""
+        return self.after_ms < START[0]
+
 
 class Sink(Protocol):
     """The consumer of the messages that a ``QueueReader`` finds. ``DueQueue`` implements it."""
@@ -115,6 +120,9 @@ class Sink(Protocol):
 
     def is_full(self) -> bool:
         """Return whether the scan must pause until ``QueueReader.resume``."""
+
+    def is_scheduled(self, key: str) -> bool:
+        """Return whether the message is in memory, waiting or in flight."""
 
     def offer(self, message: DurableMessage, *, is_scanned: bool = False) -> None:
         """Accept a pending message, which may be a duplicate or another host's.
@@ -160,6 +168,10 @@ class QueueReader:
         self._is_leading = False
         self._is_rescanning = False
         self._was_rewound = False
+        self._is_page_stale = False
+        """Whether a reread was requested after the read of the current page had begun."""
+        self._reread_ms = MAX_NUMBER
+        """The due time from which this scan repeats a part of the queue, if it does."""
         self._needs_preparation = True
         self._resumed = asyncio.Event()
         self._pass_length = 0
@@ -168,10 +180,18 @@ class QueueReader:
         self._passed: dict[AgentKey, dict[NodeId, str]] = {}
         """The keys of the last held events that this scan skipped, by recipient and holder."""
 
-    def rescan(self) -> None:
-        """Scan the queue from its start, because this host may have become the home of more agents."""
+    def rescan(self, since_ms: int) -> None:
+        """Prepare the sink and ``reread``, because agents may have other homes. The leader's pass follows."""
         self._needs_preparation = self._is_rescanning = True
-        self.rewind(0)
+        self.reread(since_ms)
+
+    def reread(self, since_ms: int) -> None:
+        """Scan the queue again from that due time; see ``rereads.py``."""
+        if self._is_overdue() and not self._is_scanning:
+            since_ms = 0
+        self._reread_ms = min(self._reread_ms, since_ms)
+        self._is_page_stale = True
+        self.rewind(since_ms)
         self.scan()
 
     def rewind(self, due_ms: int) -> None:
@@ -211,7 +231,7 @@ class QueueReader:
         """Schedule a batch from the leader instead of reading its range, unless that could leave a gap."""
         is_adjacent = batch.after_ms <= self.complete_ms and not self._is_scanning and not self._needs_preparation
         if is_adjacent and batch.is_complete and not self._view.is_split:
-            if batch.after_ms < START[0]:
+            if batch.begins_pass:
                 self._passed.clear()
             # Earlier events that were skipped as held may have been released since. Only a scan can tell.
             if self._passed_before(batch.messages):
@@ -231,11 +251,13 @@ class QueueReader:
         if not self._is_scanning and not self.closed:
             self._is_scanning = True
             self._is_leading = is_leading
-            # This host was frozen, or without the store. Others may have stored messages that are behind its cursor.
-            is_overdue = self._cursor[0] <= self._now_ms() and not self._was_rewound
-            if is_overdue or self._view.is_split:
+            if self._is_overdue() or self._view.is_split:
                 self._cursor = START
             self._tasks.spawn(self._scan(), self._tasks.context)
+
+    def _is_overdue(self) -> bool:
+        """Return whether this host was frozen or without the store, so that messages may be behind its cursor."""
+        return self._cursor[0] <= self._now_ms() and not self._was_rewound
 
     async def _scan(self) -> None:
         try:
@@ -244,6 +266,7 @@ class QueueReader:
                 pass
         finally:
             self._is_scanning = self.is_lagging = False
+            self._reread_ms = MAX_NUMBER
         if self._is_rescanning:
             self._is_rescanning = False
             asyncio.get_running_loop().call_later(RESCAN_AHEAD_MS / 2_000, self._lead)
@@ -274,34 +297,49 @@ class QueueReader:
             self._lag()
             self._resumed.clear()
             await self._resumed.wait()
-        horizon_ms = self._now_ms() + (RESCAN_AHEAD_MS if self._is_rescanning else self._limits.lookahead_ms)
         start = self._cursor
         if start == START:
             self._pass_began_ms = self._now_ms()
+            self._reread_ms = MAX_NUMBER
             self._passed.clear()
-        self._was_rewound = False
+        horizon_ms = self._now_ms() + self._ahead_ms()
+        self._was_rewound = self._is_page_stale = False
         page = await self._storage.pending(self._agent_type, start, self._limits.page_size)
         # A holder may have released its events since the earlier pages were read, and this page's would overtake them.
         passed = self._passed_before(page.messages)
         if passed and any(map(self._is_ours, await self._storage.headers(passed))):
             self.rewind(0)
+        # Earlier events of the same holder may be in the part of the queue that this scan has left out.
+        if start != START and self._rereads_new_event(page.messages):
+            self.rewind(0)
         was_rewound_past_page = self._was_rewound and self._cursor < start
-        if self._needs_preparation or was_rewound_past_page:  # during the read; using the page would leave a gap
+        if self._needs_preparation or self._is_page_stale or was_rewound_past_page:  # using the page would leave a gap
             return True
         has_more = self._advance(page, start[0] - 1, horizon_ms)
         if has_more:
             self._lag()
         return has_more
 
+    def _ahead_ms(self) -> int:
+        """Return how far into the future this scan reads."""
+        if not self._is_rescanning:
+            return self._limits.lookahead_ms
+        # The leader's pass takes about as long as ours. If it came too late, every host would read everything again.
+        elapsed_ms = max(self._now_ms() - self._pass_began_ms, 0)
+        return max(RESCAN_AHEAD_MS, min(RESCAN_AHEAD_MS + 2 * elapsed_ms, self._limits.lookahead_ms))
+
+    def _rereads_new_event(self, messages: Sequence[DurableMessage]) -> bool:
+        """Return whether a partial reread has found a due event that this host has yet to schedule."""
+        now_ms = self._now_ms()
+        events = (one for one in messages if one.kind is Kind.EVENT and self._reread_ms <= one.due_ms <= now_ms)
+        return any(self._is_ours(event) and not self._sink.is_scheduled(event.key) for event in events)
+
     def _advance(self, page: Page, after_ms: int, horizon_ms: int) -> bool:
         """Schedule the page's messages that are due by ``horizon_ms``, and return whether to read another page."""
         end = page.end if page.end is not None and page.end[0] <= horizon_ms else None
         messages = [message for message in page.messages if message.due_ms <= horizon_ms]
-        # A millisecond for each record between two passes keeps their cost near 1 % of a core.
-        self._pass_length = len(messages) + (0 if self._cursor == START else self._pass_length)
-        if self._cursor == START or end is not None:
-            grace_ms = 0 if self._is_leading else self._limits.leader_grace_ms
-            self._next_pass_ms = self._now_ms() + self._pass_length + grace_ms
+        if self._cursor[0] < self._reread_ms:  # or frequent rereads would put off the next pass for ever
+            self._postpone_pass(len(messages), has_more=end is not None)
         if self._is_leading:
             until_ms = horizon_ms if end is None else end[0] - 1
             self._share(DueBatch(self._agent_type, after_ms, until_ms, messages, self._next_pass_ms, is_complete=True))
@@ -319,6 +357,17 @@ class QueueReader:
         if self._was_rewound:
             return self.complete_ms < self._now_ms()
         return end is not None
+
+    def _postpone_pass(self, count: int, *, has_more: bool) -> None:
+        """Set the time of the next pass, after a page of ``count`` messages."""
+        is_first_page = self._cursor == START
+        if is_first_page:
+            self._pass_length = 0
+        self._pass_length += count
+        # A millisecond for each record between two passes keeps their cost near 1 % of a core.
+        if is_first_page or has_more:
+            grace_ms = 0 if self._is_leading else self._limits.leader_grace_ms
+            self._next_pass_ms = self._now_ms() + self._pass_length + grace_ms
 
     def _note_passed(self, messages: Sequence[DurableMessage]) -> None:
         """Remember which events in ``messages`` the scan skips because a process is already delivering them."""

@@ -3,8 +3,8 @@
 The home decides when a message runs (``due_queue.py``), and asks the agent's host to run it (``routing.py``). There are
 no leases: a message counts as running for as long as the process named in its record is alive.
 
-When an agent type's hosts change, agents get new homes, so the type's stored queue is read again (``reader.py``). If
-two processes both act as an agent's home and start the same message, the store lets only one attempt commit.
+When an agent type's hosts change, agents get new homes, so the type's stored queue is read again (``rereads.py``).
+If two processes both act as an agent's home and start the same message, the store lets only one attempt commit.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.insertion import Insertion
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, BlockedWork, DueBatch, SchedulerLimits
+from zmqagents.runtime.durable.scheduler.rereads import Arrivals
 from zmqagents.runtime.durable.scheduler.routing import AttemptRouter, SchedulerServices
 from zmqagents.runtime.durable.scheduler.watchers import RECENT_S, UnfinishedJobs, Watchers
 from zmqagents.runtime.durable.store.journal_records import wake_parent
@@ -116,6 +117,7 @@ class Scheduler:
         self.limits = LIMITS
         self.backlogs: Backlogs | None = Backlogs(storage, self.limits)
         self.blocked = BlockedWork(services.view, storage, self.announce)
+        self.arrivals = Arrivals(storage.clock.now_ms)
         self._queues: dict[str, DueQueue] = {}
         """The queue of due messages for each agent type."""
         self.watchers = Watchers(self.view.own, self._home_of)
@@ -135,7 +137,7 @@ class Scheduler:
     def is_home(self, agent: AgentKey) -> bool:
         """Return whether this process schedules the agent's messages."""
         view = self.view
-        return not self.closed and view.home(agent) == view.own and not view.is_store_foreign
+        return not self.closed and view.is_home(view.own, agent) and not view.is_store_foreign
 
     def _home_of(self, agent: AgentKey) -> NodeId | None:
         home = self.view.home(agent)
@@ -165,6 +167,16 @@ class Scheduler:
         self.queue(agent_type).rescan()
         self.unfinished.forget(agent_type)
 
+    def rescan_recent(self, agent_type: str) -> None:
+        """Like ``rescan``, but look only for messages that are new since the last read."""
+        self.queue(agent_type).rescan_recent()
+        self.unfinished.forget(agent_type)
+
+    def hosts_changed(self, agent_type: str) -> None:
+        """Like ``rescan``, but read only as much as the change of the type's hosts requires."""
+        self.queue(agent_type).hosts_changed()
+        self.unfinished.forget(agent_type)
+
     def queues(self) -> list[DueQueue]:
         """Return the agent types' queues, except those that await the first results of a full scan."""
         return [queue for queue in self._queues.values() if queue.reader.complete_ms >= 0]
@@ -184,15 +196,19 @@ class Scheduler:
     def share(self, batch: DueBatch) -> None:
         """Distribute the batch's messages to their homes, if this process is the leader."""
         view = self.view
-        if view.leader(batch.agent_type) != self.view.own:
+        queue = self._queues.get(batch.agent_type)
+        if queue is None or view.leader(batch.agent_type) != view.own:
             return
+        if batch.begins_pass:
+            queue.repeats.begin_pass()
         # A host without messages gets an empty batch, or it would have to read the range itself.
         by_host: dict[NodeId | None, list[DurableMessage]] = {host: [] for host in view.hosts(batch.agent_type)}
         for message in batch.messages:
             by_host.setdefault(view.home(message.agent), []).append(message)
         for host, messages in by_host.items():
             if host is not None and host != self.view.own and self.view.reads_backlogs(host):
-                self._notify_peer(host, DUE_MESSAGES, replace(batch, messages=messages))
+                trimmed = queue.repeats.trim(host, replace(batch, messages=messages), self.storage.clock.now_ms())
+                self._notify_peer(host, DUE_MESSAGES, trimmed)
 
     async def _receive(self, batch: DueBatch) -> None:
         if (queue := self._queues.get(batch.agent_type)) is not None:
