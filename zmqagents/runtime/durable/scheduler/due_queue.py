@@ -34,6 +34,7 @@ from zmqagents.runtime.durable.scheduler.repeats import Repeats
 from zmqagents.runtime.durable.scheduler.rereads import EVERYTHING, Arrivals, Rereads
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.storage import START, MessageStore, Page
+from zmqagents.runtime.limits.limiter import Slots
 from zmqagents.runtime.schema import MESSAGE
 from zmqagents.runtime.tasks import Tasks
 
@@ -64,6 +65,9 @@ class QueueOwner(Protocol):
 
     def group_of(self, agent: AgentKey) -> Hashable:
         """Return the agent's fairness group, such as its tenant. Groups take turns to start messages."""
+
+    def slots_for(self, agent: AgentKey) -> Slots:
+        """Return how many handlers the agent and its type are declared to run at once."""
 
     def is_leader(self, agent_type: str) -> bool:
         """Return whether this process reads the agent type's stored queue on behalf of the other hosts."""
@@ -111,7 +115,7 @@ class DueQueue:
         """The weights of the running jobs that ``_excuse`` has exempted, by key."""
         self._in_flight: dict[str, bool] = {}
         """The keys being delivered, and whether each record has changed meanwhile and must be read again."""
-        self._shares = FairShares(owner.limits, owner.group_of)
+        self._shares = FairShares(owner.limits, owner.group_of, owner.slots_for)
         self._unspilled = 0
         self._failed_reads = Lanes()
         self._is_ramping_up = False
@@ -159,7 +163,7 @@ class DueQueue:
         agent = self._shares.agents.get(job.agent)
         if agent is not None and job.key not in self._excused:
             self._excused[job.key] = self._shares.weight_of(job)
-            agent.weight -= self._excused[job.key]
+            agent.excuse(1, self._excused[job.key])
             self._requeue(agent)
             self._ramp_up()
 
@@ -170,7 +174,7 @@ class DueQueue:
             return False
         # An earlier message may be unread, or due with its timer yet to fire.
         may_overtake = due_ms > self.reader.complete_ms or (self._upcoming and self._upcoming[0][0] <= due_ms)
-        return not may_overtake and not self._rereads.has_new_hosts() and self._shares.can_start(message.agent)
+        return not may_overtake and not self._rereads.has_new_hosts() and self._shares.can_start(message)
 
     def start_new(self, job: DurableMessage, storage: MessageStore) -> None:
         """Start a job that ``can_start``, but is not stored yet. The attempt's first write inserts it."""
@@ -239,7 +243,7 @@ class DueQueue:
                 self._waiting.difference_update(waiting.key for waiting in agent.waiting)
                 agent.waiting = []
                 agent.backlog = None
-                self._requeue(agent)
+            self._requeue(agent)  # also one that stays: if it is keyless, a new host has given it more slots
         # Load blocked jobs and backlogs before the scan, or later jobs in the type's queue would overtake them.
         if self._backlogs is not None:
             await self._owner.blocked.release_own(self.agent_type, self._owner.is_ours)
@@ -551,7 +555,8 @@ class DueQueue:
                 message = await self._owner.deliver(self.storage, key, None)
         finally:
             del self._in_flight[key]
-            agent.weight += self._excused.pop(key, 0)
+            if key in self._excused:
+                agent.excuse(-1, -self._excused.pop(key))
             self._shares.account(agent, -1, -weight)
             self._requeue(agent)
         if self._shares.has_ready:

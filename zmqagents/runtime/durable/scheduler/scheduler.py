@@ -113,6 +113,7 @@ class Scheduler:
         self.tasks = services.tasks
         self._warn = services.warn
         self.group_of = services.group_of
+        self.slots_for = services.slots_for
         self.awaiting_store = services.executor.awaiting_store
         self.limits = LIMITS
         self.backlogs: Backlogs | None = Backlogs(storage, self.limits)
