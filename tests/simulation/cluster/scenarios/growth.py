@@ -71,7 +71,7 @@ class Growth(Scenario):
             self._counts.clear()
             change()
             await asyncio.sleep(PERIOD_S - 1)
-            await self._submit(client, 2 * self.settings.workers)  # a submitter can make homes read again too
+            await self._submit(client, 6)  # a submitter can make homes read again too
             await asyncio.sleep(1)
             seen[name] = dict(self._counts)
         return seen

@@ -13,7 +13,7 @@ from tests.unit.protocol.builders import EXACT, OPAQUE, PREFIX, make_record, nod
 from zmqagents.protocol.members import directory as directory_module
 from zmqagents.protocol.members.directory import Directory, HostsChanged, PolicyConflict
 from zmqagents.protocol.members.placement import Policy, rendezvous_home, rendezvous_score
-from zmqagents.protocol.wire.records import HostedType, Phase, Record
+from zmqagents.protocol.wire.records import NO_STORE, SHARES_WORK, HostedType, Phase, Record
 
 KEYS = [f"worker/{number}" for number in range(3_000)]
 
@@ -34,6 +34,19 @@ def host(
 
 
 class TestPlacement:
+    @pytest.mark.parametrize("policy", ["by_key", "least_loaded"])
+    def test_is_home_agrees_with_home_among_many_unequal_hosts(self, policy: str) -> None:
+        hosts = [replace(host(name, policy, name % 3), features=frozenset({SHARES_WORK})) for name in range(1, 21)]
+        hosts[0] = replace(hosts[0], pinned=tuple(KEYS[:5]))
+        hosts[1] = replace(hosts[1], quiet=True)
+        hosts[4] = replace(hosts[4], features=frozenset({SHARES_WORK, NO_STORE}))
+        homes = list(map(directory_of(*hosts).home, KEYS[:100]))
+        for record in hosts:
+            uncached = directory_of(*hosts)
+            assert [uncached.is_home(record.node_id, key) for key in KEYS[:100]] == [
+                home == record.node_id for home in homes
+            ]
+
     def test_score_is_computed_as_the_specification_says(self) -> None:
         h = int.from_bytes(hashlib.blake2b(node_id(1) + "worker/ä".encode(), digest_size=8).digest(), "big") >> 12
         assert rendezvous_score(node_id(1), "worker/ä", 3) == 3 / -math.log((h + 0.5) / 2**52)
