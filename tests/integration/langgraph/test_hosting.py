@@ -22,6 +22,7 @@ from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.func import entrypoint, task
 from langgraph.graph import END, START, MessagesState, StateGraph
+from langgraph.pregel import Pregel
 from langgraph.types import Command, RetryPolicy, Send, interrupt
 
 from tests.integration.langgraph.graphs import (
@@ -407,6 +408,30 @@ async def test_model_streams_only_for_a_reader(hosted, ran, method, is_streamed)
     taken = await getattr(await hosted(chain(MessagesState, respond=respond)), method)("Hi")
     assert (await taken.result() if is_streamed else taken).text == "ok"
     assert bool(ran) == is_streamed
+
+
+@needs_config
+async def test_tokens_reach_the_reader_and_a_nodes_own_stream_but_not_the_hosted_graphs(hosted, ran, monkeypatch):
+    async def respond(state):
+        return {"messages": [await FakeListChatModel(responses=["ok"]).ainvoke("Hi")]}
+
+    async def relay(state):
+        chunks = chain(MessagesState, respond=respond).astream(state, stream_mode="messages")
+        heard = "".join([chunk.text async for chunk, _ in chunks])
+        return {"messages": [AIMessage(f"heard {heard}")]}
+
+    async def watched(graph, *args, **options):
+        async for chunk in astream(graph, *args, **options):
+            if "relay" in graph.nodes:
+                ran.append(chunk[0])
+            yield chunk
+
+    astream = Pregel.astream
+    monkeypatch.setattr(Pregel, "astream", watched)
+    chat = await hosted(chain(MessagesState, respond=respond, relay=relay))
+    first, second, *_, response = [part async for part in chat.stream("Hi")]
+    assert (first.text, second.text, response.text) == ("o", "k", "heard ok")
+    assert set(ran) == {"values", "updates", "checkpoints"}
 
 
 async def test_usage_counts_a_model_that_drops_its_callbacks(hosted):
