@@ -11,6 +11,7 @@ import base64
 import dataclasses
 import math
 import re
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
@@ -21,7 +22,7 @@ from pydantic import BaseModel
 
 from zmqagents._logging import get_logger
 from zmqagents.protocol.wire.frames import Part
-from zmqagents.runtime.serialization.annotations import find, mentions
+from zmqagents.runtime.serialization.annotations import find, mentions, objects_in, reachable
 from zmqagents.runtime.serialization.json_text import LongText
 
 _Check: TypeAlias = Callable[[Any, bytes], None]
@@ -30,6 +31,7 @@ _Check: TypeAlias = Callable[[Any, bytes], None]
 _SAMPLE_BYTES = 48  # enough of a value to recognise it in a payload, and whole groups of Base64
 _BASE64 = re.compile(rb"[A-Za-z0-9+/]+={0,2}")
 _LONG_NUMBER = re.compile(rb"[:,\[]\s*(-?(?=[\d.]{17})\d+\.\d+)")  # a float keeps 15 digits
+_QUOTED_NUMBER = re.compile(rb'"([-\d][-+.\dE]*)"')
 _NAMED_FLOAT = re.compile(rb'"-?(Infinity|NaN|inf|nan)"')
 _BEFORE_DIGIT = re.compile(r"(?<=[a-z])_(?=\d)")
 _BYTES_ADVICE = 'give the model ser_json_bytes="base64" and val_json_bytes="base64"'
@@ -112,7 +114,13 @@ def _check_read_bytes(message: Any, payload: bytes) -> None:
 
 
 def _check_read_decimals(message: Any, payload: bytes) -> None:
-    sent = {Decimal(number.decode()) for number in _LONG_NUMBER.findall(payload)}
+    if not _LONG_NUMBER.search(payload):
+        return
+    # Each float of an embedding is a long number too, so those are only read if a decimal has not come as a string.
+    suspects = _unquoted_decimals(message, payload)
+    if not suspects:
+        return
+    sent = {Decimal(number.decode()) for number in _LONG_NUMBER.findall(payload) if float(number) in suspects}
     if rounded := {Decimal(repr(float(number))) for number in sent} - sent:
         _warn_of(
             message,
@@ -120,6 +128,13 @@ def _check_read_decimals(message: Any, payload: bytes) -> None:
             "came as a number, which Pydantic rounds to a float: send a string, in C# with"
             " [JsonNumberHandling(JsonNumberHandling.WriteAsString | JsonNumberHandling.AllowReadingFromString)]",
         )
+
+
+def _unquoted_decimals(message: Any, payload: bytes) -> set[float]:
+    """Return the message's decimals that the payload has no string for, as floats."""
+    decimals = (value for value in reachable(message, objects_in) if isinstance(value, Decimal) and value.is_finite())
+    texts = Counter(str(value).encode() for value in decimals)
+    return set(map(float, texts - Counter(_QUOTED_NUMBER.findall(payload))))
 
 
 def _check_spelling(name: str, message: Any, payload: bytes) -> None:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from datetime import datetime
-from types import NoneType
+from decimal import Decimal
 from typing import Any, cast
 
 from pydantic import (
@@ -21,7 +20,15 @@ from pydantic import (
 )
 from pydantic_core import to_jsonable_python
 
-from zmqagents.runtime.serialization.annotations import children, find, is_special, mentions, sent_fields
+from zmqagents.runtime.serialization.annotations import (
+    children,
+    find,
+    is_flat_model,
+    is_special,
+    mentions,
+    sent_fields,
+)
+from zmqagents.runtime.serialization.plain_data import SCALARS, has_only_scalars
 
 # -- secrets, and lone surrogates in keys, which pydantic replaces in JSON -----------------------------------------
 
@@ -44,16 +51,26 @@ def holds_secret(value: Any) -> bool:
 def dump_revealed(dump: Callable[..., Any], *, has_secrets: bool) -> Any:
     """Return the result of pydantic's ``dump(mode="json")``, with the real values."""
     data = dump(mode="json")
-    return _reveal(data, dump(mode="python", fallback=None)) if has_secrets or _has_replaced_key(data) else data
+    if has_secrets or has_replaced_key(data):
+        return revealed(data, dump(mode="python", fallback=None))
+    return data
 
 
-def _has_replaced_key(data: Any) -> bool:
+def has_replaced_key(data: Any) -> bool:
+    """Return whether pydantic may have replaced a surrogate in a key of this JSON dump."""
     if type(data) is dict:
-        return REPLACED_SURROGATE in "".join(data) or any(map(_has_replaced_key, data.values()))
-    return type(data) is list and any(map(_has_replaced_key, data))
+        if REPLACED_SURROGATE in "".join(data):
+            return True
+        data = data.values()
+    elif type(data) is not list:
+        return False
+    for item in data:  # noqa: SIM110 - twice as fast
+        if type(item) not in SCALARS and has_replaced_key(item):
+            return True
+    return False
 
 
-def _reveal(data: Any, original: Any) -> Any:
+def revealed(data: Any, original: Any) -> Any:
     """Return the JSON dump ``data``, with the real secrets and keys of the Python dump ``original``.
 
     The two have one structure, except where a custom serializer has changed it. Such a place is left as it is.
@@ -62,17 +79,17 @@ def _reveal(data: Any, original: Any) -> Any:
         is_masked = data in (MASK, str(original))  # if not, a custom serializer has written the secret
         return to_jsonable_python(original.get_secret_value()) if is_masked else data
     if type(data) is list and hasattr(original, "__len__") and len(data) == len(original):
-        return list(map(_reveal, data, original))
+        return list(map(revealed, data, original))
     if type(data) is not dict or not isinstance(original, dict):
         return data
     if any(REPLACED_SURROGATE in name for name in data):
         # Different keys may have become one, and lost their values, so the dictionary is dumped again.
-        return {name: _reveal(_dumped(item), item) for name, item in original.items()}
+        return {name: revealed(_dumped(item), item) for name, item in original.items()}
     if len(data) != len(original):
         return data
     # A key that is no string has another form in JSON, and is found by its position.
     pairs = zip(data.items(), original.values(), strict=True)
-    return {name: _reveal(item, original.get(name, by_position)) for (name, item), by_position in pairs}
+    return {name: revealed(item, original.get(name, by_position)) for (name, item), by_position in pairs}
 
 
 def _dumped(item: Any) -> Any:
@@ -88,7 +105,7 @@ def _dumped(item: Any) -> Any:
 
 _HERE = ""
 # Sets are among them because their order differs at the receiver.
-_LEAVES = frozenset({str, int, float, bool, bytes, NoneType, datetime, set, frozenset})
+_LEAVES = SCALARS | {Decimal, set, frozenset}
 
 
 def unset_tree(value: Any) -> dict[str, Any]:
@@ -101,10 +118,17 @@ def unset_tree(value: Any) -> dict[str, Any]:
 
 def _tree(value: Any) -> dict[str, Any]:
     tree: dict[str, Any] = {}
-    if isinstance(value, BaseModel):
-        given = value.model_fields_set
-        if unset := [name for name in sent_fields(type(value)) if name not in given]:
-            tree[_HERE] = unset
+    cls: Any = type(value)
+    if cls is list or cls is dict:
+        if has_only_scalars(value):
+            return tree
+    elif isinstance(value, BaseModel):
+        given = value.__pydantic_fields_set__
+        for name in sent_fields(cls):
+            if name not in given:
+                tree.setdefault(_HERE, []).append(name)
+        if is_flat_model(value):
+            return tree
     for place, child in _places(value):
         # An extra field whose name is empty is skipped: its tree would replace the list of unset names.
         if type(child) not in _LEAVES and place != _HERE and (subtree := _tree(child)):
@@ -116,17 +140,19 @@ def restore_unset(value: Any, tree: Any) -> None:
     """Mark the fields as unset again. Places that the receiver's classes don't have are skipped."""
     if not tree:
         return
+    unset = tree.get(_HERE, ())
     if isinstance(value, BaseModel):
-        value.model_fields_set.difference_update(tree.get(_HERE, ()))
-    if tree.keys() != {_HERE}:
-        for place, child in _places(value):
-            if place != _HERE:
-                restore_unset(child, tree.get(str(place)))
+        value.__pydantic_fields_set__.difference_update(unset)
+    if unset and len(tree) == 1:
+        return
+    for place, child in _places(value):
+        if place != _HERE and (subtree := tree.get(str(place))):
+            restore_unset(child, subtree)
 
 
 def _places(value: Any) -> Iterable[tuple[Any, Any]]:
     if type(value) is list:
-        return () if _LEAVES.issuperset(map(type, value)) else enumerate(value)
+        return enumerate(value)
     if isinstance(value, dict):
         return enumerate(value.values())
     return children(value)

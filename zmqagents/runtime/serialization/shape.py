@@ -61,6 +61,9 @@ class Shape(ABC):
     key: str = ""
     """The key of the values here, if they all have the same."""
 
+    verbatim: frozenset[type] = frozenset()
+    """Classes whose values are exact here, and are their own plain data. A container saves the calls for them."""
+
     def exact(self, value: Any) -> bool:
         """Return whether the plain data of ``value`` alone leads back to an equal value of the same class."""
         return self.closed
@@ -105,7 +108,7 @@ class Shape(ABC):
 
 
 def dump_parts(
-    parts: Iterable[tuple[Any, Shape, Any]], *, binary: bool, place: str = "{}"
+    parts: Iterable[tuple[Any, Shape, Any]], *, binary: bool, place: str
 ) -> tuple[dict[Any, Any], dict[str, Any]]:
     """Return the plain data and the type tables of (name, shape, value), by name.
 
@@ -114,6 +117,9 @@ def dump_parts(
     data: dict[Any, Any] = {}
     tables: dict[str, Any] = {}
     for name, shape, value in parts:
+        if type(value) in shape.verbatim:
+            data[name] = value
+            continue
         try:
             data[name], table = shape.dump(value, binary=binary)
         except UnfitError as error:
@@ -128,12 +134,18 @@ def load_parts(shapes: Mapping[str, Shape], data: dict[str, Any], tables: dict[s
     """Load the values of those ``shapes`` that ``data`` has, by name. Raises UnfitError, naming the place."""
     values: dict[str, Any] = {}
     for name, shape in shapes.items():
-        if name in data:
-            try:
-                values[name] = shape.load(data[name], tables.get(name))
-            except UnfitError as error:
-                error.path.insert(0, name)
-                raise
+        if name not in data:
+            continue
+        item = data[name]
+        table = tables.get(name)
+        if table is None and type(item) in shape.verbatim:
+            values[name] = item
+            continue
+        try:
+            values[name] = shape.load(item, table)
+        except UnfitError as error:
+            error.path.insert(0, name)
+            raise
     return values
 
 

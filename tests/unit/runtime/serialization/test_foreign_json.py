@@ -53,6 +53,14 @@ def test_reading_warns_once_of_a_changed_field(registry, caplog, line, field):
 
 
 @pytest.mark.parametrize(
+    "before", ['{"weight":0.12345678901234568},' * 500, '{"price":"0.1"},'], ids=["floats", "equal"]
+)
+def test_rounded_decimal_is_found_behind_other_numbers(registry, caplog, before):
+    registry.decode("Parcel", JSON, f'{{"lines":[{before}{{"price":0.10000000000000000001}}]}}'.encode())
+    assert [record.args[0] for record in caplog.records] == ["lines.price"]
+
+
+@pytest.mark.parametrize(
     ("line", "field"),
     [(Line(weight=math.nan), "weight"), (Line(seal=b"YWJjZA==", weight=1.5), None)],
 )
