@@ -38,6 +38,8 @@ class Burst:
     durations_ticks: Sequence[int]
     """What each task takes on the fastest host."""
     callers: int = 1
+    is_warm: bool = False
+    """Whether each task's conversation has had a turn before."""
 
     def ideal_ticks(self) -> int:
         """Return when the last task ends, if each goes in turn to the host that is free first."""
@@ -73,7 +75,8 @@ async def time_over_ideal(burst: Burst, stage: Stage, seconds: float) -> Sample:
     await asyncio.gather(*(join(*machine) for machine in early))
     for caller in callers:
         await caller.ask("expect", workers=len(early))
-        await send(caller, [0] * 2 * len(early))  # opens the connections
+        warm_ups = len(burst.durations_ticks) if burst.is_warm else 2 * len(early)  # they also open the connections
+        await send(caller, [0] * warm_ups)
     begun_s = time.monotonic()
     sending = (send(caller, burst.durations_ticks[index :: len(callers)]) for index, caller in enumerate(callers))
     ends_s, _ = await asyncio.gather(asyncio.gather(*sending), asyncio.gather(*(join(*machine) for machine in late)))
@@ -167,8 +170,45 @@ _TIME_ROWS = tuple(
     for name, (title, burst) in _BURSTS.items()
 )
 
+
+def _turn_row(name: str, title: str, burst: Burst, goal: Goal) -> Row:
+    """Return a row in which each task is a turn of its own conversation, beside Celery's shared queue."""
+    return Row(
+        name,
+        f"a turn in each of {len(burst.durations_ticks)} {title}",
+        "x ideal",
+        Better.LESS,
+        (goal.subject, "burst-celery"),
+        partial(time_over_ideal, burst),
+        goals=(goal,),
+        most_rounds=1,
+        needs_warming=False,
+    )
+
+
+_ONE_TO_FIVE = [Host(), *[Host(joins_at_tick=30)] * 4]  # by then, the whole backlog is queued at the first
+_BACKLOG = [3] * 400  # by default a hash divides it, and the largest share of fewer keys would vary too much
+
 BALANCING_ROWS = (
     *_TIME_ROWS,
+    _turn_row(
+        "scale-out",
+        "new conversations, while one worker becomes five",
+        Burst(_ONE_TO_FIVE, _BACKLOG),
+        Goal("burst-turns", "", must=1.3, aim=1.15),
+    ),
+    _turn_row(
+        "scale-out-movable",
+        "conversations in use, while one worker becomes five",
+        Burst(_ONE_TO_FIVE, _BACKLOG, is_warm=True),
+        Goal("burst-movable", "", must=1.2, aim=1.05),
+    ),
+    _turn_row(
+        "slow-machine",
+        "conversations in use, on three machines of which one is four times slower",
+        Burst([Host(), Host(), Host(4)], [5] * 60, is_warm=True),
+        Goal("burst-movable", "", must=1.3, aim=1.1),
+    ),
     Row(
         "move-requests",
         "requests between 16 unequal hosts for each call that moves",

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
 from .contenders import CONTENDERS, Contender
-from .idle import MIB, Idleness, measure_idle
+from .idle import MIB, Idleness, cpu_percent, measure_idle
 from .processes import Workers
 from .stages import Stage, new_address, open_stage
 from .wire import BenchError
@@ -23,6 +23,8 @@ ECHO_IN_FLIGHT = 4
 STEP_JOBS_IN_FLIGHT = 16
 AT_ONCE = 16_000
 TURNS_AT_ONCE = 16
+LOADED_AGENTS = 100_000
+LOAD_TIMEOUT_S = 600.0
 
 # The number of events published to calibrate a round, and the time limit for their delivery.
 FEW_EVENTS = 400
@@ -230,6 +232,18 @@ async def idle_memory(bench: Bench, _contender: Contender) -> Sample:
     """Memory of an idle process above that of a bare one: private, and including shared memory."""
     idleness = await _idleness(bench)
     return Sample(idleness.uss_mib, {"RSS": idleness.rss_mib})
+
+
+async def load_agents(stage: Stage, seconds: float) -> None:
+    """Fill the worker with persisted agents; with only a few in a quick run."""
+    count = LOADED_AGENTS if seconds >= 1 else QUICK.agents
+    await stage.servers[0].ask("activate", LOAD_TIMEOUT_S, first=0, count=count)
+
+
+async def cpu_of_idle_worker(stage: Stage, seconds: float) -> Sample:
+    """Microseconds of CPU time that the worker uses in each idle second."""
+    [percent] = await cpu_percent(stage.servers, max(3 * seconds, 1))  # its timers fire only a few times a second
+    return Sample(percent * 1e4, {})
 
 
 async def _idleness(bench: Bench) -> Idleness:

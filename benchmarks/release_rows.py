@@ -66,6 +66,14 @@ RELEASE_ROWS = (
         how=measures.cpu_of_events,
         prepare=measures.prepare_publish,
     ),
+    _time_row(
+        "idle-worker",
+        f"CPU of an idle worker with {measures.LOADED_AGENTS:,} persisted agents in memory",
+        "µs/s",
+        {"zmqagents-loaded": _HOT_PATH},
+        how=measures.cpu_of_idle_worker,
+        prepare=measures.load_agents,
+    ),
     Row(
         "release-echo",
         f"echo of 1 MiB, {ECHO_IN_FLIGHT} in flight, beside release {LATEST}",

@@ -64,12 +64,13 @@ class KeepingServer(ZmqServer):
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
-        return super().commands() | {"flush": self.flush, "commit": self.commit, "hold_idle": self.hold_idle}
+        own = (self.flush, self.commit, self.activate, self.hold_idle)
+        return super().commands() | {command.__name__: command for command in own}
 
     async def start(self, address: Address) -> Address:
         """See Side."""
         self._folder = tempfile.TemporaryDirectory(prefix="zmqagents-bench-", ignore_cleanup_errors=True)
-        settings: dict[str, Any] = {"idle_s": self.options.get("idle_s")}
+        settings: dict[str, Any] = {"idle_s": self.options.get("idle_s"), **self.options.get("settings", {})}
         if self.options["store"]:
             settings["state"] = f"sqlite://{self._folder.name}/states.db"
         self._runtime = make_runtime({**self.options, "settings": settings}, address)
@@ -81,6 +82,9 @@ class KeepingServer(ZmqServer):
 
     async def stop(self) -> None:
         """See Side."""
+        agents = self._runtime._registry.catalog  # noqa: SLF001
+        for key in list(agents.instances):  # saving 100,000 states once more could outlast the time to leave
+            agents.remove(key)
         await super().stop()
         self._folder.cleanup()
 
@@ -117,12 +121,16 @@ class KeepingServer(ZmqServer):
         await store.close()
         return {"rate": sum(counts) / took_s}
 
-    async def hold_idle(self, first: int, count: int) -> Json:
-        """Call that many new agents, wait until they are deactivated, and report the process's memory."""
-        agents = self._runtime._registry.catalog  # noqa: SLF001 - what is measured is inside
+    async def activate(self, first: int, count: int) -> None:
+        """Call that many new agents."""
         for begin in range(first, first + count, _BATCH):
             targets = (AgentId("kept", str(number)) for number in range(begin, min(begin + _BATCH, first + count)))
             await asyncio.gather(*(self._runtime.send_message(Ask(""), target) for target in targets))
+
+    async def hold_idle(self, first: int, count: int) -> Json:
+        """Call that many new agents, wait until they are deactivated, and report the process's memory."""
+        agents = self._runtime._registry.catalog  # noqa: SLF001 - what is measured is inside
+        await self.activate(first, count)
         until_s = time.monotonic() + CALL_TIMEOUT_S
         while agents.instances and time.monotonic() < until_s:  # noqa: ASYNC110 - nothing tells
             await asyncio.sleep(0.05)
