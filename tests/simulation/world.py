@@ -300,7 +300,7 @@ class World:
         waits_s = 3 * LIMITS.reach_wait_s if self.apart else 0.0
         self._come_to("all is quiet", self.is_quiet, QUIET_WITHIN_S + waits_s)
         network.run(FORGOTTEN_AFTER_S)
-        self._last_calls()
+        self.call_every_agent()
         for invariant in self.invariants:
             invariant.check_end()
 
@@ -423,7 +423,7 @@ class World:
 
         process.after(self.random.uniform(LATE_S / 2, 2 * LATE_S), again)
 
-    def _last_calls(self) -> None:
+    def call_every_agent(self) -> None:
         """Now that all is well, everybody calls every agent and is answered; soon, if a link's other end was lost."""
         left = [(one, key) for one in self.alive if one.place not in self.apart for key in self.agents]
         where: dict[AgentKey, bytes] = {}
