@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from random import Random
 from typing import Any
 
 import msgpack
@@ -20,6 +21,7 @@ from zmqagents.protocol.wire import frames as f
 quick = settings(max_examples=examples(40))
 thorough = settings(max_examples=examples(120))
 
+PAYLOAD_SIZES = [codec.SPLIT_BYTES + 1, codec.SPLIT_BYTES, codec.INLINE_BYTES + 1, codec.INLINE_BYTES, 0]
 SOURCE, DESTINATION = b"\xa1" * 16, b"\xb2" * 16
 
 
@@ -61,6 +63,14 @@ def test_frame_of_each_kind_round_trips(kind: type[Any], data: st.DataObject) ->
 @thorough
 def test_envelope_of_many_frames_round_trips(envelope: f.Envelope) -> None:
     assert codec.decode_envelope(codec.encode_envelope(envelope)) == envelope
+
+
+@given(st.lists(st.sampled_from(PAYLOAD_SIZES), min_size=1, max_size=4), st.booleans())
+@quick
+def test_payloads_in_separate_parts_round_trip(sizes: list[int], small_parts: bool) -> None:
+    frames: list[f.Frame] = [f.Reply(1, "", "", Random(place).randbytes(size)) for place, size in enumerate(sizes)]
+    envelope = f.Envelope(SOURCE, DESTINATION, 1, 1, 0, 0, frames)
+    assert codec.decode_envelope(codec.encode_envelope(envelope, small_parts=small_parts)) == envelope
 
 
 @given(some.gossip)

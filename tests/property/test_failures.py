@@ -14,6 +14,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from zmqagents.errors import RemoteCallError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 
@@ -52,6 +53,7 @@ def test_any_remote_exception_description_gives_a_usable_exception(
     detail = json.dumps({"args": args, "attributes": attributes, "notes": notes, "traceback": "there"}).encode()
     error = REGISTRY.decode(Error(1, ErrorCode.RAISED, name, "text", detail), "mallory")
 
+    assert isinstance(error, (REGISTRY._classes[name], RemoteCallError))
     assert not isinstance(error, (KeyboardInterrupt, SystemExit, GeneratorExit, StopIteration, asyncio.CancelledError))
     keeps_args = not name.startswith("autogen_core.tool_agent")  # nobody can copy these
     for one in (error, pickle.loads(pickle.dumps(error)), copy.copy(error)) if keeps_args else (error,):

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import initialize, invariant, precondition, rule
 
-from tests.support.effort import examples
+from tests.property.machines import Machine, assert_seen, walk
 from zmqagents.runtime.dispatch.failures import Cause
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.entries import Entry, with_entries
@@ -66,20 +65,30 @@ def events_for(job, now_ms):
     ]
 
 
-class JobLife(RuleBasedStateMachine):
+class JobLife(Machine):
     @initialize(attempts=st.integers(1, 3))
     def submit(self, attempts):
         self.now_ms = NOW_MS
         self.before = self.job = new_job(attempts)
         self.event = None
 
+    @precondition(lambda self: allows(self.job, t.AttemptStarted))
+    @rule()
+    def start(self):
+        """Most events need a running job, and ``happen`` alone seldom starts one."""
+        self.take(t.AttemptStarted(b"runner"), 0.0)
+
     @rule(data=st.data(), pause_ms=st.integers(1, 5_000), jitter=st.floats(0, 1))
     def happen(self, data, pause_ms, jitter):
         self.now_ms += pause_ms
         allowed = [event for event in events_for(self.job, self.now_ms) if allows(self.job, type(event))]
-        self.before, self.event = self.job, data.draw(st.sampled_from(allowed))
+        self.take(data.draw(st.sampled_from(allowed)), jitter)
+
+    def take(self, event, jitter):
+        self.before, self.event = self.job, event
         transition = apply(self.job, self.event, now_ms=self.now_ms, jitter=jitter)
         self.job = transition.message
+        self.seen[type(self.event)] += 1
         assert transition.keeps_changes == isinstance(self.event, t.Succeeded)
 
     @precondition(lambda self: self.job.is_running)
@@ -136,8 +145,9 @@ class JobLife(RuleBasedStateMachine):
         assert decode_header(encode_header(self.job)).phase is self.job.phase
 
 
-TestJobLife = JobLife.TestCase
-TestJobLife.settings = settings(max_examples=examples(60), stateful_step_count=40)
+def test_job_keeps_its_invariants_through_any_events():
+    seen = walk(JobLife, examples=160, steps=40)
+    assert_seen(seen, [t.AttemptStarted, t.Failed, t.Suspended, t.Succeeded, t.CancelRequested, t.Retried])
 
 
 @pytest.fixture(scope="module")

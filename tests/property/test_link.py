@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import initialize, invariant, precondition, rule
 
-from tests.support.effort import examples
+from tests.property.machines import Machine, assert_seen, walk
 from zmqagents.protocol.link.fragments import FragmentLimits, Reassembler
 from zmqagents.protocol.link.link import Greeting, Link, LinkLimits, LinkStatus
 from zmqagents.protocol.link.windows import weight_bytes
@@ -162,7 +161,7 @@ class Side:
         self.history.append(parts)
 
 
-class LinkMachine(RuleBasedStateMachine):
+class LinkMachine(Machine):
     """Anything may happen to envelopes; what the links promise holds all the same."""
 
     def __init__(self) -> None:
@@ -237,6 +236,16 @@ class LinkMachine(RuleBasedStateMachine):
         one.close()
         one.greet_at_s = self.now_s + GREET_AGAIN_S
 
+    @rule(side=sides_, count=st.integers(1, 6), size_bytes=st.sampled_from(SIZES), index=st.sampled_from([0, -1]))
+    def lost_envelope_is_sent_again(self, side: int, count: int, size_bytes: int, index: int) -> None:
+        """Without a greeting: a gap reveals the loss of the first, and a PING that of the last."""
+        self.mend_path()
+        self.send(side, count, size_bytes)
+        self.transmit(side)
+        del self.sides[side].outbox[index]
+        self.settle()
+        self.seen["repaired losses"] += 1
+
     @invariant()
     def windows_are_bounded(self) -> None:
         for side in self.sides:
@@ -261,10 +270,18 @@ class LinkMachine(RuleBasedStateMachine):
             for parts in envelopes:
                 receiver.receive(parts, self.now_s)
 
-    def teardown(self) -> None:
-        """The path is mended: whatever the last lives sent arrives."""
+    def finish(self) -> None:
+        self.mend_path()
+        self.seen["delivered"] += sum(len(values) for side in self.sides for values in side.delivered.values())
+        self.seen["duplicates"] += sum(side.link.counters.duplicates for side in self.sides)
+
+    def mend_path(self) -> None:
         for side in self.sides:
             side.greet(self.now_s)
+        self.settle()
+
+    def settle(self) -> None:
+        """Whatever the last lives sent arrives."""
         healed_s = self.now_s + HEALED_WITHIN_S
         while self.now_s < healed_s and not self.is_settled():
             self.exchange()
@@ -279,5 +296,6 @@ class LinkMachine(RuleBasedStateMachine):
         )
 
 
-TestLink = pytest.mark.slow(LinkMachine.TestCase)
-TestLink.settings = settings(max_examples=examples(300), stateful_step_count=50)
+@pytest.mark.slow
+def test_link_delivers_once_and_in_order() -> None:
+    assert_seen(walk(LinkMachine, examples=300, steps=50), ["delivered", "duplicates", "repaired losses"])

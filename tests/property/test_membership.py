@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.unit.protocol.builders import make_record, node_id
@@ -117,6 +117,7 @@ def test_table_never_regresses(news: list[News]) -> None:
 
 
 @given(news_lists)
+@example([Death(1, 1), make_record(1, 2)])
 def test_node_is_either_live_or_dead(news: list[News]) -> None:
     table = table_of(news)
     assert table.live_count == len(list(table.live()))
@@ -125,9 +126,13 @@ def test_node_is_either_live_or_dead(news: list[News]) -> None:
         assert record is None or not table.has_tombstone(node_id(number))
 
 
-@given(news_lists, news_lists)
-def test_digests_are_equal_exactly_where_the_live_versions_are(one: list[News], two: list[News]) -> None:
-    a, b = table_of(one), table_of(two)
+@given(news_lists, news_lists, news_lists)
+@example([], [make_record(1, 1)], [make_record(1, 2)])
+@example([], [make_record(1, 1)], [make_record(2, 1)])
+def test_digests_are_equal_exactly_where_the_live_versions_are(
+    common: list[News], one: list[News], two: list[News]
+) -> None:
+    a, b = table_of([*common, *one]), table_of([*two, *common])
     same_digest = (a.digest, a.live_count) == (b.digest, b.live_count)
     assert same_digest == (live_versions(a) == live_versions(b))
 

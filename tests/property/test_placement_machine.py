@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 
-from hypothesis import settings
+import pytest
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import initialize, invariant, precondition, rule
 
-from tests.support.effort import examples
+from tests.property.machines import Machine, assert_seen, walk
 from tests.unit.protocol.agents.wiring import STEP_S, Call, Site, Wiring, active_at
 from zmqagents.protocol.agents.census import BUSY_S
 from zmqagents.protocol.wire.ids import AgentKey
@@ -24,7 +24,7 @@ hosts = st.sampled_from(HOSTS)
 keys = st.sampled_from(KEYS)
 
 
-class Placement(RuleBasedStateMachine):
+class Placement(Machine):
     """Host 1 stays; host 3 joins late; the others may leave or die."""
 
     def __init__(self) -> None:
@@ -44,8 +44,8 @@ class Placement(RuleBasedStateMachine):
         self.published: Counter[tuple[int, AgentKey]] = Counter()
         self.count = 0
 
-    @initialize(policy=st.sampled_from(["by_key", "rebalance"]), lowest_first=st.booleans())
-    def begin(self, policy: str, lowest_first: bool) -> None:
+    @initialize(policy=st.sampled_from(["by_key", "rebalance"]), lowest_first=st.booleans(), active=st.booleans())
+    def begin(self, policy: str, lowest_first: bool, active: bool) -> None:
         self.by_name[CALLER] = self.wiring.join(CALLER)
         for name in HOSTS if lowest_first else HOSTS[::-1]:
             late = name == 3
@@ -53,6 +53,9 @@ class Placement(RuleBasedStateMachine):
             self.by_name[name] = self.wiring.join(name, ["worker"], phase=phase, policy=policy)
             if not late:
                 self.joined.add(name)
+        if active:  # so that the third host becomes the home of agents that exist
+            self.calls += [self.by_name[1].call(key, "first") for key in KEYS]
+            self.wiring.settle()
 
     # -- who is there ----------------------------------------------------------------------------------------------
 
@@ -233,7 +236,7 @@ class Placement(RuleBasedStateMachine):
         if complete:
             assert {where: len(numbers) for where, numbers in handled.items()} == dict(self.published)
 
-    def teardown(self) -> None:
+    def finish(self) -> None:
         """Everything heals, and everybody ends what was begun."""
         if not self.by_name:
             return
@@ -251,6 +254,8 @@ class Placement(RuleBasedStateMachine):
                     site.finish(key, 1_000)
             for name in (2, 3):
                 self.is_gone_when_all_is_done(name)
+        self.seen.update("event" if ":" in text else "call" for _, _, text in self.wiring.log if text != "first")
+        self.seen["migration"] += sum(len(site.evicted) for site in self.by_name.values())
         self.check_rest()
 
     def check_rest(self) -> None:
@@ -291,8 +296,6 @@ class FaultlessPlacement(Placement):
     wants_faults = False
 
 
-COMMON = settings(print_blob=True)
-TestPlacement = Placement.TestCase
-TestPlacement.settings = settings(COMMON, max_examples=examples(60), stateful_step_count=40)
-TestFaultlessPlacement = FaultlessPlacement.TestCase
-TestFaultlessPlacement.settings = settings(COMMON, max_examples=examples(60), stateful_step_count=40)
+@pytest.mark.parametrize("machine", [Placement, FaultlessPlacement])
+def test_agent_has_one_activation_that_everybody_finds(machine: type[Placement]) -> None:
+    assert_seen(walk(machine, examples=60, steps=40), ["call", "event", "migration"])

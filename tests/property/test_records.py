@@ -60,7 +60,9 @@ def test_equal_records_have_equal_bytes_when_their_maps_were_filled_in_another_o
 @given(some.records, some.records)
 @quick
 def test_different_records_have_different_bytes(one: Record, other: Record) -> None:
-    assert (encode_record(one) == encode_record(other)) is (one == other)
+    for name in Record.__struct_fields__:
+        similar = replace(one, **{name: getattr(other, name)})
+        assert (encode_record(one) == encode_record(similar)) is (one == similar), name
 
 
 @given(some.records, st.lists(some.msgpack_values, max_size=5))

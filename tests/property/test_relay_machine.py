@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import initialize, invariant, precondition, rule
 
+from tests.property.machines import Machine, assert_seen, walk
 from tests.property.strategies import control_frames, damaged
-from tests.support.effort import examples
 from zmqagents.protocol.relay.relay import Relay
 from zmqagents.protocol.relay.rosters import KEEP_ALIVE_S
 from zmqagents.protocol.relay.state import RelayLimits
@@ -17,7 +16,7 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Delta, decode_envelope, encode_envelope, encode_gossip
 from zmqagents.protocol.wire.ids import ANYONE, NodeId
 
-FORWARDER = b"F" * 16
+FORWARDER = b"Z" * 16
 NODES = [bytes([65 + number]) * 16 for number in range(6)]
 LIMITS = RelayLimits(max_nodes=4, max_listened=3, max_listened_in_all=6, max_sends=200)
 
@@ -29,7 +28,7 @@ def parts_of(envelope: f.Envelope) -> list[bytes]:
     return [bytes(part) for part in encode_envelope(envelope)]
 
 
-class Forwarding(RuleBasedStateMachine):
+class Forwarding(Machine):
     """The relay, and what each node has heard of it on a connection that loses nothing while it is there."""
 
     def __init__(self) -> None:
@@ -41,10 +40,24 @@ class Forwarding(RuleBasedStateMachine):
         self.paging: dict[NodeId, set[NodeId]] = {}
         self.heard_s: dict[NodeId, float] = dict.fromkeys(NODES, 0.0)
         self.sent: tuple[NodeId, list[Any]] | None = None
+        self.relayed_to: list[NodeId] = []
+        """The receivers of the latest message."""
+
+    @initialize(count=st.integers(2, 4))
+    def start(self, count: int) -> None:
+        for node in NODES[:count]:
+            self.attach(node, "c", 1)
+
+    def two_attached(self, data: st.DataObject) -> list[NodeId]:
+        return data.draw(st.permutations(self.reachable()))[:2]
+
+    def reachable(self) -> list[NodeId]:
+        return sorted(self.connected.intersection(self.relay.attached))
 
     def receive(self, sender: NodeId, parts: list[bytes]) -> None:
         self.connected.add(sender)
         self.sent = (sender, parts)
+        self.relayed_to = []
         self.relay.receive(sender, parts, self.now_s)
         self.deliver()
         self.sent = None
@@ -67,6 +80,8 @@ class Forwarding(RuleBasedStateMachine):
         assert self.sent is not None
         sender, sent = self.sent
         assert parts is sent
+        self.relayed_to.append(receiver)
+        self.seen["gossip" if parts[0] == GOSSIP_PREFIX else "envelope"] += 1
         assert sender != receiver or parts[0] == GOSSIP_PREFIX
         assert parts[0] == GOSSIP_PREFIX or (parts[0][4:20], parts[0][22:38]) == (sender, receiver)
 
@@ -94,6 +109,36 @@ class Forwarding(RuleBasedStateMachine):
         parts = parts_of(f.Envelope(claimed, NODES[0], 1, 1, 0, 0, [frame]))
         parts[0] = parts[0][:22] + destination + parts[0][38:]
         self.receive(source, parts)
+
+    @precondition(lambda self: len(self.reachable()) > 1)
+    @rule(data=st.data())
+    def envelope_reaches_its_destination(self, data: st.DataObject) -> None:
+        source, destination = self.two_attached(data)
+        self.write(source, source, destination, bytes(5_000))
+        assert self.relayed_to == [destination]
+
+    @precondition(lambda self: len(self.reachable()) > 1 and self.relay.listened < LIMITS.max_listened_in_all)
+    @rule(data=st.data(), listens=st.booleans())
+    def gossip_reaches_only_those_that_listen(self, data: st.DataObject, listens: bool) -> None:
+        source, listener = self.two_attached(data)
+        self.listen(listener, True, [source], [])
+        if not listens:
+            self.listen(listener, False, [], [source])
+        self.gossip(source, source)
+        assert self.relayed_to.count(listener) == listens
+
+    @precondition(lambda self: len(self.reachable()) > 1)
+    @rule(data=st.data())
+    def busy_node_is_attached_again_when_it_reconnects(self, data: st.DataObject) -> None:
+        self.wait(3.0)  # or another that returns could take its place
+        node, _ = self.two_attached(data)
+        self.connected.remove(node)
+        self.relay.disconnected(self.now_s)
+        self.wait(0.5)
+        assert node not in self.relay.attached
+        self.connect(node)
+        self.wait(0.5)
+        assert node in self.relay.attached
 
     @rule(node=nodes, frames=st.lists(control_frames, min_size=1, max_size=3))
     def say(self, node: NodeId, frames: list[f.Frame]) -> None:
@@ -151,6 +196,9 @@ class Forwarding(RuleBasedStateMachine):
         for node in attached:
             assert self.known[node] - {node} == attached - {node}
 
+    def finish(self) -> None:
+        self.settle()
+
     @invariant()
     def state_is_bounded(self) -> None:
         assert len(self.relay.attached) <= LIMITS.max_nodes
@@ -158,5 +206,5 @@ class Forwarding(RuleBasedStateMachine):
         assert len(self.relay.take_events()) <= 1_024
 
 
-TestForwarding = Forwarding.TestCase
-TestForwarding.settings = settings(max_examples=examples(100), stateful_step_count=40)
+def test_forwarder_relays_exactly_what_it_should() -> None:
+    assert_seen(walk(Forwarding, examples=100, steps=40), ["envelope", "gossip"])

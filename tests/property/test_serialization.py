@@ -17,7 +17,7 @@ from typing import Any, Literal, Optional, Union
 
 import pytest
 from autogen_core import AgentId, UnknownPayload
-from hypothesis import example, given, settings
+from hypothesis import example, given, reject, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretBytes, SecretStr, create_model
 
@@ -197,7 +197,7 @@ def test_generated_message_is_plain_json_for_peers_that_read_nothing_else(messag
     try:
         _, content_type, payload = registry.encode(message, {"*": [JSON]})
     except SerializationError:  # pydantic has no plain JSON for bytes that are no text, or for a key that is a tuple
-        return
+        reject()
     assert content_type == JSON
     try:
         registry.decode(type(message).__name__, JSON, payload)
