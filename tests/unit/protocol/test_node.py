@@ -6,12 +6,16 @@ import math
 from collections.abc import Iterable
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.protocol.builders import event, make_record, node_id, reply, request
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
+from zmqagents.protocol.connections.discovered import CROWD
+from zmqagents.protocol.connections.greeting import PROBE_TOKEN
 from zmqagents.protocol.link.events import EventLimits
 from zmqagents.protocol.link.link import LinkLimits
+from zmqagents.protocol.liveness.failure_detector import VERIFY_EVERY_S
 from zmqagents.protocol.members.membership import MemberEvent
 from zmqagents.protocol.node import MAX_CONTROLS, Node
 from zmqagents.protocol.state import NodeLimits
@@ -85,6 +89,14 @@ class Wire:
     def pass_time(self, seconds: float) -> None:
         self.now_s += seconds
         self.node.tick(self.now_s)
+
+    def frames_during(self, seconds: float) -> list[f.Frame]:
+        """What the node sends while it ticks as often as in a shell."""
+        frames = []
+        for _ in range(round(seconds / 0.25)):
+            self.pass_time(0.25)
+            frames += self.frames()
+        return frames
 
     def effects(self, *kinds: type) -> list[e.Effect]:
         return [effect for effect in self.node.take_effects() if isinstance(effect, kinds)]
@@ -660,3 +672,58 @@ def test_stall_before_the_first_tick_is_noticed(delay_s: float, has_stalled: boo
     node.tick(now_s)
     assert node.has_stalled_since(100.0, now_s) is has_stalled
     assert not node.has_stalled_since(now_s, now_s)
+
+
+class TestRaces:
+    def test_leaving_node_sends_all_that_a_paced_link_has_held_back(self, wire: Wire) -> None:
+        wire.node._state.peers[PEER].link.start_pacing(wire.now_s, may_be_slow=True, is_on_subnet=False)
+        wire.send(request(1))
+        wire.node.respond(PEER, reply(1, "x" * 50_000))
+        wire.node.leave()
+        assert reply(1, "x" * 50_000) in wire.frames()
+
+    def test_link_outlasts_the_gossip_of_a_departure_while_an_event_is_unfinished(self) -> None:
+        wire = Wire()
+        wire.record = replace(wire.record, pinned=frozenset({"there/a"}))
+        wire.bring_up()
+        wire.node.deliver(event("e", ["there/a"]), wire.now_s)
+        wire.hear()
+        wire.say(f.Ack(gap=False))
+        left = encode_record(replace(wire.record, version=2, phase=Phase.LEFT))
+        wire.node.receive_gossip(encode_gossip(Delta(PEER, [left])), wire.now_s)
+        wire.send(f.EventDone([1]))
+        assert wire.is_up
+        assert wire.node.unfinished_events == 0
+
+    def test_silent_link_with_an_unanswered_call_is_pinged_since_the_peer_may_have_reset_it(self, wire: Wire) -> None:
+        wire.node.gossip_up("gossip://peer", wire.now_s)
+        wire.node.call(PEER, request(1), None, None, wire.now_s)
+        wire.hear()
+        wire.say(f.Ack(gap=False))
+        assert wire.frames_during(VERIFY_EVERY_S + 0.5) == [f.Ping(0, 0)]
+
+    def test_late_response_to_the_version_probe_does_not_end_a_link(self, wire: Wire) -> None:
+        wire.session = 0
+        wire.say(f.Pong(PROBE_TOKEN))
+        assert wire.is_up
+
+    def test_seed_that_has_refused_us_is_asked_until_it_responds_after_its_restart(self) -> None:
+        wire = Wire()
+        wire.node.peer_discovered(("data://peer",), None, wire.now_s)
+        [dial] = wire.effects(e.OpenPath)
+        wire.node.path_up(dial.path, wire.now_s)
+        [ping] = wire.frames()
+        wire.session = 0
+        wire.say(f.Pong(ping.token), path=dial.path)
+        wire.hear()
+        wire.say(f.Bye(WireCode.WRONG_CLUSTER, ""), path=dial.path)
+        assert wire.frames_during(5.0) == []
+        wire.node.path_down(dial.path, wire.now_s)
+        wire.node.path_up(dial.path, wire.now_s)
+        assert wire.frames_during(5.0).count(ping) > 1
+
+    @pytest.mark.parametrize("joining", [CROWD, CROWD + 1])
+    def test_only_many_joining_members_are_a_mass_start(self, wire: Wire, joining: int) -> None:
+        records = [encode_record(make_record(number, phase=Phase.JOINING)) for number in range(joining)]
+        wire.node.receive_gossip(encode_gossip(Delta(PEER, records)), wire.now_s)
+        assert wire.node.membership.is_crowded == (joining > CROWD)

@@ -8,6 +8,8 @@ from unittest import mock
 import pytest
 
 from tests.unit.protocol.agents.wiring import STEP_S, Agent, Site, Wiring, active_at, key_that_goes, keys_at, node_id
+from tests.unit.protocol.builders import request
+from tests.unit.protocol.test_node import Wire
 from zmqagents.protocol.agents import claims
 from zmqagents.protocol.agents.activations import ActivationState
 from zmqagents.protocol.agents.census import BUSY_S, CENSUS_RETRY_S, CUT_OFF_S
@@ -508,3 +510,12 @@ class TestTwoActivations:
         wiring.release(one, two)
         wiring.pass_time(3.0)
         assert active_at(wiring, key) == [1]
+
+
+def test_only_the_final_claim_of_a_long_response_is_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqagents.protocol.agents.claims.MAX_AGENTS", 2)
+    wire = Wire()
+    wire.bring_up()
+    wire.send(*(request(number, f"worker/{number}") for number in range(5)))
+    wire.send(f.Census(7, "worker", bytes(8)))
+    assert [frame.last for frame in wire.frames() if isinstance(frame, f.Claim)] == [False, False, True]

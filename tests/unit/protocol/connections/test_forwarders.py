@@ -331,3 +331,23 @@ class TestPaths:
         wire.settle()
         assert wire.node._state.peers[PEER].link.status is not LinkStatus.UP
         assert wire.attached
+
+
+def test_second_endpoint_of_a_forwarder_is_dialled_again_when_the_one_in_use_is_lost(wire: Wire) -> None:
+    for endpoint in ("f1", "f2"):
+        wire.up(endpoint)
+        wire.listing(endpoint=endpoint)
+    closed = wire.paths["f1"]
+    wire.node.path_down(wire.paths["f2"], wire.now_s)
+    wire.pass_time(0.25)
+    assert wire.paths["f1"] != closed
+
+
+def test_peer_that_greets_through_a_forwarder_is_no_longer_reached_on_its_own_connection(wire: Wire) -> None:
+    wire.up()
+    wire.listing(PEER)
+    hello = f.Hello(1, 1, "default", 0, encode_record(RECORD))
+    wire.node.receive(PEER, encode_envelope(f.Envelope(PEER, OWN, 7, 0, 0, 0, [hello])), wire.now_s)
+    assert wire.node.reach_of(PEER, wire.now_s).path == "accepted"
+    wire.hear(hello, source=PEER, session=7)
+    assert wire.node.reach_of(PEER, wire.now_s).path == "forwarded"

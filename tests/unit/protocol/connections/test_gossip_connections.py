@@ -116,3 +116,11 @@ class TestSharedEndpoint:
             dial.lost(NOW_S)
             bench.gossip.refused(member, NOW_S)
             assert bench.dial(member).refused
+
+
+def test_nothing_is_kept_of_a_shared_endpoint_once_its_members_are_gone(bench: Bench) -> None:
+    bench.want("a", "x")
+    bench.want("b", "x")
+    bench.drop(A)
+    bench.drop(B)
+    assert vars(bench.gossip) == vars(GossipConnections(bench.state))

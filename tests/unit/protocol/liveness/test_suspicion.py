@@ -279,3 +279,9 @@ class TestAnswering:
         assert self.asked(bench, token=MAX_PENDING_PROBES) == [
             (node_id(0), f.Probed(MAX_PENDING_PROBES, SUSPECT, False))
         ]
+
+
+def test_node_wakes_up_for_the_end_of_a_round(bench: Bench) -> None:
+    bench.pass_time(0.0)
+    bench.accuse()
+    assert bench.state.wake_s == bench.now_s + PROBE_WAIT_S

@@ -360,3 +360,12 @@ def test_only_the_latest_former_pins_are_remembered(monkeypatch):
         directory.replace(record, None)
     directory.replace(None, make_record(2, pinned=["camera/door"]))
     assert [directory.home(f"camera/{key}") for key in "abc"] == [node_id(2), None, None]
+
+
+def test_subscription_outlives_its_node_from_the_time_of_its_departure() -> None:
+    directory, record = Directory(outliving_s=5.0), make_record(1, subscriptions=[(EXACT, "news", "reader")])
+    directory.replace(None, record)
+    directory.tick(100.0)
+    directory.replace(record, None)
+    directory.tick(104.9)
+    assert directory.agent_types("news") == ("reader",)

@@ -252,3 +252,11 @@ class TestPulling:
     def test_response_to_a_puller_that_lacks_nothing_is_one_empty_chunk(self) -> None:
         table = make_table()
         assert table.newer_than([(node_id("own"), 1, False)]) == ([[]], [], False)
+
+
+def test_death_counts_as_a_change_of_the_table() -> None:
+    table = Membership(make_record(0))
+    table.merge(encode_record(make_record(1)), 0.0)
+    before = table.changes
+    table.mark_dead(node_id(1), 1, 0.0)
+    assert table.changes > before

@@ -447,3 +447,12 @@ class TestDraining:
         assert isinstance(bye, f.Bye)
         assert bye.code == 0
         assert not bench.relay.attached
+
+
+def test_draining_forwarder_announces_no_node_that_had_just_attached() -> None:
+    bench = Bench()
+    bench.attach(A)
+    bench.say(B, f.Attach(1, 1, CLUSTER, 1))
+    bench.relay.drain(bench.now_s)
+    bench.relay.take()
+    assert not [frame for _, frame in bench.settle() if frame.attached]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zmqagents.protocol.wire.ids import ANYONE, agent_type_of, is_node_id, make_node_id, short
+from zmqagents.protocol.wire.ids import ANYONE, agent_type_of, is_node_id, is_stored, make_node_id, short
 
 
 @pytest.mark.parametrize("first", [0, 1, 2, 127, 128, 254, 255])
@@ -44,3 +44,7 @@ def test_short_form_is_the_first_eight_digits() -> None:
 )
 def test_agent_type_is_the_text_before_the_first_slash(agent: str, agent_type: str) -> None:
     assert agent_type_of(agent) == agent_type
+
+
+def test_event_is_stored_if_its_token_has_either_mark() -> None:
+    assert list(filter(is_stored, [None, "ab", "ab!", "ab#1", "ab!#1"])) == ["ab!", "ab#1", "ab!#1"]
