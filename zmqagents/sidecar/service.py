@@ -23,12 +23,18 @@ class _Request(msgspec.Struct):
     agent: str
     name: str
     """Of the job or reminder."""
-    type: str
-    content_type: str
-    base64: bytes
+    type: str | None = None
+    content_type: str | None = None
+    base64: bytes | None = None
     attempts: int = 1
     in_s: float = 0.0
     every_s: float | None = None
+
+    def message(self) -> OpaquePayload:
+        """Return the message of a job or reminder. Raises ValueError if it is missing."""
+        if self.type is None or self.content_type is None or self.base64 is None:
+            raise ValueError(f"{self.action!r} needs a message: the members type, content_type and base64")
+        return opaque(self.type, self.content_type, self.base64)
 
 
 @placement("least_loaded")
@@ -42,13 +48,15 @@ class Service(BaseAgent):
     async def on_message_impl(self, message: OpaquePayload, ctx: MessageContext) -> Any:  # noqa: ARG002
         """Perform one request."""
         request = msgspec.json.decode(message.payload, type=_Request)
-        agent, body = AgentId.from_str(request.agent), opaque(request.type, request.content_type, request.base64)
+        agent = AgentId.from_str(request.agent)
         match request.action:
             case "submit":
+                body = request.message()
                 await self._cluster.submit(body, agent, job_id=request.name, retry=Retry(attempts=request.attempts))
             case "result":
                 return await self._result(agent, request.name)
             case "remind":
+                body = request.message()
                 await self._cluster.remind(agent, body, name=request.name, in_s=request.in_s, every_s=request.every_s)
             case "cancel_reminder":
                 return await self._cluster.cancel_reminder(agent, request.name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ from zmqagents.runtime.serialization.content_types import JSON, TAGGED_JSON
 from zmqagents.sidecar import setup
 from zmqagents.sidecar.payloads import opaque
 from zmqagents.sidecar.proxy import Result, invocation
+from zmqagents.sidecar.service import Service
 
 VECTORS = json.loads((FOLDER / "sidecar" / "invocations.json").read_text(encoding="utf-8"))
 
@@ -50,3 +52,18 @@ async def test_sidecar_refuses_a_runtime_that_hosts_python_agents(tmp_path):
     await RoutedAgent.register(runtime, "plain", lambda: RoutedAgent("plain"))
     with pytest.raises(ConfigError, match="a runtime of its own"):
         await anext(setup(runtime))
+
+
+async def perform_without_a_message(action):
+    runtime = AsyncMock(job=Mock(return_value=Mock(result=AsyncMock(return_value="paid"))))
+    runtime.cancel_reminder.return_value = True
+    request = json.dumps({"action": action, "agent": "ledger/1", "name": "pay"}).encode()
+    return await Service(runtime).on_message_impl(opaque("dict", JSON, request), None)
+
+
+async def test_only_the_actions_that_store_a_message_need_one():
+    assert await perform_without_a_message("result") == "paid"
+    assert await perform_without_a_message("cancel_reminder") is True
+    for action in ("submit", "remind"):
+        with pytest.raises(ValueError, match="needs a message"):
+            await perform_without_a_message(action)

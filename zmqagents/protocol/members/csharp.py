@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from zmqagents.protocol.wire.ids import agent_type_of, short
-from zmqagents.protocol.wire.records import Record
+from zmqagents.protocol.wire.records import Phase, Record
 
 HANDLERS_SUFFIX = ".handlers"
 """The end of the type under which C# processes run the handlers of a ``DurableAgent``."""
@@ -75,6 +75,20 @@ def csharp_types(records: Iterable[Record]) -> dict[str, CSharpType]:
     for name, hosts in durable.items():
         found[name] = CSharpType(name, tuple(sorted(hosts)), is_durable=True, lacks_sidecar=name not in in_python)
     return found
+
+
+def unfit_host(agent_type: str, records: Iterable[Record]) -> str | None:
+    """Describe a quiet member whose announcement of the type doesn't count, as in a new implementation; else None."""
+    for record in filter(is_csharp, records):
+        handlers = record.types.get(agent_type + HANDLERS_SUFFIX)
+        if handlers is not None and handlers.policy != HANDLERS_POLICY:
+            return (
+                f"{_name_of(record)} announces {agent_type}{HANDLERS_SUFFIX} with the policy {handlers.policy!r:.40},"
+                f" but a sidecar serves only {HANDLERS_POLICY!r}"
+            )
+        if record.phase is Phase.JOINING and (handlers is not None or agent_type in record.types):
+            return f"{_name_of(record)} announces it, but is still in the phase joining"
+    return None
 
 
 def _name_of(record: Record) -> str:

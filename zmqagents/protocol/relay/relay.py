@@ -114,14 +114,11 @@ class Relay:
             self._from_outside(sender, parts)
         elif head == GOSSIP_PREFIX:
             self._gossip(sender, parts)
-        elif (
-            len(head) < _ROUTED_BYTES
-            or head[0] not in _ARRAYS
-            or head[1:4] != _LAYOUT
-            or head[20:22] != _BIN_16
-            or len(head) > MAX_HEADER_BYTES
-        ):
+        elif len(head) < _ROUTED_BYTES or head[0] not in _ARRAYS or head[1:4] != _LAYOUT or head[20:22] != _BIN_16:
             self._reject(sender, "a message that is neither an envelope nor gossip")
+        elif len(head) > MAX_HEADER_BYTES:
+            size = f"{len(head):,} bytes, over {MAX_HEADER_BYTES:,}"
+            self._reject(sender, f"a header of {size}: large payloads belong in separate parts")
         elif head[4:20] != sender:
             self._reject(sender, "an envelope that names another source")
         else:

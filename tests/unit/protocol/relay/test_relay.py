@@ -456,3 +456,11 @@ def test_draining_forwarder_announces_no_node_that_had_just_attached() -> None:
     bench.relay.drain(bench.now_s)
     bench.relay.take()
     assert not [frame for _, frame in bench.settle() if frame.attached]
+
+
+def test_oversized_header_is_reported_with_the_way_out() -> None:
+    bench = Bench()
+    bench.attach(A, B)
+    assert bench.receive(A, [request(A, B)[0].ljust((1 << 20) + 1)]) == []
+    text = "a header of 1,048,577 bytes, over 1,048,576: large payloads belong in separate parts"
+    assert bench.relay.take_events()[-1] == RuleViolated(A, text)
