@@ -21,11 +21,17 @@ namespace ZmqAgents
         /// <summary>The registered agent type.</summary>
         public string Type { get; }
 
-        /// <summary>Distinguishes the agent from others of its type.</summary>
+        /// <summary>Distinguishes the agent from others of its type. Null names the same agent as "".</summary>
         public string Key { get; }
 
+        /// <summary>Whether both name the same agent, or are null.</summary>
+        public static bool operator ==(AgentId left, AgentId right) => Equals(left, right);
+
+        /// <summary>The opposite of <c>==</c>.</summary>
+        public static bool operator !=(AgentId left, AgentId right) => !Equals(left, right);
+
         /// <inheritdoc/>
-        public bool Equals(AgentId other) => other != null && Type == other.Type && Key == other.Key;
+        public bool Equals(AgentId other) => other != null && Type == other.Type && (Key ?? "") == (other.Key ?? "");
 
         /// <inheritdoc/>
         public override bool Equals(object other) => Equals(other as AgentId);
@@ -46,7 +52,7 @@ namespace ZmqAgents
     /// <summary>
     /// Identifies a topic. Its events go to the agent of each subscribed type whose key is the topic's source.
     /// </summary>
-    public sealed class TopicId
+    public sealed class TopicId : IEquatable<TopicId>
     {
         /// <summary>Creates a topic id.</summary>
         public TopicId(string type, string source = "default")
@@ -64,6 +70,21 @@ namespace ZmqAgents
 
         /// <summary>The key of the agents that receive its events.</summary>
         public string Source { get; }
+
+        /// <summary>Whether both name the same topic, or are null.</summary>
+        public static bool operator ==(TopicId left, TopicId right) => Equals(left, right);
+
+        /// <summary>The opposite of <c>==</c>.</summary>
+        public static bool operator !=(TopicId left, TopicId right) => !Equals(left, right);
+
+        /// <inheritdoc/>
+        public bool Equals(TopicId other) => other != null && Type == other.Type && Source == other.Source;
+
+        /// <inheritdoc/>
+        public override bool Equals(object other) => Equals(other as TopicId);
+
+        /// <inheritdoc/>
+        public override int GetHashCode() => ToString().GetHashCode();
 
         /// <summary><c>type/source</c>.</summary>
         public override string ToString() => Type + "/" + Source;
