@@ -60,17 +60,20 @@ def damage_queries(asker):
 
 
 def damage_responses(address, cluster):
-    """Answer each of the process's queries with as many damaged packets as its buffer can hold."""
+    """Answer the process's latest query with damaged packets, in bursts that its buffer can hold."""
     packets = [response(cluster, "-1" * 16), *damaged(response(cluster, "ab" * 16))]
     with socket.socket(type=socket.SOCK_DGRAM) as listener:
         listener.settimeout(DEADLINE_S)
         listener.bind(GROUP)
         membership = socket.inet_aton(GROUP[0]) + socket.inet_aton(address)
         listener.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
+        _, asker = listener.recvfrom(9000)
+        listener.settimeout(SILENCE_S)
         for start in range(0, len(packets), 100):
-            _, asker = listener.recvfrom(9000)
             for packet in packets[start : start + 100]:
                 listener.sendto(packet[:1400], asker)
+            with contextlib.suppress(TimeoutError):  # its queries become rare
+                _, asker = listener.recvfrom(9000)
 
 
 def main(address, cluster=None):

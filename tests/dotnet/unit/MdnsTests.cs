@@ -13,6 +13,29 @@ namespace ZmqAgents.Tests
         private static readonly NodeId Id = new NodeId(Enumerable.Repeat((byte)0xab, NodeId.Size).ToArray(), 0);
         private static readonly string[] Endpoints = { "tcp://10.0.0.5:5555", "tcp://[fd00::5]:5555" };
 
+        public static void LoneProcessBacksOff() =>
+            Expect.Equal("0 1 3 7 15 25", QueryTimes(new QuerySchedule(canBeFound: true), 30, second => true));
+
+        public static void ProcessThatNobodyCanFindKeepsAskingOften() =>
+            Expect.Equal("0 1 3 5 7", QueryTimes(new QuerySchedule(canBeFound: false), 8, second => true));
+
+        public static void BackOffBeginsAnewWhenTheOthersAreLost() =>
+            Expect.Equal("0 10 12 13 15", QueryTimes(new QuerySchedule(canBeFound: true), 16, second => second >= 12));
+
+        private static string QueryTimes(QuerySchedule schedule, int seconds, Func<int, bool> isAlone)
+        {
+            var times = new List<int>();
+            for (int now = 0; now < seconds; now++)
+            {
+                if (now == 0 || schedule.IsDue(now, isAlone(now)))
+                {
+                    schedule.Asked(now);
+                    times.Add(now);
+                }
+            }
+            return string.Join(" ", times);
+        }
+
         public static void AResponseNamesTheNodeAndItsEndpoints()
         {
             var advert = MdnsPackets.ReadAdverts(Response(), "café").Single();
