@@ -50,7 +50,8 @@ namespace ZmqAgents.Nodes
                 bool isAwaited = _node.Dialling.IsAwaited || _node.Forwarders.IsAwaited
                     || _node.Peers.All.Any(peer => peer.HasPath && !peer.HasTold);
                 double lasted = _node.Now - began;
-                if (lasted < JoinsAtLast && (isAwaited || lasted < JoinsAfter))
+                bool mayFindMore = lasted < JoinsAfter && !_node.Settings.IsIsolated;
+                if (lasted < JoinsAtLast && (isAwaited || mayFindMore))
                 {
                     _node.Timers.Set(_node.Now + 0.02, look);
                     return;

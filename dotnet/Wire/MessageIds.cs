@@ -20,7 +20,9 @@ namespace ZmqAgents.Wire
         }
 
         /// <summary>The application's id, marked if it looks generated, as one that a handler passes on may.</summary>
-        public static string AsOwn(string id) =>
-            id.Length == Length && id[Version] == '8' && id.Count(one => one == '-') == 4 ? id + "." : id;
+        public static string AsOwn(string id) => IsGenerated(id) ? id + "." : id;
+
+        public static bool IsGenerated(string id) =>
+            id.Length == Length && id[Version] == '8' && id.Count(one => one == '-') == 4;
     }
 }

@@ -54,6 +54,13 @@ def start(tmp_path, tmp_path_factory):
         process.wait()
 
 
+async def test_its_own_test_passes(start, tmp_path_factory):
+    built(ROOT / "examples/aspnet_chat/tests/OrdersTests.csproj", shared(tmp_path_factory))
+    output = start(re.search(r"dotnet run .*/tests", SECTION)[0] + " --no-build")
+    await eventually(lambda: output("Passed|Unhandled"), DEADLINE_S)
+    assert output("Passed"), output(".+")
+
+
 async def test_page_streams_an_answer_whose_tool_has_called_csharp_in_one_trace(start):
     worker, service = start(WORKER), start(f"{SERVICE} --no-build")
     await eventually(lambda: worker("is ready") and service("Now listening"), DEADLINE_S)

@@ -6,6 +6,16 @@ using Microsoft.Extensions.Diagnostics.HealthChecks;
 using ZmqAgents;
 
 var given = JsonNode.Parse(args[0])!;
+if (given["scenario"] is { } scenario)
+{
+    Reports.Write("outcomes", await ((string?)scenario switch
+    {
+        "classes" => Classes.Scenario.Run(),
+        "guide" => new Guide.CartTests().JobAddsAnItem().ContinueWith(test => (object)$"{test.Exception}"),
+        _ => new Twice.Scenario(hasSidecar: (string?)scenario == "sidecar").Run(),
+    }));
+    return;
+}
 using var listener = new ActivityListener
 {
     ShouldListenTo = source => source.Name == "ZmqAgents" && given["traces"] is not null,

@@ -31,7 +31,7 @@ namespace ZmqAgents.Tests
     /// <summary>As <see cref="Scripted"/>, and it stores the texts that it has handled.</summary>
     internal sealed class Diary : DurableAgent<Diary.Pages>
     {
-        public Script Script = (text, token) => Task.FromResult(text);
+        public Script Script;
 
         [RpcMethod]
         public Task<string> On(string text, CancellationToken token)
