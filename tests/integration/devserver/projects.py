@@ -80,4 +80,4 @@ async def dev_project(folder):
         if project.process is not None:
             project.process.kill()  # its workers end with it
             project.process.wait()
-            sys.stderr.write(project.output[-20_000:])
+            sys.stderr.write(project.output)

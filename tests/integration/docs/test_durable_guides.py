@@ -46,9 +46,9 @@ def test_order_is_charged_once_despite_its_crash(tmp_path):
     for (arguments, printed), status in zip(runs, (1, 0), strict=True):
         command = [FORKED, *arguments.split()]
         run = subprocess.run(
-            command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+            command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True, timeout=DEADLINE_S, check=False
         )
-        assert (run.stdout, run.returncode) == (printed, status), run.stderr
+        assert (run.stdout, run.returncode) == (printed, status)
 
 
 @pytest.mark.filterwarnings("ignore::zmqagents.testing.CrashTestWarning")

@@ -80,14 +80,15 @@ def test_quick_start_lists_every_extra_for_users() -> None:
 def test_examples_of_tests_pass_in_two_runs_at_once(programs: Programs, tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "BROKER_URL": "http://"}  # invalid, and ignored
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # they take longer than the test
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin", "--ignore=test_shop.py"]
+    command = [sys.executable, "-m", "pytest", "-qrP", "-p", "pytest_asyncio.plugin", "--ignore=test_shop.py"]
     runs = [
         subprocess.Popen([*command, f"--asyncio-mode={mode}"], cwd=tmp_path, env=environment, stdout=PIPE, text=True)
         for mode in ("auto", "strict")
     ]
     for run in runs:
         shown, _ = run.communicate(timeout=DEADLINE_S)
-        assert run.returncode == 0, shown
+        sys.stderr.write(shown)
+        assert run.returncode == 0
         assert "2 passed" in shown
         assert "warning" not in shown
 
@@ -103,6 +104,7 @@ def test_crash_test_of_the_guide_fails_as_printed_and_passes_with_its_key(progra
     shown = subprocess.run(
         command, cwd=tmp_path, env=environment, stdout=PIPE, text=True, timeout=4 * DEADLINE_S, check=False
     ).stdout
+    sys.stderr.write(shown)
 
     for line in guide.partition("```text")[2].partition("```")[0].splitlines():
         assert line in shown

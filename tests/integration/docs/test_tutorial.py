@@ -61,7 +61,8 @@ def run_shell(script: str, folder: Path, environment: dict[str, str], *, isolate
     ran = subprocess.run(
         command, cwd=folder, env=environment, capture_output=True, text=True, timeout=timeout_s, check=False
     )
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    sys.stderr.write(ran.stdout + ran.stderr)
+    assert ran.returncode == 0
     return ran.stdout
 
 

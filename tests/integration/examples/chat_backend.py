@@ -128,7 +128,7 @@ class Backend:
                         one.kill()
             process.wait()
         if self._processes:
-            sys.stderr.write(self._log.read_text()[-20_000:])
+            sys.stderr.write(self._log.read_text())
 
 
 @asynccontextmanager

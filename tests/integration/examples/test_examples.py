@@ -72,7 +72,7 @@ def run_pytest(folder: Path) -> subprocess.CompletedProcess[str]:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     environment["PYDANTIC_AI_NO_VERSION_CHECK"] = "1"
     unused = ["-p", "no:cacheprovider", "-p", "no:langsmith_plugin", "-p", "no:schemathesis"]
-    command = [FORKED, "-m", "pytest", "-q", *unused]
+    command = [FORKED, "-m", "pytest", "-q", "-rP", *unused]  # with the logs of tests that pass
     return subprocess.run(
         command, cwd=folder, env=environment, capture_output=True, text=True, timeout=2 * DEADLINE_S, check=False
     )
@@ -106,7 +106,8 @@ def test_crash_test_of_an_app_passes(app: str, tmp_path: Path) -> None:
     [test] = tmp_path.glob("test_*.py")
     test.write_text(with_kill_points(test.read_text()))
     done = run_pytest(tmp_path)
-    assert done.returncode == 0, done.stdout + done.stderr
+    sys.stderr.write(done.stdout + done.stderr)
+    assert done.returncode == 0
     assert "CrashTestWarning" not in done.stdout
     assert "ReplayWarning" not in done.stdout
 

@@ -3,6 +3,7 @@
 import pytest
 from autogen_core import AgentId, RoutedAgent
 
+from tests.support.mistakes import NOT_PERSISTED
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import persistent, placement
 
@@ -69,7 +70,7 @@ def warnings_of(wired, caplog):
 )
 async def test_missing_methods_are_named(warnings_of, register, cls, missing):
     [warning] = await warnings_of(cls, register)
-    assert f"'cart' is not persisted, so its agents restart empty: define {missing}, or" in warning
+    assert f"'cart' {NOT_PERSISTED}: define {missing}, or" in warning
 
 
 async def test_stateless_policy_is_named(warnings_of):
