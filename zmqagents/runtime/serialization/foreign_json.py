@@ -29,6 +29,7 @@ _Check: TypeAlias = Callable[[Any, bytes], None]
 """Compares a message with its payload."""
 
 _SAMPLE_BYTES = 48  # enough of a value to recognise it in a payload, and whole groups of Base64
+_MANY_FLOATS = 32  # reading so many takes longer than searching a small message
 _BASE64 = re.compile(rb"[A-Za-z0-9+/]+={0,2}")
 _LONG_NUMBER = re.compile(rb"[:,\[]\s*(-?(?=[\d.]{17})\d+\.\d+)")  # a float keeps 15 digits
 _QUOTED_NUMBER = re.compile(rb'"([-\d][-+.\dE]*)"')
@@ -114,13 +115,14 @@ def _check_read_bytes(message: Any, payload: bytes) -> None:
 
 
 def _check_read_decimals(message: Any, payload: bytes) -> None:
-    if not _LONG_NUMBER.search(payload):
+    # Each float of an embedding is a long number too. In such a message, it is faster to start from the decimals.
+    is_mostly_floats = payload.count(b".") > payload.count(b'"') + _MANY_FLOATS
+    if is_mostly_floats and _came_as_strings(message, payload):
         return
-    # Each float of an embedding is a long number too, so those are only read if a decimal has not come as a string.
-    suspects = _unquoted_decimals(message, payload)
-    if not suspects:
+    numbers = _LONG_NUMBER.findall(payload)
+    if all(repr(float(number)).encode() == number for number in numbers):
         return
-    sent = {Decimal(number.decode()) for number in _LONG_NUMBER.findall(payload) if float(number) in suspects}
+    sent = {Decimal(number.decode()) for number in numbers}
     if rounded := {Decimal(repr(float(number))) for number in sent} - sent:
         _warn_of(
             message,
@@ -130,11 +132,11 @@ def _check_read_decimals(message: Any, payload: bytes) -> None:
         )
 
 
-def _unquoted_decimals(message: Any, payload: bytes) -> set[float]:
-    """Return the message's decimals that the payload has no string for, as floats."""
+def _came_as_strings(message: Any, payload: bytes) -> bool:
+    """Return whether the payload has a string for each of the message's decimals, as a Python sender's does."""
     decimals = (value for value in reachable(message, objects_in) if isinstance(value, Decimal) and value.is_finite())
     texts = Counter(str(value).encode() for value in decimals)
-    return set(map(float, texts - Counter(_QUOTED_NUMBER.findall(payload))))
+    return texts <= Counter(_QUOTED_NUMBER.findall(payload))
 
 
 def _check_spelling(name: str, message: Any, payload: bytes) -> None:

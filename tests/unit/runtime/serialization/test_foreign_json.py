@@ -17,6 +17,7 @@ class Line(BaseModel):
     seal: Base64Bytes = b""
     price: Decimal = Decimal(0)
     weight: float | None = None
+    embedding: list[float] = []
     note_1: str = ""
     code_1: str = Field("", alias="code1")
 
@@ -52,11 +53,10 @@ def test_reading_warns_once_of_a_changed_field(registry, caplog, line, field):
     assert [record.args[0] for record in caplog.records] == ([field] if field else [])
 
 
-@pytest.mark.parametrize(
-    "before", ['{"weight":0.12345678901234568},' * 500, '{"price":"0.1"},'], ids=["floats", "equal"]
-)
-def test_rounded_decimal_is_found_behind_other_numbers(registry, caplog, before):
-    registry.decode("Parcel", JSON, f'{{"lines":[{before}{{"price":0.10000000000000000001}}]}}'.encode())
+@pytest.mark.parametrize("other_price", ["2", "0.1"])
+def test_rounded_decimal_is_found_behind_an_embedding(registry, caplog, other_price):
+    before = Line(embedding=[1 / 7] * 500, price=other_price).model_dump_json()
+    registry.decode("Parcel", JSON, f'{{"lines":[{before},{{"price":0.10000000000000000001}}]}}'.encode())
     assert [record.args[0] for record in caplog.records] == ["lines.price"]
 
 
