@@ -11,7 +11,7 @@ from .turn_measures import cost_per_turn, have_history
 LENGTHS = (10, 1_000)
 HOSTED, PEERS = "hosted-langgraph", ("langgraph", "langgraph-delta")
 
-CHECKPOINTER_ROWS = tuple(
+_BY_LENGTH = tuple(
     Row(
         f"langgraph-{length}",
         f"CPU of a LangGraph turn with a tool, on PostgreSQL, at {length:,} turns",
@@ -23,4 +23,17 @@ CHECKPOINTER_ROWS = tuple(
         goals=tuple(Goal(HOSTED, peer, aim=1) for peer in PEERS),
     )
     for length in LENGTHS
+)
+
+CHECKPOINTER_ROWS = (
+    *_BY_LENGTH,
+    Row(
+        "langgraph-openai",
+        "CPU of a LangGraph turn with a tool and ChatOpenAI, on PostgreSQL, at 10 turns",
+        "ms",
+        Better.LESS,
+        ("hosted-langgraph-openai", "langgraph-openai"),
+        partial(cost_per_turn, 10),
+        goals=(Goal("hosted-langgraph-openai", "langgraph-openai", must=1.3, aim=1.1),),
+    ),
 )

@@ -74,9 +74,10 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--quick", action="store_true", help="one short round, small clusters: a smoke test")
     parser.add_argument(
         "--rows",
-        type=names_in([*ROWS, "all"]),
+        type=names_in([*ROWS, "messages", "all"]),
         metavar="LIST",
-        help="names, or all (default: the README's comparisons; all with --quick, --peers, --nodes or --agents)",
+        help="names, or the subject messages, or all (default: the README's comparisons;"
+        " all with --quick, --peers, --nodes or --agents)",
     )
     parser.add_argument(
         "--peers", type=names_in(list(CONTENDERS)), default=list(CONTENDERS), metavar="LIST", help="default: all"
@@ -98,13 +99,16 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def choose_rows(options: argparse.Namespace) -> None:
-    """Replace a missing ``--rows``, or ``all``, with the names of the rows."""
+    """Replace a missing ``--rows``, ``all`` or ``messages`` with the names of the rows."""
     concerns_other_rows = options.quick or options.nodes or options.agents or options.peers != list(CONTENDERS)
     if options.rows is None and not concerns_other_rows:
         options.rows = list(DEFAULT_ROWS)
         options.seconds = options.seconds or _DEFAULT_ROWS_S
     elif options.rows is None or "all" in options.rows:
         options.rows = list(ROWS)
+    elif "messages" in options.rows:
+        others = [name for name in options.rows if name != "messages"]
+        options.rows = [row.name for row in SUBJECTS["messages"]] + others
 
 
 def settings_of(options: argparse.Namespace) -> Settings:

@@ -16,8 +16,7 @@ MEET_TIMEOUT_S = 30.0
 
 def freeze_as_worker() -> None:
     """Do what ``zmqagents run`` does between the application's set-up and the start of its runtime."""
-    if hasattr(memory, "freeze_imports"):  # 0.8.0 freezes nothing
-        memory.freeze_imports()
+    memory.freeze_imports()
 
 
 def make_runtime(options: Mapping[str, Any], address: Address) -> ZmqAgentRuntime:

@@ -104,6 +104,14 @@ def test_hosted_graph_is_measured_in_cpu_time_and_bytes(tmp_path):
     assert result["detail_values"]["kB of WAL"][0] > 0.6  # a turn's three texts
 
 
+def test_message_arrives_equal_and_is_measured_in_each_way(tmp_path):
+    bench("--quick", "--rows", "dict-date", "--json", str(tmp_path / "run.json"))
+
+    [result] = json.loads((tmp_path / "run.json").read_text())["rows"][0]["results"]
+    assert list(result["details"]) == ["call", "id", "job"]
+    assert result["median"] == max(result["details"].values()) > 0
+
+
 def test_profile_breaks_down_the_time_on_both_sides(tmp_path: Path) -> None:
     bench("profile", "--seconds", "0.5", "--json", str(tmp_path / "profile.json"))
 
