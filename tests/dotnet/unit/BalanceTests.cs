@@ -1,6 +1,9 @@
+using System;
 using System.Collections.Concurrent;
 using System.Linq;
 using System.Threading.Tasks;
+using ZmqAgents.Nodes;
+using ZmqAgents.Wire;
 using static ZmqAgents.Tests.Internals;
 
 namespace ZmqAgents.Tests
@@ -19,6 +22,27 @@ namespace ZmqAgents.Tests
 
         public static async Task LocalFirstKeepsCallsAtTheSender() =>
             Expect.Equal("10 0", await Shares("local_first", areEvents: false));
+
+        public static async Task MovedRedirectsOnlyItsOwnCall()
+        {
+            using (var lab = new Lab())
+            {
+                var released = Signal();
+                var sender = await Scripted.Host(
+                    lab, "a", (text, token) => released.Task.ContinueWith(_ => "sender"), "local_first");
+                var other = await Scripted.Host(lab, "a", (text, token) => Task.FromResult("other"), "local_first");
+                var to = new ArraySegment<byte>(other.Node.Id.ToBytes());
+                var moved = new Error { Code = (long)ErrorCode.Moved, Payload = to };
+                var serving = sender.Node.Traffic.Serving;
+
+                var first = sender.SendMessageAsync<string>("job", new AgentId("a"));
+                sender.Node.Post(() => serving.Answer(serving.Find(null, callId: 1), moved));
+                released.SetResult(true);
+
+                Expect.Equal("other", await first);
+                Expect.Equal("sender", await sender.SendMessageAsync<string>("job", new AgentId("a")));
+            }
+        }
 
         /// <summary>How many of ten unfinished messages the sender and another host get.</summary>
         private static async Task<string> Shares(string policy, bool areEvents)

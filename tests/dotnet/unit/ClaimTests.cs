@@ -1,0 +1,31 @@
+using System.Threading.Tasks;
+using ZmqAgents.Wire;
+using static ZmqAgents.Tests.Internals;
+
+namespace ZmqAgents.Tests
+{
+    /// <summary>The activation directory (SPEC.md section 8.6).</summary>
+    internal static class ClaimTests
+    {
+        public static async Task RivalThatNamesItsReceiverIsDisclaimedOnlyIfTheAgentIsGone()
+        {
+            using (var lab = new Lab())
+            {
+                var host = await lab.Host(() => new Counting());
+                var asker = await lab.Caller();
+                await asker.SendMessageAsync(new Word { Text = "tea" }, new AgentId("a", "here"));
+                asker.Node.Post(() =>
+                {
+                    var peer = asker.Node.Peers.Get(host.Node.Id);
+                    asker.Node.Traffic.Claims.Take(peer, new Claim { Agents = new[] { "a/here", "a/gone" } });
+                    asker.Node.Peers.Send(peer, new Rival { Agent = "a/here", Node = peer.Id });
+                    asker.Node.Peers.Send(peer, new Rival { Agent = "a/gone", Node = peer.Id });
+                });
+
+                await Until(asker, node => node.Traffic.Claims.ClaimantOf("a/gone") == null);
+                await Until(asker, node => node.Traffic.Claims.ClaimantOf("a/here") == host.Node.Id);
+                await Until(host, node => node.Traffic.Host.IsActive("a/here") && node.Peers.Find(node.Id) == null);
+            }
+        }
+    }
+}
