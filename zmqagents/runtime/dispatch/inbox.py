@@ -21,6 +21,7 @@ from bisect import insort
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from enum import Enum
 from itertools import count, takewhile
 from typing import NamedTuple, TypeAlias
 from zlib import crc32
@@ -89,9 +90,16 @@ def base_of(token: str) -> str:
 
 def digest_of(*fields: str | int | None, payload: bytes = b"") -> str:
     """Return the hash from which tokens and identities are derived."""
-    digest = hashlib.blake2b(ascii(fields).encode(), digest_size=16)
+    digest = hashlib.blake2b(ascii(tuple(map(_plain, fields))).encode(), digest_size=16)
     digest.update(payload)
     return digest.hexdigest()
+
+
+def _plain(value: str | int | None) -> str | int | None:
+    """Convert from a subclass of ``str``, whose ``repr`` may differ. An enum stays: stored tokens depend on it."""
+    if type(value) is str or not isinstance(value, str) or isinstance(value, Enum):
+        return value
+    return str.__str__(value)
 
 
 class Receipts:

@@ -20,7 +20,7 @@ from zmqagents.protocol.wire.codec import to_base_type
 from zmqagents.protocol.wire.frames import MessagePayload, Part
 from zmqagents.runtime.serialization.annotations import find
 
-_encode = msgspec.json.Encoder(enc_hook=to_base_type).encode
+_encode = msgspec.json.Encoder().encode
 _ESCAPED_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
 _SURROGATE_PAIR = re.compile("[\ud800-\udbff][\udc00-\udfff]")
 
@@ -33,6 +33,17 @@ def encode(data: Any) -> bytes:
         if find(data, lambda item: isinstance(item, str) and _SURROGATE_PAIR.search(item)) is not None:
             raise
         return json.dumps(data, separators=(",", ":"), allow_nan=False).encode()
+
+
+def encode_record(data: Any) -> bytes:
+    """Encode one of the runtime's own records, whose ids and names may be of subclasses of ``str``.
+
+    An application's values go through ``encode``, which never changes a class.
+    """
+    try:
+        return encode(data)
+    except TypeError:
+        return encode(msgspec.to_builtins(data, enc_hook=to_base_type))
 
 
 def decode(payload: Part) -> Any:

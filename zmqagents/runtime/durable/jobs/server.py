@@ -58,7 +58,7 @@ from zmqagents.runtime.durable.store.journal_records import (
     resumption_of,
 )
 from zmqagents.runtime.durable.store.storage import Codec, take_fitting
-from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec, Responder
+from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec, Responder, encode_json
 from zmqagents.runtime.schema import key_of
 from zmqagents.state.records import Write
 
@@ -529,7 +529,7 @@ class JobServer:
         return self._fitting(await self._finder.newest(request, limit + 1), limit)
 
     def _fitting(self, items: Sequence[T], limit: int) -> FittingItems[T]:
-        fitting = take_fitting(items[:limit], lambda item: len(msgspec.json.encode(item)), self._codec.max_bytes)
+        fitting = take_fitting(items[:limit], lambda item: len(encode_json(item)), self._codec.max_bytes)
         return FittingItems(fitting, len(fitting) < len(items))
 
 

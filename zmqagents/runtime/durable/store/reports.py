@@ -103,7 +103,7 @@ def report_key(job: DurableMessage) -> str:
 
 def reminder_of(report: OutcomeReport, name: str, trace: dict[str, str] | None, now_us: int) -> DurableMessage:
     """Return the reminder that delivers a report at once."""
-    payload = json_text.encode({name: value for name, value in vars(report).items() if value is not None})
+    payload = json_text.encode_record({name: value for name, value in vars(report).items() if value is not None})
     return DurableMessage(
         Kind.REMINDER,
         reporter_of(report.agent),
