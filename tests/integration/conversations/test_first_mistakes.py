@@ -45,3 +45,6 @@ async def test_empty_list_of_approvals_says_where_a_users_own_request_is(there, 
     assert (await Conversation(there, "shop", "ann").send("Hi")).requests
     listed = await asyncio.to_thread(CliRunner().invoke, app, ["approvals", "list", "--state", store])
     assert "own user aren't listed: `zmqagents inspect" in " ".join(listed.output.split())
+    inspect = ["inspect", "shop/ann", "--state", store, "--discovery", "none", "--wait", "0"]
+    shown = await asyncio.to_thread(CliRunner().invoke, app, inspect)
+    assert "Refund order 17?" in shown.output
