@@ -53,6 +53,9 @@ internal static class Acts
             case "pass on":
                 return await runtime.SendOnceAsync<string>(
                     new Act("add", "x"), Program.IdOf(act.Text), context.MessageId);
+            case "ask the model":
+                await runtime.SendMessageAsync<string>(runtime.InstanceId, new AgentId("model"));
+                break;
             case "crash":
                 Process.GetCurrentProcess().Kill();
                 break;
