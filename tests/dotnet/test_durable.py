@@ -10,7 +10,7 @@ from dataclasses import make_dataclass
 
 import psutil
 import pytest
-from autogen_core import AgentId, TopicId
+from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, rpc
 from autogen_core.exceptions import UndeliverableException
 
 from tests.dotnet.ledgers import Site, becomes, new_site
@@ -20,7 +20,8 @@ from tests.support.clusters import eventually, within
 from tests.support.forwarders import get
 from tests.support.ledgers import Act, ledger
 from tests.support.timeouts import DEADLINE_S
-from zmqagents import JobConflictError, PeerLost, RemoteCallError
+from zmqagents import JobConflictError, PeerLost, RemoteCallError, StateError, StoreError
+from zmqagents.runtime.serialization.exceptions import THE_STORE, mark_unavailable
 
 pytestmark = [*MARKS, pytest.mark.slow]
 
@@ -159,6 +160,36 @@ async def test_job_waits_if_its_handler_calls_a_type_that_is_down(site: Site) ->
     await becomes(has_waited, wanted=True)
     await (await site.sharp("none")).ask("register", type="cart", state="Cart")
     assert await within(job.result()) == "0.10"
+
+
+async def host_vault(site: Site, errors: list[Exception]) -> None:
+    """Host a Python agent that raises these errors, and then responds."""
+
+    class Vault(RoutedAgent):
+        @rpc
+        async def on_act(self, message: Act, ctx: MessageContext) -> str:
+            if errors:
+                raise errors.pop()
+            return "open"
+
+    await Vault.register(site.caller, "vault", lambda: Vault("has lost its store"))
+
+
+async def test_job_uses_no_attempt_while_its_callee_has_no_store(site: Site) -> None:
+    await site.served()
+    not_loaded = [mark_unavailable(StateError("it is away"), THE_STORE) for _ in range(3)]
+    await host_vault(site, [StoreError("it is away"), *not_loaded])
+    job = await site.caller.submit(Act("pass on", "vault/1"), ledger("ann"))
+    assert await within(job.result()) == "open"
+
+
+@pytest.mark.parametrize("agent", ["durable", "routed"])
+async def test_outage_passes_through_a_csharp_handler_under_its_usual_name(site: Site, agent: str) -> None:
+    await site.served(agent=agent)
+    await host_vault(site, [StoreError("it is away")])
+    with pytest.raises(RemoteCallError) as raised:
+        await site.ask("call", "vault/1")
+    assert (raised.value.type_name, raised.value.zmqagents_unavailable) == ("ZmqAgents.RemoteException", THE_STORE)
 
 
 async def test_sidecar_serves_the_other_types_if_it_must_refuse_one(site: Site) -> None:

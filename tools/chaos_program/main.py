@@ -41,6 +41,7 @@ modes of the pipeline:
   deploy    to a release with other classes and states, back from halfway, and forward again
   backlog   one agent's thousands of jobs must run in order through kills and rolling restarts
   sagas     as crashes, but with orders that must be either shipped or refunded, once, also if they are cancelled
+  csharp    a bank of C# DurableAgents: hosts and sidecars are killed and frozen, and the store stops (needs dotnet)
   soak      ever-new users, clients and restarts: memory and the store must not grow (after 12 s of warm-up)
   day       users chat over HTTP with photos, approvals, reloads, Stop and Retry, while a model fails one call in ten
 
@@ -76,8 +77,9 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--keep", action="store_true", help="keep the journals also if all is well")
     engines = "sqlite", "redis", "postgresql"
     parser.add_argument("--pipeline", choices=engines, help="run the pipeline on this store, instead of the bank")
-    modes = "crashes", "partial", "deploy", "backlog", "sagas", "soak", "day"
+    modes = "crashes", "partial", "deploy", "backlog", "sagas", "csharp", "soak", "day"
     parser.add_argument("--mode", choices=modes, default=modes[0], help="of the pipeline (default: crashes)")
+    parser.add_argument("--bank", type=Path, metavar="DLL", help="for the mode csharp: a build of Bank.csproj to reuse")
     return parser
 
 
@@ -135,15 +137,22 @@ def _cancel_on_signals() -> None:
 
 async def conduct_pipeline(options: argparse.Namespace, lab: Lab | None, folder: Path) -> int:
     """As ``conduct``, for the pipeline."""
-    from tools.chaos_program.pipeline import conductor, modes, stores, worker  # noqa: PLC0415 - needs database drivers
+    from tools.chaos_program.csharp.conductor import BadDay, BankConductor  # noqa: PLC0415 - needs database drivers
+    from tools.chaos_program.pipeline import conductor, modes, stores, worker  # noqa: PLC0415 - likewise
     from tools.chaos_program.sagas.conductor import SagaConductor, Sagas  # noqa: PLC0415 - likewise
 
     _cancel_on_signals()
     worker.log_to(folder / "client.log")
     status = 0
     async with stores.new_store(options.pipeline, folder, may_fill=options.mode == "partial") as store:
-        run = (SagaConductor if options.mode == "sagas" else conductor.Conductor)(folder, store, lab)
-        mode = {**modes.MODES, "sagas": Sagas}[options.mode]
+        run: conductor.Conductor
+        if options.mode == "csharp":
+            run = BankConductor(folder, store, options.bank)
+        elif options.mode == "sagas":
+            run = SagaConductor(folder, store, lab)
+        else:
+            run = conductor.Conductor(folder, store, lab)
+        mode = {**modes.MODES, "sagas": Sagas, "csharp": BadDay}[options.mode]
         try:
             async with run.running():
                 await mode(run, options.seed, options.seconds).run()

@@ -10,7 +10,7 @@ import signal
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 
 from tools.chaos_program.pipeline.network import CLIENT, WORKER_HOSTS, host_in
@@ -52,14 +52,19 @@ class Conductor:
         self.faults: Counter[str] = Counter()
         self.slowest_recovery_s = 0.0
 
+    def running(self) -> AbstractAsyncContextManager[None]:
+        """Start all processes of the run, and end them afterwards."""
+        return self.serving([INTAKE], WORKERS)
+
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        """Start the workers and the client, and end them afterwards."""
+    async def serving(self, agent_types: Sequence[str], workers: int) -> AsyncIterator[None]:
+        """Start the workers and the client, wait until each worker hosts these types, and end them afterwards."""
         try:
-            await asyncio.gather(*(self.start_worker() for _ in range(WORKERS)))
+            await asyncio.gather(*(self.start_worker() for _ in range(workers)))
             async with self.client:
                 try:
-                    await self.client.wait_for_agents(INTAKE, WORKERS)
+                    for agent_type in agent_types:
+                        await self.client.wait_for_agents(agent_type, workers)
                     yield
                 finally:
                     for _, accepted in self.items:
@@ -79,9 +84,13 @@ class Conductor:
         host = min(set(WORKER_HOSTS) - {worker.setup.host.name for worker in self.workers})
         log = self.folder / f"worker-{self._started}.log"
         setup = Setup(self._cluster, self.store.url_for(host), host_in(self.lab, host), release, log, self.runs_sagas)
-        worker = Worker(setup)
+        worker = self.new_worker(setup)
         self.workers.append(worker)
         await worker.started()
+
+    def new_worker(self, setup: Setup) -> Worker:
+        """Start a worker's process."""
+        return Worker(setup)
 
     async def end_worker(self, worker: Worker, number: signal.Signals) -> None:
         """Send the signal, and wait for its exit."""
