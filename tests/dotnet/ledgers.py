@@ -38,7 +38,7 @@ class Site:
         self.for_sharps: dict[str, Any] = {}
         self.sharps: list[Program] = []
         self.launch = launch
-        self._command = command
+        self.command = command
         self._numbers = itertools.count(1)
 
     async def start_caller(self, **settings: Any) -> ZmqAgentRuntime:
@@ -61,7 +61,7 @@ class Site:
         name = f"sharp-{next(self._numbers)}"
         process = await asyncio.create_subprocess_exec(
             *prefix,
-            *self._command,
+            *self.command,
             json.dumps(self.network | self.for_sharps | {"instance_id": name, "agent": agent} | settings),
             env=clean_environment() | {"DOTNET_EnableDiagnostics": "0"},
             stdin=subprocess.PIPE,
@@ -98,14 +98,19 @@ async def becomes(read: Callable[[], Awaitable[Any]], wanted: Any, deadline_s: f
         await asyncio.sleep(0.05)
 
 
+def built_ledgers(project: Path, folder: Path) -> list[str]:
+    """As ``built``, for the project of the ledgers."""
+    library = cached(f"google-protobuf-of-bicep-{BICEP}", install_google_protobuf) / "Google.Protobuf.dll"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GOOGLE_PROTOBUF_DLL", str(library))
+        return built(project, folder)
+
+
 @contextlib.asynccontextmanager
 async def new_site(factory: pytest.TempPathFactory, store: str | Path) -> AsyncIterator[Site]:
     """A site whose processes have all ended when the block is left. ``store`` is a URL, or a folder for SQLite."""
     url = f"sqlite://{store}/state.db" if isinstance(store, Path) else store
-    library = cached(f"google-protobuf-of-bicep-{BICEP}", install_google_protobuf) / "Google.Protobuf.dll"
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("GOOGLE_PROTOBUF_DLL", str(library))
-        command = built(PROJECT, shared(factory))
+    command = built_ledgers(PROJECT, shared(factory))
     async with new_cluster() as cluster, programs() as launch:
         site = Site(command, launch, cluster, url)
         try:

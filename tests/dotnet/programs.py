@@ -8,6 +8,7 @@ import fcntl
 import itertools
 import json
 import os
+import shutil
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Any, TypeAlias
 
 import pytest
 
+from tests.compatibility import releases
 from tests.support.forwarders import clean_environment
 from tests.support.processes import ROOT, Program
 from tests.support.requirements import require_tool
@@ -87,3 +89,14 @@ def shared(factory: pytest.TempPathFactory) -> Path:
     folder = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "dotnet"
     folder.mkdir(exist_ok=True)
     return folder
+
+
+def released(version: str, factory: pytest.TempPathFactory) -> Path:
+    """A checkout of a release's libraries and test programs. Tests share the builds in its folder ``build``."""
+    return releases.shared(factory, _with_csharp, version)
+
+
+def _with_csharp(commit: str, folder: Path) -> None:
+    releases.checkout(commit, folder, ["zmqagents", "dotnet*", "tests/dotnet"])
+    shutil.copytree(HERE / "released", folder / "tests/dotnet/released", dirs_exist_ok=True)
+    (folder / "build").mkdir()

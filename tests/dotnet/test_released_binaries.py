@@ -1,4 +1,4 @@
-"""A program that was compiled against release 0.9.0 runs on today's library, and beside that release."""
+"""A program that was compiled against a release runs on today's library, and beside that release."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, rpc
 
-from tests.compatibility.releases import RELEASES, checkout
-from tests.dotnet.programs import ACTOR, HERE, MARKS, RUNTIMES, actors, built, shared
+from tests.compatibility.releases import each_release
+from tests.dotnet.programs import ACTOR, MARKS, RUNTIMES, actors, built, released, shared
 from tests.support.agents import agent
 from tests.support.clusters import endpoint_of, within
 from tests.support.processes import ROOT
@@ -20,6 +20,9 @@ from tests.support.requirements import require_tool
 from tools.lib.dotnet import BUILD_S
 
 pytestmark = MARKS
+
+ADDED_AFTER = {"0.9.0": "ProtobufSerializer", "0.10.0": "op_Equality"}
+"""A name that shows that the binary has loaded today's library."""
 
 
 @dataclass
@@ -46,20 +49,26 @@ def mcs(*arguments):
     subprocess.run([require_tool("mcs"), *arguments], check=True, timeout=BUILD_S)
 
 
+@pytest.fixture(scope="module", params=each_release("0.9.0", always_first=False))
+def version(request):
+    return request.param
+
+
 @pytest.fixture(scope="module", params=RUNTIMES)
-def commands(request, tmp_path_factory):
+def commands(request, version, tmp_path_factory):
     """The commands that run one binary: with the library that it was compiled against, and with today's."""
-    folder = checkout(RELEASES["0.9.0"], tmp_path_factory.mktemp("released"), ["dotnet"])
-    source = shutil.copytree(HERE / "released", folder / "tests/dotnet/released")
+    release = released(version, tmp_path_factory)
+    source = release / "tests/dotnet/released"
+    folder = tmp_path_factory.mktemp("released")
     old, new = folder / "old", folder / "new"
     old.mkdir()
     if request.param == "dotnet":
-        program = Path(built(source / "Released.csproj", old)[-1])
+        program = Path(built(source / "Released.csproj", release / "build")[-1])
         shutil.copytree(program.parent, new)
         shutil.copy(Path(built(ACTOR, shared(tmp_path_factory))[-1]).with_name("ZmqAgents.dll"), new)
     else:
         program = old / "Released.exe"
-        mcs("-target:library", f"-out:{old}/ZmqAgents.dll", f"-recurse:{folder}/dotnet/*.cs")
+        mcs("-target:library", f"-out:{old}/ZmqAgents.dll", f"-recurse:{release}/dotnet/*.cs")
         mcs(f"-r:{old}/ZmqAgents.dll", f"-out:{program}", source / "Program.cs")
         shutil.copytree(old, new)
         mcs("-target:library", f"-out:{new}/ZmqAgents.dll", f"-recurse:{ROOT}/dotnet/*.cs")
@@ -80,7 +89,7 @@ async def start(cluster, python, commands):
         yield lambda library: starts[library](environment=environment)
 
 
-async def test_binary_behaves_as_before_through_an_upgrade_and_a_downgrade(python, start):
+async def test_binary_behaves_as_before_through_an_upgrade_and_a_downgrade(python, start, version):
     host, interfaces = await start("old"), {}
     for steps, library in enumerate(["new", "new", "old"], start=1):
         assert await within(python.send_message(AgentUser("ann"), agent("walker"))) == "ann is at 3, 4"
@@ -95,4 +104,4 @@ async def test_binary_behaves_as_before_through_an_upgrade_and_a_downgrade(pytho
 
     assert await within(python.send_message(0, agent("walker"))) == 3
     assert interfaces["old"] - interfaces["new"] == set()
-    assert any("ProtobufSerializer" in signature for signature in interfaces["new"] - interfaces["old"])
+    assert any(ADDED_AFTER[version] in signature for signature in interfaces["new"] - interfaces["old"])
