@@ -44,7 +44,11 @@ class Placement(Machine):
         self.published: Counter[tuple[int, AgentKey]] = Counter()
         self.count = 0
 
-    @initialize(policy=st.sampled_from(["by_key", "rebalance"]), lowest_first=st.booleans(), active=st.booleans())
+    @initialize(
+        policy=st.sampled_from(["by_key", "rebalance"]),
+        lowest_first=st.booleans(),
+        active=st.sampled_from([True, True, False]),
+    )
     def begin(self, policy: str, lowest_first: bool, active: bool) -> None:
         self.by_name[CALLER] = self.wiring.join(CALLER)
         for name in HOSTS if lowest_first else HOSTS[::-1]:
@@ -68,10 +72,13 @@ class Placement(Machine):
         return len(views) == 1
 
     @precondition(lambda self: 3 not in self.joined | self.gone and (self.agreed() or not self.faultless))
-    @rule()
-    def third_joins(self) -> None:
+    @rule(calls=st.sampled_from([True, True, False]))
+    def third_joins(self, calls: bool) -> None:
         self.joined.add(3)
         self.by_name[3].become(Phase.ACTIVE)
+        if calls:  # no claim has arrived yet, so only a census prevents a second activation
+            for key in KEYS:
+                self.calls_agent(3, key, None)
 
     @precondition(lambda self: self.agreed() or not self.faultless)
     @rule(name=st.sampled_from([2, 3]))
@@ -298,4 +305,4 @@ class FaultlessPlacement(Placement):
 
 @pytest.mark.parametrize("machine", [Placement, FaultlessPlacement])
 def test_agent_has_one_activation_that_everybody_finds(machine: type[Placement]) -> None:
-    assert_seen(walk(machine, examples=60, steps=40), ["call", "event", "migration"])
+    assert_seen(walk(machine, examples=100, steps=40), ["call", "event", "migration"])
