@@ -1,0 +1,1 @@
+"""tools/check-member: a correct peer on a bad path, which checks all that the other member does."""
