@@ -12,6 +12,9 @@ A type table mirrors the data::
 
 A value that needs no table has none, and a document's table is no deeper than its data.
 
+Lists and dictionaries that are plain already are not copied. So encode the result of ``dump`` at once, without changing
+what is inside it, and give ``load`` only freshly parsed data.
+
 Rejected: a ``"__class__"`` member inside the data, because it would confuse readers in other languages and models that
 forbid extra fields, and collide with users' dictionaries; flat paths, because each path repeats its parents.
 """
