@@ -6,12 +6,21 @@ import logging
 import os
 import re
 import signal
-from collections.abc import AsyncIterator
+import socket
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
-from autogen_core import DefaultTopicId, MessageContext, RoutedAgent, default_subscription, message_handler
+from autogen_core import (
+    DefaultTopicId,
+    MessageContext,
+    RoutedAgent,
+    TypeSubscription,
+    default_subscription,
+    message_handler,
+)
 from msgspec.structs import replace
 
+from tests.simulation.steered import THRESHOLDS, lowered
 from tests.support.agents import Counter, Echo, agent
 from tests.support.clusters import Cluster, eventually, new_cluster, node_of, within
 from tests.support.fault_messages import Add, Added
@@ -21,14 +30,13 @@ from tests.support.messages import Number, Text
 from tests.support.timeouts import NEVER_S
 from zmqagents import PeerInfo, ZmqAgentRuntime
 from zmqagents.keys import make_key
+from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.cluster.membership import Cluster as RuntimeCluster
 from zmqagents.transport.base import Bound
 
 pytestmark = pytest.mark.integration
 
-NOWHERE = "tcp://127.0.0.1:9"
-"""The discard port, where nobody listens: what the address of a process behind NAT is to others."""
 KEYS = ["a", "b", "c", "d"]
 A_SECOND = 200
 
@@ -74,14 +82,18 @@ async def cluster(lab: Lab) -> AsyncIterator[Cluster]:
 
 
 @pytest.fixture
-def nat(monkeypatch: pytest.MonkeyPatch) -> None:
+def nat(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Nobody can dial a runtime that is started."""
     published = RuntimeCluster._record
 
     def record(self: RuntimeCluster, bound: Bound) -> Record:
-        return replace(published(self, bound), endpoints=(NOWHERE,), gossip_endpoints=(NOWHERE,))
+        return replace(published(self, bound), endpoints=(nowhere,), gossip_endpoints=(nowhere,))
 
-    monkeypatch.setattr(RuntimeCluster, "_record", record)
+    with socket.socket() as reserved:  # it doesn't listen
+        reserved.bind(("127.0.0.1", 0))
+        nowhere = f"tcp://127.0.0.1:{reserved.getsockname()[1]}"
+        monkeypatch.setattr(RuntimeCluster, "_record", record)
+        yield
 
 
 async def host(
@@ -233,3 +245,16 @@ async def test_stopped_runtime_disappears_from_its_peers(lab: Lab, cluster: Clus
     caller = await host(cluster, forwarder)
     await within(worker.stop())
     await eventually(lambda: caller.peers() == [])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nat")
+async def test_members_of_a_large_cluster_repair_lost_subscriptions(lab: Lab, cluster: Cluster, monkeypatch) -> None:
+    forwarder = await lab.program()
+    topics = [f"topic{number}" for number in range(10)]
+    with lowered(THRESHOLDS[500]):
+        members = [await host(cluster, forwarder, heartbeat_s=0.2) for _ in topics]
+        monkeypatch.setattr(Sync, "delta", lambda *_: None)
+        for member, topic in zip(members, topics, strict=True):
+            await member.add_subscription(TypeSubscription(topic, "listener"))
+        await eventually(lambda: all(node_of(one).directory.agent_types(topic) for one in members for topic in topics))

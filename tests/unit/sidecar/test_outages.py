@@ -221,3 +221,8 @@ async def test_event_that_a_new_host_refuses_after_the_commit_reaches_all_from_t
     assert await bank.book("a" * 200_000) == "1"
     await eventually(lambda: not any(key.startswith(MESSAGE.prefix) for key in bank.data.records))
     assert len(bank.heard) == 2
+
+
+async def test_committed_event_without_a_subscriber_logs_no_error(bank, caplog):
+    assert await bank.book("a") == "1"
+    assert caplog.messages == []
