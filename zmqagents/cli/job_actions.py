@@ -142,7 +142,7 @@ class Actions:
         if message.kind is Kind.JOB:
             typer.echo()
             headings = "TIME", "EVENT", "DURATION", "STATUS", "DETAIL"
-            print_table(headings, _timeline_rows(details.timeline), needs_labels=False)
+            print_table(headings, _timeline_rows(details.timeline))
         _print_ways_on(details)
         if details.traceback and not verbose:
             print_note("--verbose adds the whole traceback")

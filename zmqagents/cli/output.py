@@ -10,7 +10,9 @@ import sys
 import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import datetime
+from itertools import zip_longest
 from typing import Any
 
 import typer
@@ -22,6 +24,7 @@ from zmqagents._text import printable
 _PROSE_HEADINGS = frozenset({"AGENTS", "DETAIL", "LAST ERROR", "NOTE", "REQUEST", "SEEN", "WHAT TO DO"})
 MIN_PROSE_CHARS = 22
 BORDER_CHARS = 3  # of each column
+GAP = "  "  # between columns without borders
 INDENT = "    "
 
 
@@ -30,19 +33,16 @@ def print_json(document: Any) -> None:
     typer.echo(json.dumps(document, indent=2))
 
 
-def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]], *, needs_labels: bool = True) -> None:
-    """Print a table: in aligned columns to a pipe, with lines on a terminal, and as records if that is too narrow.
-
-    A record repeats the headings if its values ``needs_labels``.
-    """
+def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    """Print a table: in aligned columns to a pipe, with lines on a terminal, and folded if that is too narrow."""
     shown = [[printable(cell) for cell in row] for row in rows]
     if sys.stdout.isatty():
-        _draw(headings, shown, needs_labels=needs_labels)
+        _draw(headings, shown)
         return
     lines = [list(headings), *shown]
     widths = [max(len(line[column]) for line in lines) for column in range(len(headings))]
     for line in lines:
-        typer.echo("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
+        typer.echo(GAP.join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
 
 
 def format_duration(seconds: float) -> str:
@@ -82,58 +82,103 @@ def progress(done: str, *, shown: bool = True) -> Iterator[Callable[[int], None]
         yield lambda count: display.advance(task, count)
 
 
-def _draw(headings: Sequence[str], rows: Sequence[Sequence[str]], *, needs_labels: bool) -> None:
-    from rich.cells import cell_len  # noqa: PLC0415 - only where there is a terminal to draw on
+@dataclass
+class _Column:
+    """A column of a table on a terminal."""
+
+    cells: Sequence[str]
+    """The heading, and then each row's cell."""
+    width: int
+    unwrapped_width: int
+
+    @classmethod
+    def narrowest(cls, cells: Sequence[str]) -> _Column:
+        """Return a column that is as narrow as its cells allow."""
+        from rich.cells import cell_len  # noqa: PLC0415 - only where there is a terminal to draw on
+
+        width = unwrapped_width = max(map(cell_len, cells))
+        if cells[0] in _PROSE_HEADINGS:
+            longest_word = max(cell_len(word) for cell in cells for word in cell.split())
+            width = min(width, max(longest_word, MIN_PROSE_CHARS))
+        return cls(cells, width, unwrapped_width)
+
+    @property
+    def missing_chars(self) -> int:
+        """How much wider it would have to be to wrap nothing."""
+        return self.unwrapped_width - self.width
+
+    def lines_of(self, row: int) -> list[str]:
+        """Return the lines of one cell."""
+        if not self.missing_chars:
+            return [self.cells[row]]
+        return textwrap.wrap(self.cells[row], self.width, break_long_words=False, break_on_hyphens=False)
+
+    def padded(self, line: str) -> str:
+        """Return a cell's line, filled up to the column's width."""
+        from rich.cells import cell_len  # noqa: PLC0415
+
+        return line + " " * (self.width - cell_len(line))
+
+
+def _draw(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     from rich.console import Console  # noqa: PLC0415
     from rich.table import Table  # noqa: PLC0415
     from rich.text import Text  # noqa: PLC0415
 
     console = Console()
-    columns = list(zip(headings, *rows, strict=True))
-    wanted = [max(map(cell_len, column)) for column in columns]
-    widths = list(wanted)
-    for index, column in enumerate(columns):
-        if column[0] in _PROSE_HEADINGS:
-            longest_word = max(cell_len(word) for cell in column for word in cell.split())
-            widths[index] = min(wanted[index], max(longest_word, MIN_PROSE_CHARS))
-    free_chars = console.width - sum(widths) - BORDER_CHARS * len(widths) - 1
+    columns = [_Column.narrowest(cells) for cells in zip(headings, *rows, strict=True)]
+    free_chars = console.width - sum(column.width + BORDER_CHARS for column in columns) - 1
     if free_chars < 0:
-        for row in rows:
-            typer.echo("\n".join(_record(headings, row, console.width, needs_labels=needs_labels)))
+        groups = _fold(columns, console.width)
+        for number in range(1 + len(rows)):
+            for line in _folded_lines(groups, number):
+                typer.secho(line, bold=number == 0)
         return
-    wrapped = [index for index in range(len(widths)) if widths[index] < wanted[index]]
-    for done, index in enumerate(sorted(wrapped, key=lambda position: wanted[position] - widths[position])):
-        added = min(wanted[index] - widths[index], free_chars // (len(wrapped) - done))
-        widths[index] += added
-        free_chars -= added
+    _widen(columns, free_chars)
     table = Table()
-    for heading, width in zip(headings, widths, strict=True):
-        table.add_column(heading, width=width)
+    for heading, column in zip(headings, columns, strict=True):
+        table.add_column(heading, width=column.width)
     for row in rows:
         table.add_row(*map(Text, row))
     console.print(table)
 
 
-def _record(headings: Sequence[str], row: Sequence[str], width: int, *, needs_labels: bool) -> list[str]:
-    """Format a row as the lines of a record. The terminal itself wraps an overlong id, so it can still be copied."""
-    lines: list[str] = []
-    used = width
-    for heading, value in zip(headings, row, strict=True):
-        if value in ("", "-"):
-            continue
-        label = f"{heading} " if heading and needs_labels else ""
-        length = len(label + value)
-        if used + 2 + length <= width:
-            lines[-1] += f"  {typer.style(label, dim=True)}{value}"
-            used += 2 + length
-            continue
-        indent = INDENT if lines else ""
-        first = value
-        rest: list[str] = []
-        if heading in _PROSE_HEADINGS and value.strip():
-            prose_chars = max(width - len(INDENT + label), MIN_PROSE_CHARS)
-            first, *rest = textwrap.wrap(value, prose_chars, break_long_words=False, break_on_hyphens=False)
-        lines.append(f"{indent}{typer.style(label, dim=True)}{first}")
-        lines += (INDENT + " " * len(label) + line for line in rest)
-        used = width if rest else len(indent + label + first)
-    return lines
+def _widen(columns: Sequence[_Column], free_chars: int) -> None:
+    """Divide the free space among the columns that wrap."""
+    by_need = sorted(columns, key=lambda column: column.missing_chars)
+    for done, column in enumerate(by_need):
+        added = min(column.missing_chars, free_chars // (len(columns) - done))
+        column.width += added
+        free_chars -= added
+
+
+def _fold(columns: Sequence[_Column], width: int) -> list[list[_Column]]:
+    """Divide the columns into groups that each fit a line.
+
+    An overlong id gets its own line. The terminal itself wraps that, so the id can still be copied.
+    """
+    groups: list[list[_Column]] = []
+    remaining = list(columns)
+    while remaining:
+        group = [remaining.pop(0)]
+        free_chars = width - group[0].width
+        if groups:
+            free_chars -= len(INDENT)
+        while remaining and len(GAP) + remaining[0].width <= free_chars:
+            group.append(remaining.pop(0))
+            free_chars -= len(GAP) + group[-1].width
+        _widen(group, max(free_chars, 0))
+        groups.append(group)
+    return groups
+
+
+def _folded_lines(groups: Sequence[Sequence[_Column]], row: int) -> Iterator[str]:
+    """Yield the lines of one row, except those without a value. Row 0 has the headings."""
+    indent = ""
+    for group in groups:
+        cells = [column.lines_of(row) for column in group]
+        for texts in zip_longest(*cells, fillvalue=""):
+            line = GAP.join(column.padded(text) for column, text in zip(group, texts, strict=True))
+            if line.strip("- "):
+                yield indent + line.rstrip()
+        indent = INDENT

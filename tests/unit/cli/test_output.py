@@ -43,6 +43,25 @@ def test_table_on_a_terminal_keeps_ids_whole(capsys, monkeypatch, columns):
     assert columns < 80 or max(map(len, Text.from_ansi(printed).plain.splitlines())) <= columns
 
 
+def test_table_that_is_too_wide_is_folded_under_one_set_of_headings(capsys, monkeypatch):
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "45")
+    rows = [
+        ("support/ann", "a" * 30, "failed", "ConnectionError: the bank did not respond"),
+        ("店/1", "m1", "queued", "-"),
+    ]
+    print_table(("AGENT", "ID", "STATE", "LAST ERROR"), rows)
+    assert Text.from_ansi(capsys.readouterr().out).plain.splitlines() == [
+        "AGENT        ID",
+        "    STATE   LAST ERROR",
+        "support/ann  " + "a" * 30,
+        "    failed  ConnectionError: the bank did not",
+        "            respond",
+        "店/1         m1",
+        "    queued  -",
+    ]
+
+
 def test_json_is_one_document(capsys: pytest.CaptureFixture[str]) -> None:
     print_json({"name": "é\x1b"})
     printed = capsys.readouterr().out
