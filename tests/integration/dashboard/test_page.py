@@ -134,6 +134,14 @@ async def test_cluster_that_died_is_remembered(show: Show) -> None:
     await expect(page.get_by_text("No processes in cluster shop")).to_be_visible()
 
 
+async def test_tiles_fill_their_rows_at_any_width(show: Show) -> None:
+    page = await show(sample(second, stats(second, [calls(50 * second)])) for second in range(3))
+    for width in (400, 760, 1_000, 1_200, 1_440):
+        await page.set_viewport_size({"width": width, "height": 900})
+        tops = await page.locator(".tile").evaluate_all("tiles => tiles.map(tile => tile.offsetTop)")
+        assert tops.count(tops[0]) == tops.count(tops[-1]) > 1, width
+
+
 async def test_long_names_and_many_findings_do_not_break_the_layout(show: Show) -> None:
     async def top(page: Page) -> float:
         return float(await page.evaluate("document.querySelector('main').getBoundingClientRect().top"))
