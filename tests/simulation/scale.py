@@ -50,6 +50,9 @@ class ScaleReport:
     listened_to_most: int
     listeners_most: int
     links_mean: float
+    open_files_mean: float
+    open_files_most: int
+    """Of the node that has most, which is a seed."""
     wall_s: float = field(compare=False)
 
 
@@ -102,6 +105,7 @@ def _run(world: World, nodes: int, seed: int, everybody_sighted: bool, progress:
     listened = [cell.listens_to for cell in cells]
     listeners = max(len(cell.listeners) for cell in cells)
     links = sum(len(cell.node._state.peers) for cell in cells) / nodes
+    open_files = [cell.open_files for cell in cells]
     progress(f"at rest a node receives {sum(rest) / nodes:,.0f} bytes/s")
     change_s = _change_one(world)
     progress(f"all know of a change after {change_s:.2f} s")
@@ -123,6 +127,8 @@ def _run(world: World, nodes: int, seed: int, everybody_sighted: bool, progress:
         max(listened),
         listeners,
         links,
+        sum(open_files) / nodes,
+        max(open_files),
         time.perf_counter() - wall_s,
     )
 
@@ -170,6 +176,7 @@ def print_report(report: ScaleReport, write: Callable[[str], None] = print) -> N
         f"  overlay       a node listens to {report.listened_to_mean:.1f} others (at most {report.listened_to_most}; "
         f"at most {report.listeners_most} listen to it) and has {report.links_mean:.1f} links"
     )
+    write(f"  open files    {report.open_files_mean:.0f} for a node's connections (at most {report.open_files_most})")
     write(
         f"  gossip, sync  at rest {report.rest_bytes_per_s:,.0f} bytes/s a node (at most "
         f"{report.rest_bytes_per_s_most:,.0f}); during the start {report.start_bytes_per_s:,.0f} bytes/s a node: "

@@ -1,5 +1,6 @@
 """A store in an application's PostgreSQL database, with the manual's recipes as they are written."""
 
+import asyncio
 import re
 
 import psycopg
@@ -100,6 +101,13 @@ async def test_first_start_without_a_usable_schema_says_so(db, path):
     sql(db.root_url, "CREATE SCHEMA forbidden")
     with pytest.raises(StoreError, match="names no schema that exists and that this role may use"):
         await count(f"{db.admin_url}&options=-csearch_path%3D{path}")
+
+
+async def test_each_runtime_holds_one_connection_however_many_agents_commit(db):
+    sql(db.admin_url, recipe("CREATE ROLE"))
+    async with hosting(db.store_url) as add:
+        await asyncio.gather(*(add(1, key=str(key)) for key in range(50)))
+        assert len(sql(db.root_url, "SELECT pid FROM pg_stat_activity WHERE usename = 'zmqagents'")) == 1
 
 
 async def test_password_is_rotated_without_a_restart(db, tmp_path):
