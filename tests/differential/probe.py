@@ -97,15 +97,21 @@ class Probe:
                     file.write(json.dumps(call) + "\n")
 
     async def _lose_when_idle(self):
-        idle_rounds = 0
-        while idle_rounds < 3:
-            await asyncio.sleep(0.001)
-            idle_rounds = 0 if _has_busy_threads() or self._loop._ready else idle_rounds + 1
+        await until_idle()
         with self._lock:
             self.was_lost = True
         self.lose()
         for future in self._blocked:
             future.cancel()
+
+
+async def until_idle():
+    """Wait until neither the event loop nor another thread has anything to do."""
+    loop = asyncio.get_running_loop()
+    idle_rounds = 0
+    while idle_rounds < 3:
+        await asyncio.sleep(0.001)
+        idle_rounds = 0 if _has_busy_threads() or loop._ready else idle_rounds + 1
 
 
 def _text_of(value):
