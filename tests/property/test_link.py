@@ -90,6 +90,9 @@ class Side:
     def receive(self, parts: list[f.Part], now_s: float) -> None:
         envelope = decode_envelope(parts)
         fresh = self.link.receive(envelope, now_s)
+        has_missed_a_greeting = self.link.up and envelope.session > self.link.peer_session
+        if has_missed_a_greeting and not isinstance(envelope.frames[0], f.Hello | f.Welcome | f.Bye):
+            self.greet(now_s)
         if envelope.first:
             self._deliver(fresh, now_s)
             return
@@ -238,7 +241,7 @@ class LinkMachine(Machine):
 
     @rule(side=sides_, count=st.integers(1, 6), size_bytes=st.sampled_from(SIZES), index=st.sampled_from([0, -1]))
     def lost_envelope_is_sent_again(self, side: int, count: int, size_bytes: int, index: int) -> None:
-        """Without a greeting: a gap reveals the loss of the first, and a PING that of the last."""
+        """Without a new path: a gap reveals the loss of the first, and a PING that of the last."""
         self.mend_path()
         self.send(side, count, size_bytes)
         self.transmit(side)
@@ -299,3 +302,14 @@ class LinkMachine(Machine):
 @pytest.mark.slow
 def test_link_delivers_once_and_in_order() -> None:
     assert_seen(walk(LinkMachine, examples=300, steps=50), ["delivered", "duplicates", "repaired losses"])
+
+
+def test_link_recovers_when_crossing_resets_leave_both_ends_up_in_different_sessions() -> None:
+    state = LinkMachine()
+    state.start(greets=(1,))
+    state.link_is_lost(greets=True, side=0)
+    state.link_is_lost(greets=False, side=0)
+    state.link_is_lost(greets=True, side=1)
+    state.lost_envelope_is_sent_again(count=4, index=-1, side=0, size_bytes=0)
+    one, other = (side.link for side in state.sides)
+    assert (one.session, one.peer_session) == (other.peer_session, other.session)

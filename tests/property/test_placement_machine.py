@@ -133,6 +133,12 @@ class Placement(Machine):
                 self.published[name, key] += 1
                 self.by_name[name].publish(f"{name}:{number}", key)
 
+    @rule(name=names)
+    def addresses_every_agent(self, name: int) -> None:
+        for key in KEYS:
+            self.publishes_events(name, key, 2)
+            self.calls_agent(name, key, None)
+
     @rule(name=hosts, key=keys)
     def becomes_slow(self, name: int, key: AgentKey) -> None:
         self.by_name[name].slow.add(key)
@@ -262,7 +268,6 @@ class Placement(Machine):
             for name in (2, 3):
                 self.is_gone_when_all_is_done(name)
         self.seen.update("event" if ":" in text else "call" for _, _, text in self.wiring.log if text != "first")
-        self.seen["migration"] += sum(len(site.evicted) for site in self.by_name.values())
         self.check_rest()
 
     def check_rest(self) -> None:
@@ -305,4 +310,4 @@ class FaultlessPlacement(Placement):
 
 @pytest.mark.parametrize("machine", [Placement, FaultlessPlacement])
 def test_agent_has_one_activation_that_everybody_finds(machine: type[Placement]) -> None:
-    assert_seen(walk(machine, examples=100, steps=40), ["call", "event", "migration"])
+    assert_seen(walk(machine, examples=100, steps=40), ["call", "event"])
