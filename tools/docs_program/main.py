@@ -29,7 +29,7 @@ def build(root: Path) -> int:
         options = ["--quiet", "--fail-on-warning", "--conf-dir", str(HERE), "--doctree-dir", f"{sources}/.doctrees"]
         if build_main([*options, sources, str(site)]):
             return 1
-    write_llms_files(root, tree.files, site)
+    write_llms_files(root, [*tree.files, *tree.docstring_files], site)
     print(f"Open {(site / 'index.html').as_uri()}")
     print("For excerpts in search results, serve it: python3 -m http.server -b 127.0.0.1 -d build/docs")
     return 0

@@ -1,8 +1,8 @@
 """Turns the repository's plain Markdown into Sphinx sources.
 
 The pages contain no Sphinx syntax, so that they also read well in the repository. The navigation comes from the lists
-in docs/index.md. Files that pages link to become pages too, so that the site is self-contained. A pointer such
-as ``help(host)`` becomes a link to the API reference.
+in docs/index.md. Files that pages link to become pages too, so that the site is self-contained. A guide links to a
+docstring by its name and its source file. On the site, such a link leads to the API reference instead.
 """
 
 from __future__ import annotations
@@ -12,11 +12,14 @@ import shutil
 from functools import partial
 from pathlib import Path
 
-from .api import api_pages, help_link
+from .api import api_pages, reference_link
 
 # Code is matched first, so that what looks like a link inside it is left alone.
 CODE_OR_LINK = re.compile(r"^```.*?^```|`[^`]*`|\]\((?!\w+:)(?P<path>[^)#\s]+)", re.DOTALL | re.MULTILINE)
-_HELP = re.compile(r"`help\((\w[\w.]*)\)`")
+_CODE_OR_DOCSTRING_LINK = re.compile(
+    r"^```.*?^```|\[`(?P<name>[\w.]+)`\]\((?P<path>\.\./zmqagents/(?P<package>\w+)[\w/]*\.py)\)",
+    re.DOTALL | re.MULTILINE,
+)
 _INDEX_ENTRY = re.compile(r"^- \[(.+?)\]\((\S+?\.md)\)", re.MULTILINE)
 _IMAGES = {".png", ".svg"}
 _LANGUAGES = {".py": "python", ".cs": "csharp", ".json": "json", ".yaml": "yaml", ".yml": "yaml", ".proto": "proto"}
@@ -30,6 +33,8 @@ class SourceTree:
         self._docs = root / "docs"
         self.files = [root / "README.md", *sorted(self._docs.glob("*.md"))]
         """The files that the site is made from. ``write`` adds those that the pages link to."""
+        self.docstring_files: set[Path] = set()
+        """The source files whose docstrings the pages link to. They get no pages of their own."""
 
     def write(self, folder: Path) -> None:
         """Write the sources into ``folder``."""
@@ -49,6 +54,7 @@ class SourceTree:
         if file.suffix != ".md":
             listing = f"````{_LANGUAGES.get(file.suffix, 'text')}\n{text.rstrip()}\n````"
             return {name: f"---\norphan: true\nnosearch: true\n---\n# {file.name}\n\n{listing}\n"}
+        text = _CODE_OR_DOCSTRING_LINK.sub(partial(self._link_to_reference, file), text)
         text = CODE_OR_LINK.sub(partial(self._follow, file), text)
         if name == "api.md":
             return api_pages(text)
@@ -58,9 +64,13 @@ class SourceTree:
             text = f"---\norphan: true\n---\n{text}"
         return {name: text}
 
+    def _link_to_reference(self, page: Path, match: re.Match[str]) -> str:
+        if match["name"] is None:
+            return match[0]
+        self.docstring_files.add((page.parent / match["path"]).resolve())
+        return reference_link(match["name"], match["package"])
+
     def _follow(self, page: Path, match: re.Match[str]) -> str:
-        if pointer := _HELP.fullmatch(match[0]):
-            return help_link(pointer[1])
         if match["path"] is None:
             return match[0]
         target = (page.parent / match["path"]).resolve()

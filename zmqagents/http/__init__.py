@@ -22,16 +22,7 @@ Limits of the JSON routes:
 - A stream of changes doesn't load its conversation. Its keep-alives come every 15 seconds, so a client that isn't a
   browser needs a longer read timeout.
 
-The routes for the AI SDK are under ``/ai-sdk/{name}``:
-
-- ``POST`` takes a message or answers, and streams the answer.
-- ``GET /{id}?last=20&before=ID`` returns the history as a list of ``UIMessage``. ``last`` counts the user's messages,
-  and ``before`` names one.
-- ``GET /{id}/stream`` replays the last answer on any server, whether it is running, has ended or has failed.
-- ``GET /{id}/files/{turn}/{number}`` returns a file that the history links to.
-- ``DELETE /{id}/stream`` stops the unfinished turns.
-
-Their limits:
+Limits of the AI SDK's routes:
 
 - Only the text and the files of a user's message are read. The page's own tools and edited arguments are not supported.
 - The ``mediaType`` of a ``source-document`` is always ``application/octet-stream``.
@@ -102,12 +93,6 @@ Limits of both the AI SDK and AG-UI:
 - In an abridged tool value, objects, lists and texts of JSON keep their shape, with shorter strings and lists inside. A
   ``data-request`` has all arguments.
 - Behind a proxy, links to files get the browser's origin, or that of ``X-Forwarded-Host`` and ``X-Forwarded-Proto``.
-
-Behind Next.js:
-
-- A rewrite may remove a prefix only if ``serve --root-path`` names it. Otherwise links to files lead nowhere.
-- If you write a route handler instead, pass on the response's ``Cache-Control``, or compression holds the stream back.
-- Next.js ends a request that doesn't stream after 30 seconds, unless you raise ``experimental.proxyTimeout``.
 """
 
 from zmqagents._extras import importing_extra

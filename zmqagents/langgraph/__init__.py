@@ -53,16 +53,6 @@ repeated tool gives a warning.
 **Removed nodes.** Answering a request of a renamed or removed node raises ``InvalidAnswerError``, and a retry that
 would resume there fails. In a subgraph that wasn't added as a node, the run ends silently, as it does unhosted.
 
-**Removed middleware.** Before you remove ``HumanInTheLoopMiddleware``, dismiss its open requests.
-
-**Subgraphs.** Let a subgraph inherit its node's config and checkpointer, or a retry repeats its finished nodes.
-
-**Breakpoints.** ``interrupt_before`` and ``interrupt_after`` ask for approval to continue, and a refusal rolls the
-state back.
-
-**Custom input and output.** Override ``LangGraphAdapter.input_of`` or ``response_of``, and pass your subclass to
-``host`` as ``adapter``. Your ``input_of`` must check ``turn.is_trusted`` itself.
-
 **Timelines.** An error that the graph handles itself, as with a ``RetryPolicy``, isn't marked. Log it in the node.
 
 **CopilotKit.** Without ``input_keys=["copilotkit"]``, a graph gets no ``state["copilotkit"]["context"]``, and the host

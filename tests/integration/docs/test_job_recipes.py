@@ -5,14 +5,13 @@ import re
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
-from textwrap import dedent
 
 import pytest
 from autogen_core import AgentId
 
 from tests.support.sampling import kill_points
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, script
-from zmqagents import durable_sleep, step, wait_for_signal
+from zmqagents import durable_sleep, step
 from zmqagents.testing import AgentCluster, crash_test, effect
 
 pytestmark = [
@@ -23,8 +22,9 @@ pytestmark = [
 
 DOCS = Path(__file__).parents[3] / "docs"
 FRAGMENTS = [
-    *re.findall(r"```py\n(.*?)```", (DOCS / "schedules.md").read_text(), re.DOTALL),
-    dedent(wait_for_signal.__doc__.partition("::\n")[2]),
+    fragment
+    for page in ("schedules.md", "steps.md")
+    for fragment in re.findall(r"```py\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
 ]
 ANN = AgentId("app", "ann")
 

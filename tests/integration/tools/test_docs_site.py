@@ -41,23 +41,24 @@ def test_linked_source_file_becomes_a_page(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("name", "target"),
+    ("name", "file", "target"),
     [
-        ("host", "zmqagents.conversations.host"),
-        ("runtime.remind", "zmqagents.ZmqAgentRuntime.remind"),
-        ("StoreError", "zmqagents.errors.StoreError"),
-        ("zmqagents.http", "zmqagents.http"),
+        ("host", "conversations/hosting/registration.py", "zmqagents.conversations.host"),
+        ("ZmqAgentRuntime.remind", "runtime/runtime.py", "zmqagents.ZmqAgentRuntime.remind"),
+        ("StoreError", "errors.py", "zmqagents.errors.StoreError"),
+        ("zmqagents.http", "http/__init__.py", "zmqagents.http"),
     ],
 )
-def test_help_pointer_outside_a_code_block_links_to_the_reference(tmp_path, name, target):
-    block = f"```\n`help({name})`\n```"
-    write_manual(tmp_path, calls=f"`help({name})`\n{block}")
+def test_link_to_a_docstring_outside_a_code_block_leads_to_the_reference(tmp_path, name, file, target):
+    link = f"[`{name}`](../zmqagents/{file})"
+    block = f"```\n{link}\n```"
+    write_manual(tmp_path, calls=f"{link}\n{block}")
     SourceTree(tmp_path).write(tmp_path / "out")
-    assert f"[`help({name})`](#{target})\n{block}" in (tmp_path / "out/calls.md").read_text()
+    assert f"[`{name}`](#{target})\n{block}" in (tmp_path / "out/calls.md").read_text()
 
 
 def test_build_fails_on_broken_links_and_an_unlisted_page(tmp_path):
-    links = "[file](no-such-file.md), [heading](index.md#no-such-heading), `help(no_such_name)`"
+    links = "[file](no-such-file.md), [heading](index.md#no-such-heading), [`no_such_name`](../zmqagents/errors.py)"
     write_manual(tmp_path, calls=links, unlisted="Text")
     built = build(tmp_path)
     assert built.returncode == 1
@@ -78,7 +79,6 @@ def test_reference_of_conversations_has_every_exported_name_but_no_member_for_th
     expected = {one for one in conversations.__all__ if not hasattr(errors, one)}  # errors have their own page
     expected |= {f"SubmittedTurn.{method}" for method in ("result", "status", "parts", "retry", "cancel")}
     assert expected <= set(re.findall(r'id="zmqagents\.conversations\.([\w.]+)"', page))
-    assert page.index("Agents from a factory") > page.rindex('id="zmqagents.conversations.')
     members = set(re.findall(r'id="zmqagents\.conversations\.TurnContext\.(\w+)"', page))
     assert members >= {"emit", "step", "input", "state"}
     assert members.isdisjoint(HOST_MEMBERS)
@@ -150,7 +150,7 @@ def test_site_has_the_index_and_the_manual_for_language_models(tmp_path):
 def test_real_manual_for_language_models_is_complete_and_its_links_resolve(tmp_path):
     tree, site = SourceTree(ROOT), tmp_path / "site"
     tree.write(tmp_path / "sources")
-    write_llms_files(ROOT, tree.files, site)
+    write_llms_files(ROOT, [*tree.files, *tree.docstring_files], site)
     included = set(re.findall(r"^<!-- markdown/(\S+) -->$", (site / "llms-full.txt").read_text(), re.MULTILINE))
     manual = {f"docs/{page.name}" for page in ROOT.glob("docs/*.md")} - {"docs/index.md"}
     assert included == {"README.md", "examples/README.md", *manual}
