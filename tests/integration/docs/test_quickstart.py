@@ -1,4 +1,4 @@
-"""The programs of the quick start and the testing guide run as printed."""
+"""The programs of the README, the quick start and the testing guide run as printed."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ class Programs:
 
 @pytest.fixture
 def programs(tmp_path: Path) -> Iterator[Programs]:
-    text = "".join((ROOT / "docs" / page).read_text() for page in ("quickstart.md", "testing.md"))
+    text = "".join((ROOT / page).read_text() for page in ("README.md", "docs/quickstart.md", "docs/testing.md"))
     cluster = f"readme-{uuid.uuid4().hex[:12]}"
     for name, code in re.findall(r"`(\w+\.py)`:\n\n```python\n(.*?)```", text, flags=re.DOTALL):
-        (tmp_path / name).write_text(code.replace('"quickstart"', f'"{cluster}"'))
+        (tmp_path / name).write_text(re.sub('"(demo|quickstart)"', f'"{cluster}"', code))
     started = Programs(tmp_path)
     yield started
     started.end()
@@ -66,6 +66,12 @@ def test_quick_start_answers_in_either_order_of_start(programs: Programs, order:
     assert started["coordinator.py"].returncode == 0
     started["worker.py"].send_signal(signal.SIGTERM)
     assert started["worker.py"].wait(timeout=DEADLINE_S) == 0
+
+
+def test_two_processes_of_the_readme_talk(programs: Programs) -> None:
+    programs.start("greeter.py")
+    answer, _ = programs.start("caller.py").communicate(timeout=DEADLINE_S)
+    assert f'prints "{answer.strip()}"' in (ROOT / "README.md").read_text()
 
 
 def test_quick_start_lists_every_extra_for_users() -> None:
