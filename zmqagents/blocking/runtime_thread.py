@@ -14,12 +14,7 @@ from typing import Any, TypeVar
 from zmqagents._logging import get_logger
 from zmqagents._tasks import Exit, cancel_and_wait, catch_exit, result_or_exit
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
-from zmqagents.runtime.api.client import (
-    ZmqAgentRuntime,
-    require_native_threads,
-    this_process,
-    types_hosted_in_this_loop,
-)
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of, require_native_threads, this_process
 
 T = TypeVar("T")
 
@@ -76,7 +71,7 @@ class RuntimeThread:
         """Warn once if the caller's event loop hosts agents. It is no error, since other processes still respond."""
         if self._has_warned_of_host:
             return
-        blocked = types_hosted_in_this_loop(self.runtime.config.cluster)
+        blocked = internals_of(self.runtime).types_in_callers_loop()
         if blocked:
             self._has_warned_of_host = True
             get_logger().warning(

@@ -3,7 +3,7 @@
 from zmqagents.runtime import validation
 from zmqagents.runtime.calls.agent_operations import MessageSchemas, Schema, TypeSchemas
 from zmqagents.runtime.calls.streaming import Stream
-from zmqagents.runtime.cluster.process import require_native_threads, this_process, types_hosted_in_this_loop
+from zmqagents.runtime.cluster.process import require_native_threads, this_process
 from zmqagents.runtime.context import call_timeout
 from zmqagents.runtime.durable.reminders import Reminder
 from zmqagents.runtime.events.dead_letters import DeadLetter
@@ -26,6 +26,5 @@ __all__ = [
     "internals_of",
     "require_native_threads",
     "this_process",
-    "types_hosted_in_this_loop",
     "validation",
 ]

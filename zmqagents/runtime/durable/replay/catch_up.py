@@ -30,9 +30,13 @@ class CatchUp:
     """Whether the attempt is running, and follows another."""
     handler: object = field(default_factory=running_handler)
 
-    def first_mark(self) -> ReplayMark:
-        """Return the mark with which the attempt begins."""
-        return ReplayMark(self)
+    def first_mark(self) -> tuple[ContextVar[ReplayMark | None], ReplayMark]:
+        """Return the context variable that the attempt has to set, and the mark with which it begins."""
+        return replay_mark, ReplayMark(self)
+
+    def note_replayed(self) -> None:
+        """Count the caller's next lines as replayed."""
+        replay_mark.set(ReplayMark(self, replay_mark.get()))
 
 
 @dataclass(eq=False)
@@ -45,11 +49,6 @@ class ReplayMark:
 
 
 replay_mark: ContextVar[ReplayMark | None] = ContextVar("zmqagents_replay_mark", default=None)
-
-
-def note_replayed(catch_up: CatchUp) -> None:
-    """Count the caller's next lines as replayed."""
-    replay_mark.set(ReplayMark(catch_up, replay_mark.get()))
 
 
 def note_new_work() -> None:
