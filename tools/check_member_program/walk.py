@@ -61,6 +61,10 @@ class _Call:
     number: int
     allowed_errors: set[int]
 
+    def __str__(self) -> str:
+        remark = " (cancelled)" if ErrorCode.CANCELLED in self.allowed_errors else ""
+        return f"`{self.verb} {self.request.call_id}`{remark}"
+
 
 def _message(verb: str, message_id: int, size: int) -> bytes:
     return f'"{verb} {message_id} '.ljust(size - 1, "x").encode() + b'"'
@@ -205,7 +209,8 @@ class Walk:
         if call.verb == "log":
             self._log = text.split()
             return
-        require(text == _text_of(call.request.payload), "8.2", f"call {call_id} has a wrong response")
+        wrong = f"call {call_id} has returned {shown(frame.payload)} instead of {shown(call.request.payload)}"
+        require(text == _text_of(call.request.payload), "8.2", wrong)
         if call.verb == "note":
             self._must_run.add(call_id)
         elif call.verb == "tell":
@@ -273,7 +278,8 @@ class Walk:
         if self._link.acked < self._link.written:
             return ViolationError("5", f"the frames after number {self._link.acked} are never acknowledged")
         if self._calls:
-            return ViolationError("8.2", f"the calls {list(self._calls)} get no response")
+            calls = ", ".join(map(str, self._calls.values()))
+            return ViolationError("8.2", f"these calls get no response: {calls}")
         if self._events:
             return ViolationError("8.5", f"the frames {list(self._events)} get no EVENT_DONE")
         untold = self._must_be_told - self._told.keys()
