@@ -43,6 +43,7 @@ namespace ZmqAgents.Testing
             switch ((string)fields["action"])
             {
                 case "submit":
+                    message.MessageId = name;
                     message.Context = _sidecar.Runtime.Hooks.Outgoing(AgentUser.In(request.Context));
                     return Submit(service, key, message, (long)fields["attempts"]);
                 case "result":

@@ -75,6 +75,7 @@ sealed class Scenario(bool hasSidecar)
     private async Task Jobs()
     {
         await Note("job", Job("jam", "j1"));
+        await Note("job's message id", Job("id", "j0"));
         await Note("job again", Job("jam", "j1"));
         await Note("job conflict", Job("ham", "j1"));
         await Note("job fails", Job("throw", "j2"));
@@ -232,6 +233,8 @@ class Cart(World world) : DurableAgent<Basket>
                 return string.Join(",", State.Items);
             case "who":
                 return $"{context.Sender} {AgentUser.Current}";
+            case "id":
+                return context.MessageId;
             case "whom":
                 return await Ask(Other, "who");
             case "ring":
