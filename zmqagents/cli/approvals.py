@@ -35,7 +35,7 @@ def list_approvals(
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """List the requests of conversations and jobs that wait for approvers, oldest first."""
+    """List the requests that wait for approvers, oldest first."""
     from zmqagents.cli.store import StoreTarget
 
     run(_list(StoreTarget(url, cluster), prefix, group, as_json=as_json), as_json=as_json, verbose=verbose)
