@@ -288,8 +288,10 @@ async def test_healthy_cluster_and_rolling_restart_fire_nothing(open_shop):
             await shop.prometheus.scraped()
             await shop.stop(old)
         await shop.prometheus.scraped(times=7)  # longer than a rule is pending
+        # Once the server has stopped, the next scrape marks its series as stale.
+        calls = await shop.prometheus.values("rpc_client_call_duration_seconds_count", "rpc_method")
     assert await shop.prometheus.have_fired() == set()
-    assert list(await shop.prometheus.values("rpc_client_call_duration_seconds_count", "rpc_method")) == ["clerk/Order"]
+    assert list(calls) == ["clerk/Order"]
 
 
 async def test_every_panel_has_data_and_dead_letters_before_the_first_scrape_count(open_shop):
