@@ -55,4 +55,4 @@ async def test_waits_do_not_add_up_after_a_deploy_has_removed_the_timeouts(host)
 
     _, (outcomes, duration_s) = await after_a_wait(host, orders)
     assert outcomes == {"shipped"}
-    assert duration_s < 20  # the times at which they had expired add up to 36 s
+    assert duration_s < 20  # in virtual time; the times at which they had expired add up to 36 s
