@@ -84,7 +84,8 @@ class Actions:
         if message.is_cleaning_up:
             status = "cancelled, cleaning up"
         elif message.is_blocked:  # the reason ends with the class or the version
-            status, error = "blocked", (message.error or "").removeprefix("blocked: ")
+            status = "blocked"
+            error = (message.error or "").removeprefix("blocked: ")
         if message.warnings:
             status += f", {counted(len(message.warnings), 'warning')}"
         return submitted, message.agent, message.id, message.type_name, status, str(message.attempts), error

@@ -106,7 +106,8 @@ class RequestGuard:
         elif _PUBLIC.fullmatch(own_path(request)):
             await self._app(scope, request.receive, send)
             return
-        shares = self._pages if is_reading and _CHANGES.fullmatch(own_path(request)) else self._shares
+        is_for_changes = is_reading and _CHANGES.fullmatch(own_path(request))
+        shares = self._pages if is_for_changes else self._shares
         others = self._shares if shares is self._pages else self._pages
         if self._open_requests - others.open_requests > shares.capacity:
             raise ProblemError("unavailable", "the server has too many open requests")
@@ -118,7 +119,10 @@ class RequestGuard:
         try:
             with acting_as(user):  # every call, job and signal is that user's
                 has_body = b"content-length" in headers or not is_reading
-                body, values_s = await self._read_body(request, headers, shares) if has_body else (b"", 0.0)
+                if has_body:
+                    body, values_s = await self._read_body(request, headers, shares)
+                else:
+                    body, values_s = b"", 0.0
                 if values_s > MAX_VALUES_COST_S and _CHAT.fullmatch(own_path(request)):
                     body, values_s = await _reduce_chat(body, shares, user_id)
                 await self._serve_in_turn(request, shares, body, values_s, send)
@@ -137,7 +141,9 @@ class RequestGuard:
         pending: list[Message] = [{"type": "http.request", "body": body}]
 
         async def receive() -> Message:
-            return pending.pop() if pending else await request.receive()
+            if pending:
+                return pending.pop()
+            return await request.receive()
 
         async def send_and_charge(message: Message) -> None:
             release()
@@ -158,8 +164,11 @@ class RequestGuard:
         if host == self._last_allowed_host:
             return
         found = _HOST.fullmatch(host.decode("latin-1").lower())
-        name = "" if found is None else found[1] or found[2]
-        if not name or not (name in self._hosts or name.endswith(self._domains) or ip_or_none(name)):
+        name = ""
+        if found is not None:
+            name = found[1] or found[2]
+        is_allowed = name in self._hosts or name.endswith(self._domains) or ip_or_none(name)
+        if not name or not is_allowed:
             raise ProblemError("unknown-host", "the Host header is not in the server's allowed_hosts (--allowed-host)")
         self._last_allowed_host = host
 

@@ -90,7 +90,10 @@ async def _with_addresses(conninfo: str) -> str:
     failure = ""
     for host, port in zip(hosts, ports if len(ports) > 1 else ports * len(hosts), strict=True):
         try:
-            addresses = [""] if _is_local_socket(host) else await resolve_addresses(host)
+            if _is_local_socket(host):
+                addresses = [""]
+            else:
+                addresses = await resolve_addresses(host)
         except OSError as error:  # the other hosts may still be reachable
             failure = f"failed to resolve host {host!r}: {error}"
         else:
@@ -108,7 +111,8 @@ def _listed(given: Mapping[str, object], name: str) -> list[str]:
 
 def _servers(given: Mapping[str, object]) -> list[dict[str, str]]:
     """Return the parameters that select each server of a list. Without a valid list, there is one empty set."""
-    lists = {name: values for name in ("host", "hostaddr", "port") if len(values := _listed(given, name)) > 1}
+    listed = {name: _listed(given, name) for name in ("host", "hostaddr", "port")}
+    lists = {name: values for name, values in listed.items() if len(values) > 1}
     if len(set(map(len, lists.values()))) != 1 or list(lists) == ["port"]:
         return [{}]
     return [dict(zip(lists, values, strict=True)) for values in zip(*lists.values(), strict=True)]

@@ -148,11 +148,13 @@ class TurnHandle(Generic[ResponseT]):
             JobFailedError: The job is a dead letter.
             Exception: What the agent raised in the last attempt.
         """
-        return self._read_response(await (await self.job()).result(timeout_s))
+        job = await self.job()
+        return self._read_response(await job.result(timeout_s))
 
     async def status(self) -> JobStatus:
         """Return the job's state, attempts and last error. A turn that has ended with requests has succeeded."""
-        return await (await self.job()).status()
+        job = await self.job()
+        return await job.status()
 
     async def retry(self) -> bool:
         """Queue a failed or cancelled turn again.
@@ -163,7 +165,8 @@ class TurnHandle(Generic[ResponseT]):
         Returns:
             False if the turn is in any other state.
         """
-        return await (await self.job()).retry()
+        job = await self.job()
+        return await job.retry()
 
     async def cancel(self, *, keep: bool = False) -> bool:
         """Cancel the turn and roll it back. If it has ended with requests that are still open, they are dismissed.
@@ -214,8 +217,10 @@ async def stop_turn(runtime: ZmqAgentRuntime, job: Job, *, needs_tools: bool = F
     if view is not None:
         check_can_keep(view, agent.type)
         has_asked = bool(view.requests and view.turns) and view.turns[0]["id"] == job.id
-        if has_asked and (answering := await answering_job(runtime, agent, view)) is not None:
-            return await stop_turn(runtime, answering, needs_tools=needs_tools)
+        if has_asked:
+            answering = await answering_job(runtime, agent, view)
+            if answering is not None:
+                return await stop_turn(runtime, answering, needs_tools=needs_tools)
     stop_id = order.stop_id(status)
     stop = await runtime.submit(
         ConversationStop(job.id, needs_tools), agent, job_id=stop_id, retry=KEEP_RETRY, retention_s=KEEP_RETENTION_S
@@ -236,7 +241,8 @@ async def stop_turn(runtime: ZmqAgentRuntime, job: Job, *, needs_tools: bool = F
 
 async def _wake_next(runtime: ZmqAgentRuntime, agent: AgentId) -> None:
     with suppress(ZmqAgentsError):  # the next turn also checks by itself
-        await order.wake(await order.jobs_in_line(runtime, agent))
+        waiting = await order.jobs_in_line(runtime, agent)
+        await order.wake(waiting)
 
 
 class TurnJob(TurnHandle[ResponseT]):

@@ -52,7 +52,8 @@ class PageMessage:
 
     def _start_step(self) -> bytes:
         self._step_count += 1
-        self._step_ids, self._unkeyed = set(), []
+        self._step_ids = set()
+        self._unkeyed = []
         return chunk("start-step")
 
     def note(self, part: Part) -> None:
@@ -83,7 +84,9 @@ class PageMessage:
         # The page shows something that the turn lacks, such as the text of a failed attempt.
         if not (has_right_texts and has_right_calls):
             self._by_id = {key: part for key, part in self._by_id.items() if key not in self._step_ids}
-            self._step_ids, self._unkeyed, shown = set(), [], []
+            self._step_ids = set()
+            self._unkeyed = []
+            shown = []
             for index, part in enumerate(parts):
                 if part.get("output") == UNREAD_OUTPUT:  # the reset erases the only whole copy
                     parts[index] = stored[index]
@@ -105,7 +108,8 @@ class PageMessage:
 
     def put(self, part: Part) -> bytes:
         """Return the chunks that append a part, or that update the one with its id."""
-        kind, part_id = part["type"], _id_of(part)
+        kind = part["type"]
+        part_id = _id_of(part)
         old = self._by_id.get(part_id)
         if old is None:
             self.note(part)
@@ -118,10 +122,13 @@ class PageMessage:
             delta = chunk(f"{kind}-delta", id=text_id, delta=part["text"])
             return text_start(part, text_id) + delta + chunk(f"{kind}-end", id=text_id)
         is_known_source = old is not None and "sourceId" in part  # the SDK would append it again, despite its id
-        return b"" if part == old or is_known_source else chunk(kind, **part)
+        if part == old or is_known_source:
+            return b""
+        return chunk(kind, **part)
 
     def _tool_chunks(self, part: Part, old: Part) -> Iterator[bytes]:
-        call, state = _pick(part, "toolCallId", "providerExecuted", "toolMetadata"), part["state"]
+        call = _pick(part, "toolCallId", "providerExecuted", "toolMetadata")
+        state = part["state"]
         # For a call of an earlier step, this chunk would add a second part.
         if part["toolCallId"] in self._step_ids and old.get("input") != part["input"]:
             yield chunk(

@@ -176,7 +176,9 @@ class ChatStarter(TurnStarter):
             attempt = await self._attempt_at(message_id)
             if attempt is not None and attempt.is_superseded(self._history):
                 raise ReplaceRefusedError(message_id)  # a retry would follow the messages that the page has dropped
-        through = message_id_of(check_through("through", body.through)) if replaces and body.through else ""
+        through = ""
+        if replaces and body.through:
+            through = message_id_of(check_through("through", body.through))
         intent = Intent(replaces, through, body.force, body.dismiss)
         job = await self.send(message_id, given, body.context or {}, intent, secrets.token_hex(8))
         if job is None:
@@ -187,8 +189,10 @@ class ChatStarter(TurnStarter):
         dropped = dropwhile(lambda exchange: exchange.message_id != replaces, self._recent.exchanges)
         if not force and any(exchange.has_cut_off_call for exchange in dropped):
             raise ReplaceRefusedError(replaces)  # the host counts only finished tools
-        if self._recent.exchanges and (turn := self._own_retriable(self._recent.exchanges[-1])) is not None:
-            await make_way(self._chat, turn, replaces, force=force)
+        if self._recent.exchanges:
+            turn = self._own_retriable(self._recent.exchanges[-1])
+            if turn is not None:
+                await make_way(self._chat, turn, replaces, force=force)
 
     async def _take_answers(self, exchange: Exchange, answers: dict[str, Any]) -> Exchange:
         running = [turn for turn in exchange.pending if not turn.is_over]

@@ -213,7 +213,8 @@ class Claims:
 
     def _send_yield(self, loser: NodeId, key: AgentKey) -> bool:
         """Send YIELD to the loser, and evict an idle persisted instance here: the loser may have written since."""
-        activation, own = self._activations.get(key), self._state.membership.own
+        activation = self._activations.get(key)
+        own = self._state.membership.own
         is_idle = activation is not None and activation.state is ACTIVE and not activation.running
         if is_idle and fencing_store(own.types.get(agent_type_of(key))):
             self._state.effects.append(Evicted(key, own.node_id, ""))

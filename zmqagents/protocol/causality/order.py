@@ -138,8 +138,10 @@ class CausalOrder:
         lane = self._lanes.setdefault(waiter.lane, _Lane(waiter.since_s + FIRST_QUERY_S))
         # An event that is sent again after a lost link may arrive behind later ones that wait for it.
         insort(lane.waiting, waiter, key=lambda other: 0 if other.stamp is None else other.stamp.number)
-        if lane.waiting[0] is waiter and (missing := self._missing(waiter.key, waiter.after)):
-            self._block(lane, _stream(waiter.key, missing[0]))
+        if lane.waiting[0] is waiter:
+            missing = self._missing(waiter.key, waiter.after)
+            if missing:
+                self._block(lane, _stream(waiter.key, missing[0]))
         self._state.wake_by(lane.query_at_s)
 
     def resume(self, waiter: Waiter, *, starts: bool) -> None:
@@ -156,11 +158,14 @@ class CausalOrder:
             del self._lanes[waiter.lane]
 
     def _missing(self, key: AgentKey, after: tuple[f.Stamp, ...]) -> list[f.Stamp]:
-        own, marks = fingerprint(key), self._marks
+        own = fingerprint(key)
+        marks = self._marks
         missing = [
             stamp for stamp in after if own in stamp.audience and marks.get(_stream(key, stamp), 0) < stamp.number
         ]
-        return [] if missing and self._state.directory.is_keyless(key) else missing
+        if missing and self._state.directory.is_keyless(key):
+            return []
+        return missing
 
     def _advance(self, stream: _Stream, number: int) -> None:
         if self._marks.get(stream, 0) < number:
@@ -231,7 +236,8 @@ class CausalOrder:
                 waiter.wake()
 
     def _query_missing(self, waiter: Waiter, now_s: float) -> None:
-        key, waited_s = waiter.key, now_s - waiter.since_s
+        key = waiter.key
+        waited_s = now_s - waiter.since_s
         for stamp in self._missing(key, waiter.after):
             if waited_s >= MAX_WAIT_S:
                 waiter.overdue = stamp
@@ -249,7 +255,8 @@ class CausalOrder:
 
     def _query(self, node_id: NodeId, query: f.EventQuery) -> None:
         state = self._state
-        record, peer = state.membership.get(node_id), state.peers.get(node_id)
+        record = state.membership.get(node_id)
+        peer = state.peers.get(node_id)
         understands = record is not None and CAUSALITY in record.features and node_id != state.node_id
         if understands and (peer is None or peer.link.has_capacity()):
             self._send(node_id, query)
@@ -269,7 +276,8 @@ class CausalOrder:
         if stamp.node != self._state.node_id or self._waits_here(stream, stamp):
             return False
         if stamp.number > self._scanned_number or now_s >= self._scanned_s + FIRST_QUERY_S:  # one scan serves a burst
-            self._scanned_number, self._scanned_s = self._last_number, now_s
+            self._scanned_number = self._last_number
+            self._scanned_s = now_s
             self._unsettled = {
                 (event.stamp.number, recipient)
                 for event in chain(self._unfinished(), *self.unsent.values())

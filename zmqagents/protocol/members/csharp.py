@@ -51,7 +51,8 @@ def is_csharp(record: Record) -> bool:
 
 def refusal(action: str, agent_type: str, host: Record) -> str:
     """Return the text of an error for an action, such as "forget cart/1", that a C# host of the type can't take."""
-    if (hosted := host.types.get(agent_type)) is not None and hosted.policy == HANDLERS_POLICY:
+    hosted = host.types.get(agent_type)
+    if hosted is not None and hosted.policy == HANDLERS_POLICY:
         return f"can't {action}: this type only runs the C# handlers of {agent_type.removesuffix(HANDLERS_SUFFIX)}"
     return f"can't {action}: {CSharpType(agent_type, (_name_of(host),))}"
 

@@ -70,7 +70,9 @@ def changed(entries: Mapping[str, V], key: str, value: V | None) -> Mapping[str,
     pages = list(entries.pages)
     pages[_page_index(key)] = MapPage(_with(pages[_page_index(key)].entries, key, value))
     result = Pages(tuple(pages))
-    return dict(result) if value is None and len(result) <= MAX_UNPAGED else result
+    if value is None and len(result) <= MAX_UNPAGED:
+        return dict(result)
+    return result
 
 
 def difference(old: Mapping[str, V], new: Mapping[str, V]) -> tuple[list[V], list[V]]:

@@ -214,7 +214,9 @@ async def present_state(key: AgentKey, cls: type[Any], payload: bytes) -> Mappin
     state = decode_state(payload, lenient=True)
     try:
         migrated = migrate(state, stored)
-        return _checked(await migrated if inspect.isawaitable(migrated) else migrated)
+        if inspect.isawaitable(migrated):
+            migrated = await migrated
+        return _checked(migrated)
     except Exception as error:
         text = f"the state of {key} can't be migrated from version {stored} to {version}, and is left as it is"
         raise _version_error(f"{text}: {abridged(repr(error), 500)}", key, stored, version) from error

@@ -146,7 +146,10 @@ async def export_documents(store: GroupCommit, prefix: str, damaged: list[str]) 
 
 async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
     """Yield records as JSON values, byte for byte: all of them, or those of the agents whose ids have this prefix."""
-    for start in [kind.of_agents(prefix) for kind in owned_by_agents()] if prefix else [""]:
+    starts = [""]
+    if prefix:
+        starts = [kind.of_agents(prefix) for kind in owned_by_agents()]
+    for start in starts:
         async for record in _records(store, start, partial(_is_exported, prefix)):
             if _as_row(record) is not None:  # such reminders have an export format of their own
                 continue
@@ -163,7 +166,10 @@ async def export_user(store: GroupCommit, user_id: str) -> AsyncIterator[dict[st
             [labels] = await store.get_records([labels_of(agent)])
             yield {"agent": agent, **json.loads((labels and labels.body) or b"{}"), "state": json.loads(state)}
     async for listed in of_user(store, user_id, candidates_of(store, user_id, "")):
-        if listed.kind is not Kind.EVENT and (message := await MessageStore(store).get(listed.key)) is not None:
+        if listed.kind is Kind.EVENT:
+            continue
+        message = await MessageStore(store).get(listed.key)
+        if message is not None:
             # The steps of a shared agent may have read other users' data.
             max_entries = None if is_owner(user_id, message.agent) else 0
             details = await details_of(store, message, expanded, brief=expanded, max_entries=max_entries)
@@ -217,7 +223,9 @@ async def import_records(store: RecordStore, records: Iterable[StoredRecord]) ->
     # An export by an earlier release has the positions or the tallies too, since it doesn't know them.
     wanted = [record for record in records if not record.key.startswith((POSITION.prefix, TALLY.prefix))]
     owner = owner_in(wanted)
-    earlier = None if owner is None else owner_in(await store.get_records([CLAIM_KEY]))
+    earlier = None
+    if owner is not None:
+        earlier = owner_in(await store.get_records([CLAIM_KEY]))
     await store.transact(
         [Transaction([Write(record.key, None, record), *_index(record), *links_to(record)]) for record in wanted]
     )
@@ -226,8 +234,9 @@ async def import_records(store: RecordStore, records: Iterable[StoredRecord]) ->
 
 def _index(record: StoredRecord) -> list[Write]:
     message = message_of(record) if record.key.startswith(MESSAGE.prefix) else None
-    is_job = message is not None and message.kind is Kind.JOB and message.key == record.key
-    return [position_write(message, None), *tally_writes(message)] if message is not None and is_job else []
+    if message is None or message.kind is not Kind.JOB or message.key != record.key:
+        return []
+    return [position_write(message, None), *tally_writes(message)]
 
 
 async def import_rows(store: GroupCommit, rows: dict[str, bytes]) -> int:

@@ -255,7 +255,9 @@ class Inbox:
             activation = entry.activation
             queue.running[entry] = None
             started_s = asyncio.get_running_loop().time()
-            digest = None if activation is None else activation.digest or queue.initial_digest
+            digest = None
+            if activation is not None:
+                digest = activation.digest or queue.initial_digest
             result = await run(agent)
             if result.status is Status.RAISED and entry.event.is_stored and await self._undo(entry, digest):
                 return result  # without a receipt, so that it can be retried
@@ -408,7 +410,9 @@ class Inbox:
         agent, activation = await self._activate(key, queue)
         batch = queue.next_batch()
         possible_duplicates = [entry.event for entry, _ in batch if not entry.event.is_first]
-        handled = set() if activation is None else await self._receipts.find(activation, possible_duplicates)
+        handled = set()
+        if activation is not None:
+            handled = await self._receipts.find(activation, possible_duplicates)
         queue.failed_activations = 0  # only now: a rejected lookup counts as one
         if self._broken_until_s:
             self._broken_until_s.pop(key, None)

@@ -181,10 +181,12 @@ class Causality:
             await driver.wait_for_change(min(wait.due_s, began_s + timeout_s))
 
     def _describe(self, wait: IdleWait) -> str:
-        places = [
-            self._node.label(node_id) + (f": {printable(', '.join(agents))}" if agents else "")
-            for node_id, agents in wait.awaited.items()
-        ]
+        places = []
+        for node_id, agents in wait.awaited.items():
+            place = self._node.label(node_id)
+            if agents:
+                place += f": {printable(', '.join(agents))}"
+            places.append(place)
         return "; ".join(places) or "a process that has just joined"
 
 
@@ -228,8 +230,11 @@ class Quarantine:
 
     async def enter(self, crashes: int, *, max_group: float = 1, pauses: bool = True) -> Clearance:
         """Wait until a suspect may start. After two crashes, it runs in a group of at most ``max_group``."""
-        await asyncio.sleep(PAUSE_S * crashes if pauses and self._pauses else 0)
-        return await (self._staggered.enter(math.inf) if crashes == 1 else self._isolated.enter(max_group))
+        pause_s = PAUSE_S * crashes if pauses and self._pauses else 0
+        await asyncio.sleep(pause_s)
+        if crashes == 1:
+            return await self._staggered.enter(math.inf)
+        return await self._isolated.enter(max_group)
 
 
 class _Rounds:

@@ -341,7 +341,8 @@ class EventUpkeep:
             Chore("event expiry", expiry_s, self._expire, self._is_first, first_delay_s=expiry_s),
         ):
             self._housekeeper.add(chore)
-        if isinstance(store := self._records.store, GroupCommit) and self._records.has_index:
+        store = self._records.store
+        if isinstance(store, GroupCommit) and self._records.has_index:
             backfill = partial(backfill_links, Backfiller(self._view, store, self._scheduler.tasks), store)
             self._housekeeper.add(Chore("link backfill", LINK_CHECK_S, backfill))
 
@@ -381,8 +382,10 @@ class EventUpkeep:
 
     def _represented(self) -> list[Record]:
         """Return the members without store access whose stored events this process maintains."""
+        if not self._is_first():
+            return []
         with_store = self._events.members()
-        return [peer for peer in self._view.members() if peer.node_id not in with_store] if self._is_first() else []
+        return [peer for peer in self._view.members() if peer.node_id not in with_store]
 
     def _own_types(self) -> set[str]:
         """Return the agent types whose blocked messages this process requeues, as leader or as its substitute."""
@@ -516,7 +519,8 @@ class AgentExpiry:
     async def _expire(self, agent_type: str) -> None:
         expire_ms = self._usage.expire_ms[agent_type]
         await self._drop_unused(agent_type, expire_ms)
-        if (store := self._usage.store) is None or self._view.is_store_foreign:
+        store = self._usage.store
+        if store is None or self._view.is_store_foreign:
             return
         used_since_ms = self._clock.now_ms() - expire_ms
         async for page in by_due_time(store, LAST_USES.name + agent_type, used_since_ms - 1, EXPIRY_PAGE):

@@ -122,7 +122,8 @@ async def _with_contents(store: GroupCommit, request: ListRequest, scan: _Scan, 
 
 
 async def _next_batch(scan: _Scan) -> list[_Scanned]:
-    batch, size_bytes = [], 0
+    batch = []
+    size_bytes = 0
     async for step in scan:
         batch.append(step)
         size_bytes += step.item.size_bytes if isinstance(step.item, DurableMessage) else 0
@@ -138,7 +139,9 @@ async def summarize(store: GroupCommit) -> StoreSummary:
         listing = await _collect(scan, matches, BUDGET)
         return Listing(messages=listing.messages[:1], count=listing.count, scanned=listing.scanned, next=listing.next)
 
-    failed, dead, approvals = ListRequest("runs", state="failed"), ListRequest("dead"), ListRequest("approvals")
+    failed = ListRequest("runs", state="failed")
+    dead = ListRequest("dead")
+    approvals = ListRequest("approvals")
     return StoreSummary(
         failed=await count(_finished(store, [FINISHED.name, OWNED.name], None), partial(_matches, failed)),
         dead=await count(_scan(store, dead), partial(_matches, dead)),
@@ -212,7 +215,8 @@ async def _scan(store: GroupCommit, request: ListRequest) -> _Scan:
     """Scan the parts of the store that can hold a match, one after the other, from the request's cursor on."""
     after = request.after
     parts = [part for part in _parts_for(request) if store.has_records or part in ("rows", "states")]
-    if request.agent and request.subject != "approvals" and store.has_records and (not after or after.part == "agents"):
+    is_among_agents = not after or after.part == "agents"
+    if request.agent and request.subject != "approvals" and store.has_records and is_among_agents:
         # A search for one user must not have to read through the jobs of all others.
         messages = await _all_if_few(store, [request.agent])
         if messages is not None:
@@ -222,8 +226,12 @@ async def _scan(store: GroupCommit, request: ListRequest) -> _Scan:
         after = None
     if after is not None and after.part not in parts:  # it is from another listing, or another release
         after = None
-    split_ms = after.split_ms if after is not None and after.split_ms else store.now_ms()
-    for part in parts[0 if after is None else parts.index(after.part) :]:
+    if after is not None and after.split_ms:
+        split_ms = after.split_ms
+    else:
+        split_ms = store.now_ms()
+    first_part = 0 if after is None else parts.index(after.part)
+    for part in parts[first_part:]:
         async with aclosing(_scan_part(store, request, part, after, split_ms)) as scan:
             async for step in scan:
                 yield step
@@ -269,7 +277,8 @@ async def _scan_for_user(store: GroupCommit, request: ListRequest) -> _Scan:
     """Scan the messages of a user's own agents, and then those of shared agents, where the user may have more."""
     if not store.has_records:
         return
-    prefix, after = user_prefix(request.user), request.after
+    prefix = user_prefix(request.user)
+    after = request.after
     own = await _all_if_few(store, [f"{name}/{prefix}" async for name in stored.agent_types(store, request.agent)])
     if own is not None and (after is None or after.part == _OWN):
         for step in _newest_first(own, after, _OWN):
@@ -357,7 +366,9 @@ async def _due_since(store: GroupCommit) -> dict[str, str]:
         agent_types.append(agent_type)
         if len(agent_types) * QUERY_COST >= BUDGET:
             break
-    oldest = await MessageStore(store).oldest([*map(queue_of, agent_types)], store.now_ms()) if agent_types else []
+    if not agent_types:
+        return {}
+    oldest = await MessageStore(store).oldest([*map(queue_of, agent_types)], store.now_ms())
     return {name: iso_time(due_ms) for name, due_ms in zip(agent_types, oldest, strict=True) if due_ms}
 
 

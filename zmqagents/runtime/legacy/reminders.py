@@ -127,7 +127,10 @@ class ReminderRows(MessageStore):
         """Read, index and return the reminder with this key, or None if there is none."""
         name = _row_key(key)
         rows = await self._store.rows(name, "", 1)
-        return self.observe(key, _read(rows[0]) if rows and rows[0].key == name else None)
+        message = None
+        if rows and rows[0].key == name:
+            message = _read(rows[0])
+        return self.observe(key, message)
 
     async def put(self, message: DurableMessage) -> DurableMessage:
         """Store a reminder in place of any other with its name."""
@@ -145,7 +148,9 @@ class ReminderRows(MessageStore):
         return await self._write_row(old.key, old.version, new)
 
     async def _write_row(self, key: str, expected: int | None, new: DurableMessage | None) -> Swap:
-        value = encode((*astuple(ReminderRow.of(new)), new.header())) if new is not None and new.is_pending else b""
+        value = b""
+        if new is not None and new.is_pending:
+            value = encode((*astuple(ReminderRow.of(new)), new.header()))
         while True:  # until no other process claims the row between our claim and our commit
             [row] = await self._store.claim([_row_key(key)])
             found = _read(row)
@@ -162,7 +167,8 @@ class ReminderRows(MessageStore):
         positions = self._positions.get(agent_type, [])
         first = bisect_right(positions, after)
         page = positions[first : first + size]
-        return Page([self._headers[key] for _, key in page], page[-1] if len(page) == size else None)
+        end = page[-1] if len(page) == size else None
+        return Page([self._headers[key] for _, key in page], end)
 
     def observe(self, key: str, message: DurableMessage | None) -> DurableMessage | None:
         """Index what the store holds under a key, and return it."""
@@ -320,7 +326,9 @@ class RowReminders:
         async for page in self._rows.with_row_prefix(f"{REMINDER_ROWS}{agent_type}/"):
             ours = {reminder.key: reminder for reminder in page if self.scheduler.is_home(reminder.agent)}
             # Those that are running or have just changed stay rows, until the next change of hosts.
-            remaining = list(ours) if records is None else await self._rows.migrate(list(ours), records.storage)
+            remaining = list(ours)
+            if records is not None:
+                remaining = await self._rows.migrate(remaining, records.storage)
             for key in remaining:
                 self._rows.observe(key, ours[key])
                 has_rows = True
@@ -362,4 +370,5 @@ class RowReminders:
         request = RemindRequest(
             reminder.agent, reminder.id, in_ms, reminder.every_ms, *body.message, request_id=body.submitter
         )
-        await self._operations.ask(await self._view.home_of(reminder.agent), REMIND, request, timeout_s=RESPONSE_S)
+        home = await self._view.home_of(reminder.agent)
+        await self._operations.ask(home, REMIND, request, timeout_s=RESPONSE_S)

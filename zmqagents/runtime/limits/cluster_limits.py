@@ -75,8 +75,10 @@ class SlotLeases:
             pool.share.expire(asyncio.get_running_loop().time())
             pool.resize()
             owners = set(pool.share.held)
-            if pool.demand > pool.share.slots and (hosts := self._other_hosts(pool)):
-                owners.update(hosts[next(position) % len(hosts)] for _ in range(ASKED_PER_ROUND))
+            if pool.demand > pool.share.slots:
+                hosts = self._other_hosts(pool)
+                if hosts:
+                    owners.update(hosts[next(position) % len(hosts)] for _ in range(ASKED_PER_ROUND))
             await asyncio.gather(*(self._request(pool, owner) for owner in sorted(owners)))
 
     def _other_hosts(self, pool: Pool) -> list[NodeId]:
@@ -260,5 +262,7 @@ async def _reserve_in(store: GroupCommit, key: str, rate: Rate, count: int) -> f
         new = StoredRecord(
             key, version, RECEIPTS.name, math.ceil(taken_until_s * 1e3), msgspec.msgpack.encode(taken_until_s)
         )
-        if all(await store.transact([Transaction([Write(key, ABSENT if old is None else old.version, new)])])):
+        write = Write(key, ABSENT if old is None else old.version, new)
+        [is_applied] = await store.transact([Transaction([write])])
+        if is_applied:
             return max(now_s + wait_s - store.now_us() / 1e6, 0.0)

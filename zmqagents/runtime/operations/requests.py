@@ -139,7 +139,9 @@ async def _perform_started(start: Callable[[Any, Responder[Any]], None], argumen
         if responder.on_cancel is not None:
             responder.on_cancel()
         raise
-    return result if responder.rest is None else await responder.rest()
+    if responder.rest is None:
+        return result
+    return await responder.rest()
 
 
 @dataclass(frozen=True, slots=True)

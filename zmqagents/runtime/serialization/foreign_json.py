@@ -109,7 +109,8 @@ def _check_read_bytes(message: Any, payload: bytes) -> None:
     def is_undecoded(value: Any) -> bool:
         if not isinstance(value, bytes) or len(value) % 4:
             return False
-        return bool(_BASE64.fullmatch(sample := value[:_SAMPLE_BYTES])) and b'"' + sample in payload
+        sample = value[:_SAMPLE_BYTES]
+        return bool(_BASE64.fullmatch(sample)) and b'"' + sample in payload
 
     _warn_of(message, is_undecoded, f"was read as text, but looks like Base64, which C# sends: {_BYTES_ADVICE}")
 
@@ -123,7 +124,8 @@ def _check_read_decimals(message: Any, payload: bytes) -> None:
     if all(repr(float(number)).encode() == number for number in numbers):
         return
     sent = {Decimal(number.decode()) for number in numbers}
-    if rounded := {Decimal(repr(float(number))) for number in sent} - sent:
+    rounded = {Decimal(repr(float(number))) for number in sent} - sent
+    if rounded:
         _warn_of(
             message,
             lambda value: isinstance(value, Decimal) and value.is_finite() and value in rounded,

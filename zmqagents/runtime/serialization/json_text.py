@@ -225,6 +225,8 @@ def _text(written: bytes) -> str | None:
     """Return the value of a JSON string. None if it isn't one, or if we would write it differently."""
     try:
         text: str = from_json(written)
-        return text if b"\\" not in written or orjson.dumps(text) == written else None
+        if b"\\" not in written or orjson.dumps(text) == written:
+            return text
+        return None
     except (ValueError, TypeError):
         return None

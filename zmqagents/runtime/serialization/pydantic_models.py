@@ -131,8 +131,10 @@ def _tree(value: Any) -> dict[str, Any]:
             return tree
     for place, child in _places(value):
         # An extra field whose name is empty is skipped: its tree would replace the list of unset names.
-        if type(child) not in _LEAVES and place != _HERE and (subtree := _tree(child)):
-            tree[str(place)] = subtree
+        if type(child) not in _LEAVES and place != _HERE:
+            subtree = _tree(child)
+            if subtree:
+                tree[str(place)] = subtree
     return tree
 
 
@@ -146,8 +148,10 @@ def restore_unset(value: Any, tree: Any) -> None:
     if unset and len(tree) == 1:
         return
     for place, child in _places(value):
-        if place != _HERE and (subtree := tree.get(str(place))):
-            restore_unset(child, subtree)
+        if place != _HERE:
+            subtree = tree.get(str(place))
+            if subtree:
+                restore_unset(child, subtree)
 
 
 def _places(value: Any) -> Iterable[tuple[Any, Any]]:

@@ -211,4 +211,6 @@ def advice_for(cls: type[Any]) -> str:
 def python_scalar(value: Any) -> Any:
     """Convert a numpy scalar to ``bool``, ``int`` or ``float``, and leave other values alone. Never imports numpy."""
     generic: Any = getattr(sys.modules.get("numpy"), "generic", ())
-    return value.item() if isinstance(value, generic) and value.dtype.kind in "biuf" else value
+    if isinstance(value, generic) and value.dtype.kind in "biuf":
+        return value.item()
+    return value

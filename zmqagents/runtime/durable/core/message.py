@@ -300,7 +300,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     @property
     def place_ms(self) -> int:
         """The due time that orders the message, which for a blocked one is its original due time."""
-        return self.blocked.due_ms if self.blocked is not None and self.is_blocked else self.due_ms
+        if self.blocked is not None and self.is_blocked:
+            return self.blocked.due_ms
+        return self.due_ms
 
     @property
     def is_pending(self) -> bool:
@@ -327,7 +329,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         """The state that applications see: "waiting" while suspended, and "cancelled" while cleaning up."""
         if self.cleanup is not None:
             return "cancelled"
-        return "waiting" if self.waits and self.state == "queued" else self.state
+        if self.waits and self.state == "queued":
+            return "waiting"
+        return self.state
 
     @property
     def has_outcome(self) -> bool:
@@ -485,7 +489,9 @@ def encode_header(message: DurableMessage) -> bytes:
     if needs_release_0_4_0:
         return _WRAPPER + _WRAPPER + header
     # Release 0.2.0 would run a job's steps again, so it gets a header that it can't decode, and skips.
-    return _WRAPPER + header if message.has_steps and message.is_pending else header
+    if message.has_steps and message.is_pending:
+        return _WRAPPER + header
+    return header
 
 
 def decode_header(header: bytes) -> DurableMessage:

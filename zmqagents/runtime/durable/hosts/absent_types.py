@@ -324,7 +324,9 @@ class Subscribers:
                 and name not in view.subscribers(topic_type)  # a subscription that lingers makes it a recipient anyway
                 and any(_is_match(entry, topic_type) for entry in known.entries)
             ]
-        return names and [name for name in names if self.known[name].until_ms > self._clock.now_ms()]
+        if not names:
+            return names
+        return [name for name in names if self.known[name].until_ms > self._clock.now_ms()]
 
     def left(self, record: Record, *, is_stored: bool) -> None:
         """Remember a departing member's subscriptions. Events are stored only if it used our store (``is_stored``)."""

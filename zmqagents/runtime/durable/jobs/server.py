@@ -283,7 +283,8 @@ class JobServer:
     async def _check_expected(self, given: Submission, unreadable: SerializationError) -> None:
         """Raise ``unreadable``, unless only another current or recent host has a handler for the message."""
         announcements = self._announcements
-        agent, type_name = given.agent, given.body.message[0]
+        agent = given.agent
+        type_name = given.body.message[0]
         if not (announcements.is_unhandled(agent, type_name) and await announcements.is_expected(agent, type_name)):
             # The submitter gets an immediate error instead of a dead letter later.
             raise unreadable
@@ -352,7 +353,8 @@ class JobServer:
 
     def _status(self, request: JobRequest, responder: Responder[JobReport]) -> None:
         """Respond with a job's report, from memory if possible, and otherwise from the store."""
-        scheduler, key = self._scheduler, request.key
+        scheduler = self._scheduler
+        key = request.key
         # This scheduler is delivering the job and will notify the watcher, so no read of the store is needed.
         if request.wants_outcome and scheduler.queue(agent_type_of(request.agent)).is_delivering(key):
             if request.nested:
@@ -391,7 +393,8 @@ class JobServer:
 
         If ``request.seen`` is set, also return once the job has a different version or is dispatched to a host.
         """
-        scheduler, key = self._scheduler, request.key
+        scheduler = self._scheduler
+        key = request.key
         # Start watching before the read, so that a job that finishes during the read isn't missed.
         with scheduler.watchers.watch(request.agent, key, dispatch=request.seen is not None) as changed:
             job = await self._get(request)
@@ -399,7 +402,9 @@ class JobServer:
             if has_news or job.has_outcome:
                 return self._report(request, job)
             latest = await changed
-        return self._report(request, latest if latest is not None and latest.body else await self._get(request))
+        if latest is None or not latest.body:
+            latest = await self._get(request)
+        return self._report(request, latest)
 
     # -- cancelling, retrying and resuming -----------------------------------------------------------------------
 
@@ -445,7 +450,8 @@ class JobServer:
         job = await self._get(request)
         if not allows(job, Resumed):
             return False
-        return await self._queue_again(job, *await resumption_of(self._records.store, job, request.rerun))
+        event, writes = await resumption_of(self._records.store, job, request.rerun)
+        return await self._queue_again(job, event, writes)
 
     async def _queue_again(self, job: DurableMessage, event: JobEvent, others: Sequence[Write] = ()) -> bool:
         applied, latest = await self._records.apply(job, event, others)
@@ -462,7 +468,9 @@ class JobServer:
     async def _signal(self, request: SignalRequest) -> None:
         if self._scheduler.is_home(request.agent):
             self._codec.decode(request.signal.value, response=True)  # the sender gets the error, instead of the job
-        await self._wake(await send_signal(self._records, key_of(request.agent, Kind.JOB, request.id), request.signal))
+        key = key_of(request.agent, Kind.JOB, request.id)
+        job = await send_signal(self._records, key, request.signal)
+        await self._wake(job)
 
     async def _inbox(self, request: InboxRequest) -> InboxPage:
         max_bytes = self._codec.max_bytes
@@ -470,8 +478,12 @@ class JobServer:
 
     async def _decide(self, answer: Answer) -> None:
         job = await decide(self._records, answer)
-        if job is not None:
-            await (self._scheduler.announce(job) if job.is_idle else self._wake(job))
+        if job is None:
+            return
+        if job.is_idle:
+            await self._scheduler.announce(job)
+        else:
+            await self._wake(job)
 
     async def _wake(self, job: DurableMessage) -> None:
         """Tell a job's process or its scheduler that the job has a new signal."""
@@ -490,7 +502,8 @@ class JobServer:
         return decode_body((await self._load(request)).body or b"").message
 
     async def _steps(self, request: DetailsRequest) -> FittingItems[StepReport]:
-        history = await read_history(self._records.store, await self._load(request))
+        job = await self._load(request)
+        history = await read_history(self._records.store, job)
         steps = [
             StepReport(entry.name, entry.started_ms, entry.ended_ms, result)
             for entry, result in history.entries
@@ -501,7 +514,8 @@ class JobServer:
 
     async def journal_of(self, agent: AgentKey, job_id: str) -> StoredJournal:
         """Read a job's journal, so that other code can use its stored steps. Raises JobNotFoundError or StoreError."""
-        entries, _ = await read_journal(self._records.store, await self._get(JobRequest(agent, job_id)))
+        job = await self._get(JobRequest(agent, job_id))
+        entries, _ = await read_journal(self._records.store, job)
         return StoredJournal(entries, OutcomeCodec(self._codec))
 
     async def _children(self, request: DetailsRequest) -> FittingItems[str]:

@@ -397,7 +397,9 @@ class Control:
 
     def awaited_children(self) -> list[str]:
         """Return the keys of the jobs that the handler is waiting for, unless it is also busy."""
-        return [] if self._active else [wait.name for wait in self._children]
+        if self._active:
+            return []
+        return [wait.name for wait in self._children]
 
     def _on_change(self) -> None:
         """Restart the idle timer after a step, wait or store request has begun or ended."""
@@ -435,7 +437,8 @@ class Control:
     def _try_suspending(self) -> bool:
         """Suspend the job, keeping its handler in memory if possible. Returns False if the job must keep running."""
         tasks = [self._handler_task, *self.asking.values()]
-        timers = [Timer(wait.timeout_s, is_timeout=True) for task in tasks if (wait := TimedWait.of(task)) is not None]
+        timed_waits = map(TimedWait.of, tasks)
+        timers = [Timer(wait.timeout_s, is_timeout=True) for wait in timed_waits if wait is not None]
         timers += self._attempt.timers()
         dormancy = self._attempt.dormancy
         # A timer or a running step would wake a dormant handler while the store says that its job is suspended.

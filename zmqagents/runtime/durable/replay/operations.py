@@ -81,7 +81,8 @@ class JobOperations:
 
         For a submission, ``child_of`` is the agent that runs the child.
         """
-        steps, journal = self._steps, self._journal
+        steps = self._steps
+        journal = self._journal
         scope = steps.current_scope()
         # The replay of a cancelled job may get further than the job did, and must not take its clean-up's entries.
         if self._control.phase in CANCEL_DELIVERED:
@@ -94,7 +95,8 @@ class JobOperations:
         if entry is not None and stored is not None and child_of and await self._needs_new_child(stored, child_of):
             entry.replaces = stored.index
             steps.inside(scope)[1].rounds().note_rerun(entry)
-            token, stored = scope.new_id(stored.token, digest).hex(), None
+            token = scope.new_id(stored.token, digest).hex()
+            stored = None
         while entry is not None and stored is None and token in journal.entries.tokens:
             # A later item of a loop has sent an equal message first, since this one had failed.
             token = scope.new_id(token, digest).hex()
@@ -175,7 +177,8 @@ class JobOperations:
 
     async def _submit(self, key: str, request: Callable[[], Awaitable[None]]) -> None:
         """Journal and then submit a child job, unless an earlier attempt has."""
-        control, journal = self._control, self._journal
+        control = self._control
+        journal = self._journal
         scope = self._steps.current_scope()
         self._steps.reached_children.add(key)
         entry = journal.entries.find("job", ((key, 0),))

@@ -227,7 +227,10 @@ class Order:
     async def _await_delivery(self, slot: _Slot, may_absorb: Callable[[], bool] | None = None) -> None:
         try:
             if slot.delivery is not None:
-                await (slot.delivery if may_absorb is None else _absorbing_cancellation(slot.delivery, may_absorb))
+                if may_absorb is None:
+                    await slot.delivery
+                else:
+                    await _absorbing_cancellation(slot.delivery, may_absorb)
         except asyncio.CancelledError:
             if slot.entry.outcome == "abandoned":
                 self.saw(slot.entry)

@@ -283,7 +283,10 @@ class DueQueue:
             return
         is_due = due_ms <= now_ms
         # The reader checks the capacity before each page, and would never advance if its due messages were refused.
-        is_full = (not is_scanned and self.is_full()) if is_due else len(self._headers) >= self._limits.max_upcoming
+        if is_due:
+            is_full = not is_scanned and self.is_full()
+        else:
+            is_full = len(self._headers) >= self._limits.max_upcoming
         if is_full:
             self.reader.rewind(due_ms)
         # Keep a due message even beyond the limit, so that ``release`` can look up its agent.
@@ -453,7 +456,7 @@ class DueQueue:
             # An earlier job may be in the unread part of the type's queue. Let the reader catch up before retrying.
             if self._needs_refill(agent) and not await self._refill(backlogs, agent):
                 self.reader.scan()
-                await asyncio.sleep(BURST_S if not self.reader.is_lagging else RETRY_S)
+                await asyncio.sleep(RETRY_S if self.reader.is_lagging else BURST_S)
         finally:
             if unspilled:  # their write has failed, or is yet to come
                 self._mark_unread(agent, min(job.rank for job in unspilled))
@@ -518,7 +521,11 @@ class DueQueue:
     async def _start_in_bursts(self) -> None:
         """Start the waiting messages in bursts, with pauses that leave the loop and the store to ordinary calls."""
         try:
-            while len(burst := [task for _ in range(BURST) if (task := self._start_next()) is not None]) == BURST:
+            while True:
+                started = (self._start_next() for _ in range(BURST))
+                burst = [task for task in started if task is not None]
+                if len(burst) < BURST:
+                    break
                 for _ in range(MAX_PAUSES):
                     _, running = await asyncio.wait(burst, timeout=BURST_S)
                     if not running or self._owner.awaiting_store() < BURST:

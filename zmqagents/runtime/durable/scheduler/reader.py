@@ -462,8 +462,10 @@ class Backlogs:
 
     async def dissolve(self, agent: AgentKey) -> None:
         """Move an agent's backlog back to its type's queue, for hosts of release 0.2.0, which read no backlogs."""
-        while (jobs := (await self.read(agent, START)).messages) and await self._move(jobs, None):
-            pass
+        while True:
+            page = await self.read(agent, START)
+            if not page.messages or not await self._move(page.messages, None):
+                return
 
 
 # -- blocked work --------------------------------------------------------------------------------------------------
@@ -550,7 +552,9 @@ class BlockedWork:
             return self._view.is_hosted(message.blocked.needs)
         version = 0 if message.blocked is None else message.blocked.state_version
         # A registered instance or a host of an earlier release announces no classes, so only an attempt can tell.
-        return bool(self._view.pinned_at(message.agent)) or any(
+        if self._view.pinned_at(message.agent):
+            return True
+        return any(
             hosted.release is None or (hosted.handles(message.type_name) and hosted.release.state_version >= version)
             for hosted in self._view.hosts(agent_type_of(message.agent)).values()
         )

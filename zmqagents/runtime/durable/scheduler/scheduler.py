@@ -315,7 +315,9 @@ class Scheduler:
 
     async def _notify_runner_of_parent(self, child: DurableMessage) -> bool:
         """Tell the parent job's process that ``child`` has finished, and return whether it acknowledged."""
-        parent = None if child.parent is None else await self.storage.get(child.parent.key)
+        if child.parent is None:
+            return False
+        parent = await self.storage.get(child.parent.key)
         if parent is None or not parent.is_pending or not self.view.supports(parent.runner, CHILD_NOTICES):
             return False
         # Naming the child saves the parent from reading all of its children to see which has finished.
@@ -355,7 +357,9 @@ class Scheduler:
             return recent
         job = self._executor.running(key)
         is_fresh = job is not None and self.storage.clock.now_ms() - job.started_ms < FRESH_MS
-        return job if is_fresh and self.is_home(agent) and self.queue(agent_type_of(agent)).is_delivering(key) else None
+        if is_fresh and self.is_home(agent) and self.queue(agent_type_of(agent)).is_delivering(key):
+            return job
+        return None
 
     def close(self) -> None:
         """Stop starting messages, and wake waiting callers so that they ask the new home."""
@@ -380,7 +384,8 @@ class Scheduler:
             with suppress(StoreError):
                 message = await storage.get(key)
         self.unfinished.note(key, message)
-        self.watchers.notify(key, None if message is None or self._may_be_superseded(message) else message)
+        is_current = message is not None and not self._may_be_superseded(message)
+        self.watchers.notify(key, message if is_current else None)
         if message is not None and message.has_outcome:
             self._follow_up(message)
         return message

@@ -291,14 +291,18 @@ def _approval_in(record: StoredRecord) -> Approval:
 
 async def read_requests(store: RecordStore, keys: Sequence[str]) -> list[OpenRequest | None]:
     """Read the approval requests with these keys, whether open or decided. A missing request gives None."""
-    records = await store.get_records(keys) if keys else []
+    if not keys:
+        return []
+    records = await store.get_records(keys)
     return [record and OpenRequest(_approval_in(record), _decode_content(record.body or b"{}")) for record in records]
 
 
 async def _header_of(store: RecordStore, key: str) -> DurableMessage | None:
     """Read a job without its potentially large body. Return None if it is missing or unreadable."""
     records = await store.list_records(key, "", 1)
-    return message_of(records[0]) if records and records[0].key == key else None
+    if records and records[0].key == key:
+        return message_of(records[0])
+    return None
 
 
 async def job_of(store: RecordStore, run: JobRun | None) -> DurableMessage | None:
@@ -334,7 +338,8 @@ async def _open_among(records: MessageStore, approvals: Sequence[Approval]) -> l
     over = [
         approval for approval, is_it in zip(approvals, are_open, strict=True) if not is_it and approval.kind == "signal"
     ]
-    if deletions := [Transaction([approval.deletion()]) for approval in over if approval.stage == "inbox"]:
+    deletions = [Transaction([approval.deletion()]) for approval in over if approval.stage == "inbox"]
+    if deletions:
         await records.store.transact(deletions)
     return list(compress(approvals, are_open))
 
@@ -402,7 +407,11 @@ async def find(store: RecordStore, groups: Iterable[str], identifier: str) -> Ap
     async def search(queue: str) -> Approval | None:
         position: Position = (due_ms, "")
         size = 8
-        while page := [item for item in await store.queued_records(queue, position, size) if item.due_ms == due_ms]:
+        while True:
+            queued = await store.queued_records(queue, position, size)
+            page = [item for item in queued if item.due_ms == due_ms]
+            if not page:
+                break
             for approval in map(_approval_in, page):
                 if approval.id == identifier and approval.guard.group in groups:
                     return approval
@@ -412,8 +421,9 @@ async def find(store: RecordStore, groups: Iterable[str], identifier: str) -> Ap
 
     # In the order in which a record moves, so that a concurrent decision doesn't hide it.
     for queues in (map(inbox_of, groups), [COLLECTED.name], [DECIDED.name]):
-        if found := [approval for approval in await asyncio.gather(*map(search, queues)) if approval is not None]:
-            return found[0]
+        for approval in await asyncio.gather(*map(search, queues)):
+            if approval is not None:
+                return approval
     return None
 
 
@@ -538,7 +548,8 @@ async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer
     job = versioned(replace(job, retry=answer.retry, retention_ms=answer.retention_ms))
     bound = replace(request.approval, job=JobRun.of(job))
     writes = [*records.insertion_of(job), bound.write(request.content)]
-    return job if all(await records.store.transact([Transaction(writes)])) else None
+    [is_applied] = await records.store.transact([Transaction(writes)])
+    return job if is_applied else None
 
 
 def answering_turn(

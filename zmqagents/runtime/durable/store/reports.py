@@ -78,7 +78,9 @@ def reported_in(message: DurableMessage, body: Body) -> Reported | None:
     except (ValueError, msgspec.ValidationError):  # an application's class with the same name
         return None
     # Such a class may also have these members, with a text that is unfit for a key.
-    return reported if body.event is None or reported.key == body.event.topic_source else None
+    if body.event is None or reported.key == body.event.topic_source:
+        return reported
+    return None
 
 
 def reporter_type(agent_type: str) -> str:
