@@ -25,7 +25,7 @@ from msgspec import Struct
 from tests.simulation.cluster.plan import Plan, Report, plan_of, simpler_plans
 
 ROOT = Path(__file__).resolve().parents[3]
-MAX_CPU_S = 120  # of one plan, which needs under a second unless it spins
+MAX_CPU_S = 120  # of one plan, which needs a few seconds unless it spins
 
 
 class PlanRequest(Struct, tag=True):
@@ -62,6 +62,7 @@ class Simulator:
         self._children = [
             subprocess.Popen(command, env={**environ, "PYTHONHASHSEED": "0"}, **options) for _ in range(jobs)
         ]
+        self._owing = set()  # the children whose last response is unread
         self._idle = SimpleQueue()
         for child in self._children:
             self._idle.put(child)
@@ -89,8 +90,12 @@ class Simulator:
     def _ask(self, request, response_class):
         child = self._idle.get()
         try:
+            if child in self._owing:  # a test has timed out, and its response must not pass for this one's
+                child.stdout.readline()
             os.write(child.stdin.fileno(), msgspec.json.encode(request) + b"\n")
+            self._owing.add(child)
             line = child.stdout.readline()
+            self._owing.remove(child)
         finally:
             self._idle.put(child)
         if not line:

@@ -2,6 +2,7 @@
 
 import os
 import random
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -28,7 +29,7 @@ FIXED_SEEDS = (*range(19), 20, 21, 22, 26, 27, 28, 31, 41, 48, 49, 52, 58, 62, 8
 """Together they have every story, move, policy and fault."""
 SAMPLED_SEEDS = (4, 5, 6, 9, 11, 13, 14, 15, 16, 17, 20, 26, 27, 31, 41, 48, 49, 62, 87, 90, 102)
 """So do these, and none of them can be spared."""
-FRESH_SEEDS = 100  # in each test of ``--all``
+FRESH_SEEDS = 20  # in each test of ``--all``; a hundred can outlast its timeout while other tests share the cores
 
 
 @pytest.mark.slow
@@ -37,7 +38,7 @@ def test_seed(simulator, seed):
     assert simulator.run(plan_of(seed)).violations == {}, f"see tools/simulate --seed {seed} --trace"
 
 
-@pytest.mark.parametrize("_batch", soak(*range(10)))
+@pytest.mark.parametrize("_batch", soak(*range(50)))
 def test_fresh_seeds(simulator, _batch):
     first = int.from_bytes(os.urandom(4), "big")
     reports = {seed: simulator.run(plan_of(seed)) for seed in range(first, first + FRESH_SEEDS)}
@@ -113,3 +114,16 @@ def test_mutant_is_caught(simulator, name):
 def test_waiver_quotes_the_manual(waiver):
     page, sentence = waiver.value
     assert sentence in " ".join((ROOT / "docs" / page).read_text().split())
+
+
+@pytest.mark.slow
+def test_run_after_an_interrupted_one_gets_its_own_report(simulator):
+    plan = Plan(1, stories=())
+    expected = simulator.run(plan)
+
+    [child] = simulator._children
+    timing_out = Mock(readline=Mock(side_effect=TimeoutError))
+    with patch.object(child, "stdout", timing_out), pytest.raises(TimeoutError):
+        simulator.run(Plan(2, stories=()))
+
+    assert simulator.run(plan) == expected
