@@ -42,8 +42,9 @@ def _small_limits(monkeypatch):
 
 @pytest.fixture
 def reads(monkeypatch):
-    """How many headers were read from each queue, and how many whole records."""
+    """How many headers were read from each queue, and how many jobs by their keys."""
     counts, queued, get = Counter(), MemoryRecordStore.queued_records, MemoryRecordStore.get_records
+    listed = MemoryRecordStore.list_records
 
     async def queued_records(self, queue, after, limit):
         records = await queued(self, queue, after, limit)
@@ -54,6 +55,11 @@ def reads(monkeypatch):
         counts["records"] += sum(key.startswith("message/") for key in keys)
         return await get(self, keys)
 
+    async def list_records(self, prefix, after, limit):
+        counts["records"] += prefix.startswith("message/") and prefix in self.data.records
+        return await listed(self, prefix, after, limit)
+
+    monkeypatch.setattr(MemoryRecordStore, "list_records", list_records)
     monkeypatch.setattr(MemoryRecordStore, "queued_records", queued_records)
     monkeypatch.setattr(MemoryRecordStore, "get_records", get_records)
     return counts

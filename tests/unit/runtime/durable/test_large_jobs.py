@@ -7,8 +7,9 @@ from autogen_core import AgentId
 
 from tests.support.clusters import eventually, within
 from tests.support.internals import limit_scheduler
-from tests.unit.runtime.durable.workers import WORKER, Work, Worker, started
-from zmqagents import concurrency, placement
+from tests.twins.records import MemoryRecordStore
+from tests.unit.runtime.durable.workers import WORKER, Work, Worker, gates, started
+from zmqagents import Job, concurrency, placement
 from zmqagents.runtime.durable.scheduler.fair_shares import WEIGHT_BYTES
 
 SHARE = 2
@@ -79,3 +80,57 @@ async def test_small_job_starts_when_a_new_host_finds_it_behind_large_ones(start
     await start_host(Worker)
     assert await within(job.result()) == "SMALL"
     assert started.count("large") == 32
+
+
+PHOTO = "p" * 100_000
+
+
+@pytest.fixture
+def photo_reads(monkeypatch):
+    """For each call to the store that has returned photos, how many."""
+    counts = []
+    get_records = MemoryRecordStore.get_records
+
+    async def counted(store, keys):
+        records = await get_records(store, keys)
+        if count := sum(record is not None and len(record.body) > len(PHOTO) for record in records):
+            counts.append(count)
+        return records
+
+    monkeypatch.setattr(MemoryRecordStore, "get_records", counted)
+    return counts
+
+
+async def submit_photos(runtime, **options):
+    gates[PHOTO].set()
+    return [await runtime.submit(Work("photo", gate=PHOTO), agent, **options) for agent in agents_of("worker", 40)]
+
+
+async def result_after_parts(job):
+    assert [part async for part in job.parts()] == []
+    return await job.result()
+
+
+@pytest.mark.parametrize("wait", [Job.result, result_after_parts])
+async def test_callers_wait_for_queued_jobs_without_reading_their_messages(host, caller, start_host, photo_reads, wait):
+    jobs = await submit_photos(caller, in_s=40)
+    results = asyncio.gather(*map(wait, jobs))
+    await asyncio.sleep(SETTLE_S)
+    await start_host(Worker)  # some callers have to ask again
+    await asyncio.sleep(30)  # and all are due for a recheck
+    assert photo_reads == []
+    assert await within(results) == ["PHOTO"] * len(jobs)
+
+
+async def test_status_reads_no_message(host, photo_reads):
+    jobs = await submit_photos(host, in_s=40)
+    assert {(await job.status()).state for job in jobs} == {"queued"}
+    assert photo_reads == []
+
+
+async def test_results_of_large_jobs_are_read_a_few_at_a_time(host, photo_reads):
+    jobs = await submit_photos(host)
+    await asyncio.sleep(5)
+    photo_reads.clear()
+    assert await asyncio.gather(*(job.result() for job in jobs)) == ["PHOTO"] * len(jobs)
+    assert max(photo_reads) <= 16

@@ -43,7 +43,7 @@ def rejected(monkeypatch):
 
         return request
 
-    for name in ("transact", "get_records", "queued_records", "claim"):
+    for name in ("transact", "get_records", "list_records", "queued_records", "claim"):
         monkeypatch.setattr(MemoryRecordStore, name, rejecting(getattr(MemoryRecordStore, name)))
     return parts
 

@@ -19,16 +19,25 @@ READ_S = 5
 def slow_down(monkeypatch):
     """Each read of a job takes this long from now on, except for the first few."""
     get_records = MemoryRecordStore.get_records
+    list_records = MemoryRecordStore.list_records
 
     def start(quick=0):
-        async def slowly(store, keys):
+        async def delay(keys):
             nonlocal quick
             if any(key.startswith("message/") for key in keys):
                 quick -= 1
                 await asyncio.sleep(READ_S if quick < 0 else 0)
+
+        async def get_slowly(store, keys):
+            await delay(keys)
             return await get_records(store, keys)
 
-        monkeypatch.setattr(MemoryRecordStore, "get_records", slowly)
+        async def list_slowly(store, prefix, after, limit):
+            await delay([prefix])
+            return await list_records(store, prefix, after, limit)
+
+        monkeypatch.setattr(MemoryRecordStore, "get_records", get_slowly)
+        monkeypatch.setattr(MemoryRecordStore, "list_records", list_slowly)
 
     return start
 

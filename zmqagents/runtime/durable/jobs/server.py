@@ -51,6 +51,7 @@ from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decid
 from zmqagents.runtime.durable.store.journal_records import (
     Signal,
     lacks_a_child,
+    load_header,
     load_job,
     read_children,
     read_history,
@@ -144,6 +145,8 @@ DECIDE = OperationSpec[Answer, None](Operation.DECIDE, Answer, NoneType, backgro
 # -- server --------------------------------------------------------------------------------------------------------
 
 POLL_S = 0.25  # between the retries of a request
+LARGE_BYTES = 64 << 10  # of a job's message, which is stored together with its outcome
+MAX_LARGE_READS = 16  # at a time; the store would put a thousand into one call, and time out
 
 
 class Submission(Struct, omit_defaults=True):
@@ -216,11 +219,15 @@ RESUME_JOB = OperationSpec[JobRequest, bool](Operation.RESUME_JOB, JobRequest, b
 
 
 def report_of(job: DurableMessage) -> JobReport:
-    """Build a job's report, including any result or exception. The job must have been read with its body."""
+    """Build a job's report, including any result or exception. A finished job must have its body."""
     if job.is_pending or job.dead:
         return JobReport(job.reported())
     body = decode_body(job.body or b"")
     return JobReport(job.header(), body.result, body.exception)
+
+
+def _needs_body(request: JobRequest, job: DurableMessage) -> bool:
+    return request.wants_outcome and not job.is_pending
 
 
 class JobServer:
@@ -242,6 +249,7 @@ class JobServer:
         self._submitted_us = 0
         self._held = HeldResponses(scheduler.watchers, report_of)
         self._finder = JobFinder(scheduler)
+        self._large_reads = asyncio.Semaphore(MAX_LARGE_READS)
 
     def handlers(self) -> list[Handler]:
         """Return this server's request handlers."""
@@ -351,6 +359,25 @@ class JobServer:
             self._scheduler.expedite(job)
         return job
 
+    async def _read_for_report(self, request: JobRequest, known: DurableMessage | None = None) -> DurableMessage:
+        """Read as much of a job as its report needs. ``known`` is a header that has just been reported, if any.
+
+        Each job of a backlog may have a waiting caller, and all ask again after an outage or a change of hosts. If
+        they read the bodies, the whole backlog would be in memory.
+        """
+        if request.nested:  # a due job starts at once, so its body is needed anyway
+            return await self._get(request)
+        if known is not None and _needs_body(request, known):
+            job = known
+        else:
+            job = await load_header(self._records.store, request.key)
+        if not _needs_body(request, job):
+            return job
+        if job.size_bytes < LARGE_BYTES:
+            return await self._get(request)
+        async with self._large_reads:
+            return await self._get(request)
+
     def _status(self, request: JobRequest, responder: Responder[JobReport]) -> None:
         """Respond with a job's report, from memory if possible, and otherwise from the store."""
         scheduler = self._scheduler
@@ -371,7 +398,7 @@ class JobServer:
     def _changed(self, request: JobRequest, responder: Responder[JobReport], job: DurableMessage | None) -> None:
         """Respond with the in-memory ``job``, or from the store if that is None or lacks the requested result."""
         if job is None or (request.wants_outcome and job.body is None):
-            responder.defer(partial(self._read_report, request))
+            responder.defer(partial(self._read_report, request, job))
             return
         try:
             report = self._report(request, job)
@@ -385,8 +412,8 @@ class JobServer:
             return JobReport(job.reported(), host=self._scheduler.router.host_of(request.key))
         return report_of(job) if request.wait else JobReport(job.reported())
 
-    async def _read_report(self, request: JobRequest) -> JobReport:
-        return self._report(request, await self._get(request))
+    async def _read_report(self, request: JobRequest, known: DurableMessage | None = None) -> JobReport:
+        return self._report(request, await self._read_for_report(request, known))
 
     async def _wait(self, request: JobRequest) -> JobReport:
         """Long-poll for the job to finish, and return its report. The poll may end while the job is unfinished.
@@ -397,13 +424,13 @@ class JobServer:
         key = request.key
         # Start watching before the read, so that a job that finishes during the read isn't missed.
         with scheduler.watchers.watch(request.agent, key, dispatch=request.seen is not None) as changed:
-            job = await self._get(request)
+            job = await self._read_for_report(request)
             has_news = request.seen is not None and (job.version != request.seen or scheduler.router.host_of(key))
             if has_news or job.has_outcome:
                 return self._report(request, job)
             latest = await changed
         if latest is None or not latest.body:
-            latest = await self._get(request)
+            latest = await self._read_for_report(request, latest)
         return self._report(request, latest)
 
     # -- cancelling, retrying and resuming -----------------------------------------------------------------------

@@ -54,6 +54,7 @@ from zmqagents.runtime.durable.store.storage import (
     check_fits,
     message_of,
     new_version,
+    read_without_body,
     take_fitting,
     versioned,
 )
@@ -299,10 +300,8 @@ async def read_requests(store: RecordStore, keys: Sequence[str]) -> list[OpenReq
 
 async def _header_of(store: RecordStore, key: str) -> DurableMessage | None:
     """Read a job without its potentially large body. Return None if it is missing or unreadable."""
-    records = await store.list_records(key, "", 1)
-    if records and records[0].key == key:
-        return message_of(records[0])
-    return None
+    record = await read_without_body(store, key)
+    return None if record is None else message_of(record)
 
 
 async def job_of(store: RecordStore, run: JobRun | None) -> DurableMessage | None:
