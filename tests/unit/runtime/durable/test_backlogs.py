@@ -324,6 +324,17 @@ async def test_waiters_share_one_request_and_do_not_poll(caller, reads):
     assert {type(error) for error in await asyncio.gather(*waits, return_exceptions=True)} == {JobCancelledError}
 
 
+async def test_waiters_log_an_outage_once_for_their_agent_type(caller, data, caplog):
+    jobs = await submit_all(caller, agent=WORKER, in_s=10)
+    gates["g"].set()
+    data.is_away = True
+    results = asyncio.gather(*(job.result() for job in jobs))
+    await asyncio.sleep(5)
+    data.is_away = False
+    assert await results == [name.upper() for name in NAMES]
+    assert caplog.text.count("still waiting for job") == 1
+
+
 async def test_reader_of_a_job_that_waits_for_its_turn_learns_of_its_cancellation(caller):
     _, second = await submit_all(caller, "ab")
     reading = asyncio.ensure_future(anext(second.parts()))
