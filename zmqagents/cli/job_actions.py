@@ -16,7 +16,15 @@ from msgspec.structs import replace
 from zmqagents._text import abridged, counted, printable
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.messages import read_id
-from zmqagents.cli.output import format_duration, format_time, print_json, print_note, print_table, progress
+from zmqagents.cli.output import (
+    format_duration,
+    format_payload,
+    format_time,
+    print_json,
+    print_note,
+    print_table,
+    progress,
+)
 from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import JobError, JobNotFoundError
@@ -139,7 +147,8 @@ class Actions:
             if value is not None and field not in omitted and not is_unset_flag:
                 shown = " ".join(value) if field == "parent" else value
                 text = shown if isinstance(shown, str) else json.dumps(shown, indent=2, ensure_ascii=False)
-                typer.echo(f"{field:<14}" + printable(text.rstrip(), lines=True).replace("\n", "\n" + " " * 14))
+                text = format_payload(text.rstrip())
+                typer.echo(f"{field:<14}" + printable(text, lines=True).replace("\n", "\n" + " " * 14))
         if message.kind is Kind.JOB:
             typer.echo()
             headings = "TIME", "EVENT", "DURATION", "STATUS", "DETAIL"

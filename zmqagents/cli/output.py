@@ -6,6 +6,7 @@ Control characters in texts from other processes are escaped, so that a label ca
 from __future__ import annotations
 
 import json
+import re
 import sys
 import textwrap
 from collections.abc import Callable, Iterator, Sequence
@@ -26,6 +27,8 @@ MIN_PROSE_CHARS = 22
 BORDER_CHARS = 3  # of each column
 GAP = "  "  # between columns without borders
 INDENT = "    "
+_ENCODED_FILE = re.compile(r"[A-Za-z0-9+/_=-]{2000,}")  # Base64 that would fill a screen
+SHOWN_FILE_CHARS = 40
 
 
 def print_json(document: Any) -> None:
@@ -43,6 +46,18 @@ def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     widths = [max(len(line[column]) for line in lines) for column in range(len(headings))]
     for line in lines:
         typer.echo(GAP.join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
+
+
+def format_payload(text: str) -> str:
+    """Abridge the encoded files in a text for a terminal. A pipe gets all of it."""
+    if not sys.stdout.isatty():
+        return text
+    return _ENCODED_FILE.sub(_abridged_file, text)
+
+
+def _abridged_file(found: re.Match[str]) -> str:
+    encoded = found[0]
+    return f"{encoded[:SHOWN_FILE_CHARS]}... ({len(encoded):,} characters; see --json)"
 
 
 def format_duration(seconds: float) -> str:

@@ -4,6 +4,7 @@ import asyncio
 import json
 import time
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 from autogen_core import AgentId, TopicId, TypeSubscription, UnknownPayload
@@ -76,6 +77,21 @@ def test_jobs_are_listed_shown_cancelled_and_retried():
     run("jobs cancel worker/1 later")
     run("jobs retry worker/1 bad")
     assert (states()["later"], states()["bad"]) == ("cancelled", "queued")
+
+
+def test_file_in_a_job_is_abridged_only_on_a_terminal(tmp_path, monkeypatch):
+    photo = "iVBORw0K" * 1_000
+
+    async def submit():
+        async with new_cluster() as cluster:
+            host = await cluster.host(Worker, state=f"sqlite://{tmp_path}/shop.db")
+            await host.submit(Work(photo), WORKER, job_id="photo", in_s=3_600)
+
+    asyncio.run(submit())
+    assert photo in run("jobs show worker/1 photo")
+    monkeypatch.setattr("zmqagents.cli.output.sys", Mock(**{"stdout.isatty.return_value": True}))
+    assert f'"{photo[:40]}... (8,000 characters; see --json)"' in run("jobs show worker/1 photo")
+    assert document("jobs show worker/1 photo")["message"]["name"] == photo
 
 
 async def add_jobs_of_users(url):
