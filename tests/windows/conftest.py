@@ -7,13 +7,18 @@ from subprocess import PIPE
 import pytest
 
 from tests.integration.conftest import cluster  # noqa: F401 - a fixture
-from tests.windows.wine import windows_python
+from tests.windows.wine import running_wine, windows_python
 
 
-@pytest.fixture(scope="package")
-def python_exe():
-    with windows_python() as command:
-        yield command
+@pytest.fixture
+def wine():
+    with running_wine() as running:
+        yield running
+
+
+@pytest.fixture
+def python_exe(wine):
+    return windows_python(wine)
 
 
 @pytest.fixture

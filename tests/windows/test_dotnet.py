@@ -18,10 +18,9 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]  # the first te
 SHARP = AgentId("sharp", "a")
 
 
-@pytest.fixture(scope="module")
-def dotnet_and_libraries():
-    with windows_dotnet() as found:
-        yield found
+@pytest.fixture
+def dotnet_and_libraries(wine):
+    return windows_dotnet(wine)
 
 
 @pytest.fixture

@@ -87,12 +87,13 @@ async def state(request, tmp_path):
             yield url.replace(f"host={server.folder}", f"host=127.0.0.1&port={port}&gssencmode=disable")
 
 
-async def test_state_survives_a_kill(state, tally, cluster):
+async def test_state_survives_a_kill(state, tally, cluster, wine):
     caller = await cluster.host()
     worker = await tally(state=state)
     assert await within(caller.send_message(3, TALLY)) == 3
     worker.kill()
     await eventually(lambda: not caller.peers())
+    await asyncio.to_thread(wine.restart)
     worker = await tally(state=state)
     assert await within(caller.send_message(4, TALLY)) == 7
     await interrupt(worker)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import platform
+import shutil
 import subprocess
 import sys
+import tempfile
 from functools import partial
 from pathlib import Path
 
@@ -14,58 +16,96 @@ from tests.support.requirements import require, require_tool
 from tests.support.timeouts import DEADLINE_S
 
 WINE = Path("/usr/lib/wine/wine64")  # Debian's wrapper script asks for 32-bit Wine
+SERVER = WINE.with_name("wineserver")
 VERSION = "3.12"
 EXTRAS = ("postgresql", "redis")
 # With the mount manager, each stat() is a round trip to another process, which slows down imports.
 _DISABLED = "mountmgr.sys,mshtml,winemenubuilder.exe,winedbg.exe"
+_QUIET = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+
+
+class Wine:
+    """A Wine server and its services, for the prefix in a folder.
+
+    If a process is killed inside ``select()``, Wine 8's server keeps its sockets and polls them in a busy loop, which
+    slows down all later programs. So no two tests share a server, and a test restarts it after a kill.
+    """
+
+    def __init__(self, prefix):
+        self._environment = [
+            "env",
+            f"WINEPREFIX={prefix}",
+            f"TMPDIR={prefix}",  # for the server's socket
+            "WINEDEBUG=-all",
+            f"WINEDLLOVERRIDES=mscoree,{_DISABLED}=",
+        ]
+
+    def command(self, *variables):
+        return [*self._environment, *variables, str(WINE)]
+
+    def run(self, *arguments):
+        subprocess.run([*self.command(), *arguments], check=True, timeout=5 * DEADLINE_S, **_QUIET)
+
+    def start(self):
+        # The first program starts Wine's services, which would hold its pipes open. The shell keeps them running.
+        self.run("cmd", "/c", "exit")
+        self._shell = subprocess.Popen([*self.command(), "cmd"], **(_QUIET | {"stdin": subprocess.PIPE}))
+
+    def stop(self):
+        self._shell.communicate(timeout=DEADLINE_S)
+        self.end_server()
+
+    def restart(self):
+        self.stop()
+        self.start()
+
+    def end_server(self):
+        """Ends all Windows processes, and waits until the server has saved the registry and exited."""
+        server = [*self._environment, SERVER]
+        subprocess.run([*server, "--kill"], check=False, timeout=DEADLINE_S)  # fails if it has just ended by itself
+        subprocess.run([*server, "--wait"], check=True, timeout=DEADLINE_S)
 
 
 @contextlib.contextmanager
-def windows_python():
+def running_wine():
+    """A server of its own, which needs a prefix of its own. Only the drives are shared."""
+    require(WINE.exists() and platform.machine() == "x86_64", "needs Debian's wine64 on x86-64")
+    template = cached("wine-prefix", _create_prefix)
+    with tempfile.TemporaryDirectory(prefix="zmqagents-wine-") as prefix:
+        for name in ("system.reg", "user.reg", "userdef.reg", ".update-timestamp"):
+            shutil.copy(template / name, prefix)
+        for name in ("dosdevices", "drive_c"):
+            Path(prefix, name).symlink_to(template / name)
+        wine = Wine(prefix)
+        wine.start()
+        try:
+            yield wine
+        finally:
+            wine.stop()
+
+
+def windows_python(wine):
     """The command that runs it, with the package from the checkout."""
-    _require_wine()
     requirements = declared_requirements(EXTRAS, sys_platform="win32", python_version=VERSION)
     python = cached(f"windows-python-{VERSION}", _install_python)
     packages = cached_packages("windows-packages", [VERSION, *requirements], partial(_install_packages, requirements))
-    with _running_wine() as prefix:
-        paths = f"WINEPATH=Z:{python}/Library/bin", f"PYTHONPATH=Z:{ROOT};Z:{packages}"
-        yield [*_wine(prefix, *paths, "PYTHONDONTWRITEBYTECODE="), str(python / "python.exe")]
+    paths = f"WINEPATH=Z:{python}/Library/bin", f"PYTHONPATH=Z:{ROOT};Z:{packages}"
+    return [*wine.command(*paths, "PYTHONDONTWRITEBYTECODE="), str(python / "python.exe")]
 
 
-@contextlib.contextmanager
-def windows_dotnet():
+def windows_dotnet(wine):
     """The command that runs an assembly, and the folder that has libzmq.dll."""
-    _require_wine()
     folder = cached("windows-dotnet-10", partial(_install, ["dotnet-runtime=10.*", "zeromq=4.3.*"]))
-    with _running_wine() as prefix:
-        # Without mscoree, Wine loads no assembly. With W^X, mere reflection can crash .NET 10 under Wine 8.
-        variables = f"WINEDLLOVERRIDES={_DISABLED}=", "DOTNET_EnableWriteXorExecute=0"
-        yield [*_wine(prefix, *variables), str(folder / "dotnet/dotnet.exe")], folder / "Library/bin"
+    # Without mscoree, Wine loads no assembly. With W^X, mere reflection can crash .NET 10 under Wine 8.
+    variables = f"WINEDLLOVERRIDES={_DISABLED}=", "DOTNET_EnableWriteXorExecute=0"
+    return [*wine.command(*variables), str(folder / "dotnet/dotnet.exe")], folder / "Library/bin"
 
 
-def _require_wine():
-    require(WINE.exists() and platform.machine() == "x86_64", "needs Debian's wine64 on x86-64")
-
-
-@contextlib.contextmanager
-def _running_wine():
-    """Wine's prefix. Its background processes end by themselves soon after the block."""
-    prefix = cached("wine-prefix", lambda folder: _run_wine(folder, "winecfg", "-v", "win10"))
-    # The first program starts Wine's services, which would hold its pipes open. The shell keeps them running.
-    _run_wine(prefix, "cmd", "/c", "exit")
-    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    with subprocess.Popen([*_wine(prefix), "cmd"], stdin=subprocess.PIPE, **quiet):
-        yield prefix
-
-
-def _wine(prefix, *variables):
-    disabled = f"WINEDLLOVERRIDES=mscoree,{_DISABLED}="
-    return ["env", f"WINEPREFIX={prefix}", "WINEDEBUG=-all", disabled, *variables, str(WINE)]
-
-
-def _run_wine(prefix, *arguments):
-    quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
-    subprocess.run([*_wine(prefix), *arguments], check=True, timeout=5 * DEADLINE_S, **quiet)
+def _create_prefix(folder):
+    folder.mkdir()
+    wine = Wine(folder)
+    wine.run("winecfg", "-v", "win10")
+    wine.end_server()
 
 
 def _install(packages, folder):
