@@ -1,8 +1,8 @@
 """Generated jobs with agent state, children, signals and calls, and the agents that run them and take their effects.
 
 A program is a tree of tuples. Each node gets a value, uses it in its effect, and returns the value for the next node.
-The nodes in ``CARELESS`` break a rule of docs/steps.md; all others follow it. Unlike a workflow of ``workflows.py``, a
-program has no races, so it has only one right outcome.
+The nodes in ``CARELESS`` break a rule of docs/steps.md. The others follow it, except that some make two calls in a
+step. Unlike a workflow of ``workflows.py``, a program has no races, so it has only one right outcome.
 
 What varies by nature, such as the time or a number that is drawn, is a *reading* like ``<job.1=3>``: its place in the
 program, and its number. Outcomes are compared without the numbers that the job has ended up with.
@@ -144,6 +144,10 @@ class World:
     """The places of those that have begun, and have not ended."""
     exposed_hosts: list = field(default_factory=list)
     """Those on which an attempt has ended with careless code that its journal doesn't show."""
+    sent_twice: set = field(default_factory=set)
+    """The places at which one run of a step has repeated a message."""
+    stale_steps: set = field(default_factory=set)
+    """The names of the steps that have run again after that."""
     approved: set = field(default_factory=set)
     tasks: list = field(default_factory=list)
 
@@ -313,7 +317,12 @@ class Run:
 
     async def _two_calls(self, name, place, value, duration_s):
         async def twice(place, value):
-            return [await self.send(place, value, duration_s) for _ in range(2)][-1][0]
+            if place in self.world.sent_twice:
+                self.world.stale_steps.add(name)
+            await self.send(place, value, duration_s)
+            self.world.sent_twice.add(place)
+            applied, _ = await self.send(place, value, duration_s)
+            return applied
 
         return await step(name, twice, place, value)
 

@@ -1,12 +1,13 @@
 """A job that is disturbed ends as it would have otherwise, or has a warning. One that follows the guide has none.
 
-``excuse_for`` has the exceptions. ``--hypothesis-show-statistics`` shows how often each applies.
+``undeserved_warnings`` and ``excuse_for`` have the exceptions. ``--hypothesis-show-statistics`` counts the excuses.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
+import re
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from itertools import count
@@ -38,6 +39,7 @@ CLERK = AgentId("clerk", "1")
 RETRY = Retry(attempts=99, on=(programs.RefusedError, programs.RefundedError), backoff_s=0.002, max_backoff_s=0.002)
 OUTAGE_S = 0.02
 SUSPENSION = ("sleep", programs.LONG_S)
+TWO_CALLS = ("two calls", 0.004)
 FAULTS = ["kill", "kill", "handover", "restart", "outage", "lost answer"]
 
 
@@ -283,6 +285,16 @@ def excuse_for(ending, program, conditions):
     return None
 
 
+def undeserved_warnings(ending):
+    """The node "two calls" ignores the advice to make one call per step. Its rerun may get a warning for that."""
+
+    def is_deserved(warning):
+        found = re.match(r"step '(?:[^']+/)?([^'/]+)' runs again after it repeated a message", warning)
+        return found and found[1] in ending.world.stale_steps
+
+    return [warning for warning in ending.warnings if not is_deserved(warning)]
+
+
 def assert_undisturbed(ending, program, conditions):
     assert not ending.violations
     if excuse := excuse_for(ending, program, conditions):
@@ -312,7 +324,7 @@ searching = settings(
 @pytest.mark.timeout(600)
 @searching
 @given(programs.careful_programs, conditions)
-@example([("two calls", 0.004)], Conditions(is_exclusive=False, faults=((5, "outage"),), store_delay_s=0.001))
+@example([TWO_CALLS], Conditions(is_exclusive=False, faults=((5, "outage"),), store_delay_s=0.001))
 @example([("finally", SUSPENSION, ("child",)), ("signal",), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
 @example([("finally", ("sequence", [("flaky",), ("child",)]), ("child",))], Conditions(is_exclusive=False))
 @example(
@@ -324,10 +336,16 @@ searching = settings(
     [("each", ("finally", ("finally", ("flaky",), ("concurrent calls", 0.045)), ("step", 0)))],
     Conditions(is_exclusive=True, store_delay_s=0.001, is_callee_apart=True),
 )
+@example(
+    [("finally", ("finally", ("each", ("signal",)), ("two calls", 0)), ("refused draw",))],
+    Conditions(
+        is_exclusive=False, faults=((2, "handover"), (4, "handover")), neighbour_at=4, suspends=True, drain_s=0.002
+    ),
+)
 def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(program, conditions):
     note(f"{program=}, {conditions=}")
-    ending = run(program, conditions)
-    assert not ending.warnings
+    ending = run(program, conditions._replace(ends_at_a_warning=False))
+    assert not undeserved_warnings(ending)
     assert_undisturbed(ending, program, conditions)
 
 
@@ -383,6 +401,16 @@ def test_step_commits_with_its_state_wherever_the_host_is_killed(is_exclusive):
 def test_effect_without_an_id_happens_once_wherever_the_host_is_killed(node, subject):
     for ending in kills([node], Conditions(is_exclusive=False, is_callee_apart=True), 7):
         assert (ending.outcome[subject].count("job.0 start"), ending.warnings) == (1, ())
+
+
+@pytest.mark.parametrize("node", [TWO_CALLS, ("each", TWO_CALLS), ("nested", [TWO_CALLS])], ids=lambda node: node[0])
+def test_step_that_is_killed_after_repeating_a_message_gets_a_warning_and_applies_each_call_once(node):
+    patient = Conditions(is_exclusive=False, is_callee_apart=True, ends_at_a_warning=False)
+    endings = list(kills([node], patient, 12))
+    assert any(ending.warnings for ending in endings)
+    for ending in endings:
+        assert not undeserved_warnings(ending)
+        assert_undisturbed(ending, [node], patient)
 
 
 def test_last_change_is_made_once_if_a_neighbour_commits_and_the_host_is_killed():
