@@ -23,6 +23,7 @@ from tests.support import effort
 from tests.support.clusters import within
 from tests.support.internals import lifecycle_of
 from tests.support.sampling import reduced
+from tests.support.timeouts import DEADLINE_S
 from tests.twins.clock import run_in_virtual_time
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.steps import programs
@@ -218,8 +219,8 @@ class Trial:
             return ending
         ending.result = result.result()
         ending.was_cut_off_while_exposed = any(host in self.cut_off for host in world.exposed_hosts)
-        await world.caller.submit("last -", CHILD, job_id="last")
-        await world.caller.job(CHILD, "last").result()
+        async for child in world.caller.jobs(CHILD):  # after an outage, any of them may still be waiting for a retry
+            await child.result()
         await collector.signal("end")
         state = self._stored(CLERK)
         lines = {
@@ -227,7 +228,7 @@ class Trial:
             "drawn": state.get("drawn", []),
             "notes": state.get("notes", []),
             "steps": [f"{place} {runs[-1].value}" for place, runs in world.executions.items()],
-            "children": self._stored(CHILD)["lines"],
+            "children": self._stored(CHILD).get("lines", []),
             "signals": (await collector.result()).splitlines(),
             "calls": self._stored(CALLEE).get("lines", []),
         }
@@ -313,6 +314,8 @@ def _no_pauses(monkeypatch):
     monkeypatch.setattr(introspection, "SCAN_S", control.SUSPEND_AFTER_S / 2)
 
 
+# A program that compensates and is retried uses up all its attempts, so 600 examples can take ten minutes of CPU time.
+SEARCH_S = (40 if effort.thorough else 10) * DEADLINE_S
 searching = settings(
     max_examples=600 if effort.thorough else reduced(35, to=10),
     suppress_health_check=list(HealthCheck),
@@ -321,7 +324,7 @@ searching = settings(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(SEARCH_S)
 @searching
 @given(programs.careful_programs, conditions)
 @example([TWO_CALLS], Conditions(is_exclusive=False, faults=((5, "outage"),), store_delay_s=0.001))
@@ -342,6 +345,10 @@ searching = settings(
         is_exclusive=False, faults=((2, "handover"), (4, "handover")), neighbour_at=4, suspends=True, drain_s=0.002
     ),
 )
+@example(
+    [("batch", (0, 1), [("child",)], [SUSPENSION, ("step", 0.004)])],
+    Conditions(is_exclusive=True, faults=((6, "outage"), (19, "outage")), neighbour_at=1, suspends=True, drain_s=0.002),
+)
 def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(program, conditions):
     note(f"{program=}, {conditions=}")
     ending = run(program, conditions._replace(ends_at_a_warning=False))
@@ -350,7 +357,7 @@ def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(pr
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(SEARCH_S)
 @searching
 @given(programs.careless_programs, conditions)
 @example([("change in step", 0), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
