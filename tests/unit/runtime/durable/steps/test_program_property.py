@@ -314,7 +314,7 @@ def _no_pauses(monkeypatch):
     monkeypatch.setattr(introspection, "SCAN_S", control.SUSPEND_AFTER_S / 2)
 
 
-# A program that compensates and is retried uses up all its attempts, so 600 examples can take ten minutes of CPU time.
+# A program that compensates and is retried uses up all its attempts, so 600 examples can take over nine CPU minutes.
 SEARCH_S = (40 if effort.thorough else 10) * DEADLINE_S
 searching = settings(
     max_examples=600 if effort.thorough else reduced(35, to=10),
@@ -410,13 +410,14 @@ def test_effect_without_an_id_happens_once_wherever_the_host_is_killed(node, sub
         assert (ending.outcome[subject].count("job.0 start"), ending.warnings) == (1, ())
 
 
-@pytest.mark.parametrize("node", [TWO_CALLS, ("each", TWO_CALLS), ("nested", [TWO_CALLS])], ids=lambda node: node[0])
-def test_step_that_is_killed_after_repeating_a_message_gets_a_warning_and_applies_each_call_once(node):
+@pytest.mark.parametrize(("node", "calls"), [(TWO_CALLS, 2), (("each", TWO_CALLS), 4), (("nested", [TWO_CALLS]), 2)])
+def test_step_that_is_killed_after_repeating_a_message_gets_a_warning_and_applies_each_call_once(node, calls):
     patient = Conditions(is_exclusive=False, is_callee_apart=True, ends_at_a_warning=False)
     endings = list(kills([node], patient, 12))
     assert any(ending.warnings for ending in endings)
     for ending in endings:
         assert not undeserved_warnings(ending)
+        assert len(ending.outcome["calls"]) == calls
         assert_undisturbed(ending, [node], patient)
 
 
