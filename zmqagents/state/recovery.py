@@ -33,6 +33,7 @@ from typing import Any, NamedTuple, TypeAlias
 from msgspec import msgpack
 
 from zmqagents._logging import get_logger
+from zmqagents._tasks import cancel_and_wait, create_task
 from zmqagents._text import printable
 from zmqagents.errors import StoreError
 from zmqagents.state.chunked_rows import chunk_prefix
@@ -104,8 +105,9 @@ class Recovery:
         self.is_suspected = False
         """Whether others may have lost writes, so that ``await_others`` must precede the next request."""
         self._must_ask = False
-        self.is_waiting = False
-        """Whether this process has checked its session, has posted what it has lost, and waits for the others."""
+        self._requested_check = 0
+        """The number of the latest check of the session that a peer has asked for."""
+        self._completed_check = 0
         self.is_asking = False
         """Whether the store has responded, and this process waits for ``ask_peers``."""
         self.responses = 0
@@ -137,12 +139,40 @@ class Recovery:
         """Record that a peer has ended. Nobody can repeat its writes, or even tell whether some are lost."""
         self._departures.append((self._clock.now_us(), label))
 
+    def request_check(self) -> int:
+        """Record that a peer has asked for a check of the session, and return the check's number."""
+        self.is_suspected = True
+        self._requested_check += 1
+        return self._requested_check
+
+    def has_checked(self, number: int) -> bool:
+        """Return whether a read has shown since that request that all lost writes of this process are posted.
+
+        An earlier read doesn't count: a failover in between may have lost the post, or other writes.
+        """
+        return self._completed_check >= number
+
     async def _posted_logs(self, read: Reader) -> list[StoredRecord]:
+        """List the logs. Like any read, that checks the session."""
+        check = self._requested_check
         [logs] = await read([ListRecords(_LOGS, "", ALL)])
+        self._completed_check = check
         self.responses += 1
         return list(logs)
 
-    async def _ask(self) -> bool:
+    async def _ask(self, read: Reader) -> bool:
+        """Ask the peers, and meanwhile make the checks that they ask for, or each would wait for the other."""
+        asking = create_task(self._await_peers())
+        try:
+            while not asking.done():
+                if not self.has_checked(self._requested_check):
+                    await self._posted_logs(read)
+                await asyncio.wait([asking], timeout=POLL_S)
+            return asking.result()
+        finally:
+            await cancel_and_wait(asking)
+
+    async def _await_peers(self) -> bool:
         self.is_asking = True
         try:
             return await self.ask_peers()
@@ -161,9 +191,8 @@ class Recovery:
             while self.is_suspected and not self.is_merging:
                 self.is_suspected = False  # a peer may set it again during the read
                 logs = await self._posted_logs(read)
-                self.is_waiting = True
                 if self._must_ask:
-                    await self._ask()
+                    await self._ask(read)
                     self._must_ask = False
                     self.is_suspected = True
                 elif logs and self._age_s(logs) > PATIENCE_S + 2 * ASK_S + _replay_s(logs):  # their posters have died
@@ -175,8 +204,6 @@ class Recovery:
         except BaseException:
             self.is_suspected = True
             raise
-        finally:
-            self.is_waiting = False
 
     # -- a process that has lost writes ------------------------------------------------------------------------
 
@@ -199,10 +226,7 @@ class Recovery:
 
     async def merge(self) -> None:
         """Return once the posted logs have been replayed, here or elsewhere. If interrupted, it can be called again."""
-        try:
-            await self._merge()
-        finally:
-            self.is_waiting = False
+        await self._merge()
         self._merging = ""
         self._complete_s = None
 
@@ -212,11 +236,12 @@ class Recovery:
             if self._merging not in (log.key for log in logs):  # it was replayed, and these came later
                 self.is_suspected = True
                 return
-            self.is_waiting = True
+            if self._must_ask and self._age_s(logs) <= PATIENCE_S:
+                self._complete_s = None  # another failover may have lost the posts of peers that have responded
             if self._complete_s is None:
-                if await self._ask() or self._age_s(logs) > PATIENCE_S:
+                self._must_ask = False  # a reconnection sets it again, also while the peers are asked
+                if await self._ask(self._requests.read) or self._age_s(logs) > PATIENCE_S:
                     self._complete_s = started_s = _now_s()
-                    self._must_ask = False
                     continue  # the peers have added their logs
             # One process replays, and the others only if that one seems to have died.
             elif logs[0].key == self._merging or _now_s() >= self._complete_s + TAKE_OVER_S + _replay_s(logs):

@@ -153,19 +153,82 @@ async def test_agents_that_have_left_or_were_forgotten_are_repaired(url, caplog)
     assert errors_in(caplog) == []
 
 
-async def test_process_that_has_lost_nothing_reads_only_after_the_repair(url):
-    async def ask_writer():
-        await writer.check_session()
+def asking(peer):
+    """Returns an ``ask_peers`` for a cluster with one other process."""
+
+    async def ask():
+        await peer.check_session()
         return True
 
+    return ask
+
+
+async def test_process_that_has_lost_nothing_reads_only_after_the_repair(url):
     async with opened(url) as writer, opened(url) as reader:
         await reader.transact([Transaction([job(1, "pending")])])
-        reader.recovery.ask_peers = ask_writer
+        reader.recovery.ask_peers = asking(writer)
         await writer.open()
         with lost_writes(url):
             await writer.transact([Transaction([job(2, "finished")])])
         await reader.engine.close()  # as a failover does
         assert [record.queue for record in await reader.get_records(["job"])] == ["finished"]
+
+
+async def state_of_job(store):
+    [record] = await store.get_records(["job"])
+    return record.queue
+
+
+async def submit_and_finish(submitter, worker):
+    assert await submitter.transact([Transaction([job(1, "pending")])]) == [True]
+    assert await worker.transact([Transaction([job(2, "finished")])]) == [True]
+
+
+@pytest.mark.parametrize("earlier", ["a failover", "a broken connection"])
+async def test_process_that_waits_for_its_peers_notices_a_failover_when_asked(url, earlier, caplog):
+    slow_peer = asyncio.Event()
+    async with opened(url) as submitter, opened(url) as worker:
+        await submitter.open()
+        await worker.open()
+        submitter.recovery.ask_peers = slow_peer.wait
+        worker.recovery.ask_peers = asking(submitter)
+        if earlier == "a failover":
+            with lost_writes(url):
+                await submit_and_finish(submitter, worker)
+        with lost_writes(url):
+            if earlier == "a broken connection":
+                await submit_and_finish(submitter, worker)
+                await submitter.engine.close()
+            reading = asyncio.create_task(state_of_job(submitter))
+            await eventually(lambda: submitter.recovery.is_asking)
+
+        await within(worker.get_records(["job"]))
+        slow_peer.set()
+        assert await within(reading) == "finished"
+    assert errors_in(caplog) == []
+
+
+async def test_peers_are_asked_again_if_a_second_failover_follows_their_responses(url, caplog):
+    async def ask_and_lose_the_post():
+        with lost_writes(url):
+            await submitter.check_session()
+        await worker.engine.close()  # as a failover does
+        worker.recovery.ask_peers = asking(submitter)
+        return True
+
+    async with opened(url) as submitter, opened(url) as worker:
+        await submitter.open()
+        await worker.open()
+        with lost_writes(url):
+            await submit_and_finish(submitter, worker)
+        slow_peer = asyncio.Event()
+        submitter.recovery.ask_peers = slow_peer.wait
+        worker.recovery.ask_peers = ask_and_lose_the_post
+
+        await within(worker.get_records(["job"]))
+        slow_peer.set()
+        assert await state_of_job(submitter) == "finished"
+    assert errors_in(caplog) == []
 
 
 async def test_large_replay_outlasts_the_timeout_of_a_request(redis_server, monkeypatch):
