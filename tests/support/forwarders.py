@@ -48,6 +48,8 @@ class RawNode:
         self.socket = context.socket(zmq.DEALER)
         for option, value in ((zmq.LINGER, 0), (zmq.ROUTING_ID, self.node_id), (zmq.RCVHWM, 100), (zmq.SNDHWM, 0)):
             self.socket.set(option, value)
+        # The queue has no limit, so a send would only block once libzmq has given up the endpoint, and then forever.
+        self.socket.sndtimeo = 0
         if key is not None:
             secret = z85.encode(curve_secret(key, cluster))
             self.socket.curve_publickey = self.socket.curve_serverkey = zmq.curve_public(secret)

@@ -10,6 +10,7 @@ import signal
 from collections.abc import AsyncIterator
 
 import pytest
+import zmq
 
 from tests.support.clusters import eventually, within
 from tests.support.forwarders import Lab, RawNode, new_lab
@@ -244,7 +245,8 @@ async def test_node_with_a_wrong_or_missing_key_is_refused_and_logged_once(
     while "no connection with" not in caplog.text:
         assert len(strangers) < 20
         strangers.append(lab.node(forwarder, key=theirs))
-        strangers[-1].tell(f.Attach(1, 1, lab.name, 1))
+        with contextlib.suppress(zmq.Again):  # the handshake may fail before the send
+            strangers[-1].tell(f.Attach(1, 1, lab.name, 1))
         with contextlib.suppress(AssertionError):
             await eventually(lambda: "no connection with" in caplog.text, 2.0)
     lines = [record.getMessage() for record in caplog.records if "no connection with" in record.getMessage()]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import threading
 import time
@@ -114,7 +115,8 @@ async def test_client_that_knows_the_servers_key_but_has_another_is_not_admitted
         client.curve_publickey, client.curve_secretkey = public, secret
         monitor = client.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
         client.connect(b.endpoint)
-        client.send(b"let me in")
+        with contextlib.suppress(zmq.Again):  # the handshake may fail before the send
+            client.send(b"let me in", zmq.NOBLOCK)
         await eventually(lambda: bool(monitor.poll(0)), "the refusal")
         client.disable_monitor()
         monitor.close()
