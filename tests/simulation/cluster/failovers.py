@@ -103,8 +103,15 @@ class Failovers:
         for job in jobs:
             now = oracle.messages.get(job.key, job)
             is_redone = job.id in oracle.redone and now.planned_ms > job.planned_ms
-            is_final = job.id not in oracle.resumable and not job.is_cleaning_up and not is_redone
+            cleans_up = job.is_cleaning_up or _has_late_cleanup(job, now)
+            is_final = job.id not in oracle.resumable and not cleans_up and not is_redone
             oracle.check(now.version == job.version or not is_final, "failover revives a job", job.label)
+
+
+def _has_late_cleanup(before, after):
+    """Whether a job was cancelled before its first step was stored, and its attempt has queued the clean-up since."""
+    stays_cancelled = before.status == after.status == "cancelled"
+    return stays_cancelled and before.starts > 0 and not before.has_steps and after.has_steps
 
 
 async def _cancel(runtime, message):
