@@ -107,7 +107,7 @@ class HttpServer:
             return "", HTTPStatus.BAD_REQUEST, _TEXT, b"not an HTTP/1.1 request\n"
         method, path = line[0], line[1].partition("?")[0]
         if path not in self._pages:
-            return method, HTTPStatus.NOT_FOUND, _TEXT, f"there are {' and '.join(self._pages)}\n".encode()
+            return method, HTTPStatus.NOT_FOUND, _TEXT, f"no such page: try {' or '.join(self._pages)}\n".encode()
         if method not in _METHODS:
             return method, HTTPStatus.METHOD_NOT_ALLOWED, _TEXT, b"GET or HEAD only\n"
         return (method, *self._pages[path]())

@@ -52,7 +52,7 @@ def test_endpoint_parses_and_formats_back(text: str, host: str, port: int) -> No
         ("tcp://a..b:5555", "no valid host name"),
         ("tcp://" + "a" * 64 + ":5555", "no valid host name"),
         ("tcp://" + "a." * 130 + "b:5555", "no valid host name"),
-        ("tcp://300.1.1.1:5555", "looks like an IPv4 address"),
+        ("tcp://300.1.1.1:5555", "invalid IPv4 address"),
     ],
 )
 def test_endpoint_error_suggests_a_fix(text: str, says: str) -> None:

@@ -149,7 +149,7 @@ def _instance(key: str, data: Any) -> Any:
     if dataclasses.is_dataclass(cls):
         return _dataclass(cls, data)
     if not _is_frameworks(cls):
-        raise TypeError(f"{key!r} is no type that a checkpoint holds")
+        raise TypeError(f"a checkpoint can't restore values of type {key!r}")
     return cls.from_dict(data)
 
 

@@ -219,7 +219,7 @@ async def _repair(members: Sequence[Member]) -> None:
     for token in _aborted(members):
         if not await token.wait_stopped():
             raise RuntimeError(
-                f"{members[-1].name!r} still runs a turn that was cancelled, and can't take another: don't suppress"
+                f"{members[-1].name!r} can't start a turn, because a cancelled turn is still running: don't suppress"
                 " CancelledError, or give host() a function that makes an agent for each conversation"
             )
         await token.repair_teams()
@@ -262,8 +262,8 @@ async def _locked_member(member: Member) -> AsyncIterator[None]:
     occupancy, handler = member.occupancy, running_handler()
     if handler is not None and occupancy.handler is not None and _waits_for(occupancy.handler, handler):
         raise RuntimeError(
-            f"{member.name!r} is called by something that it is waiting for, and could never respond: use another"
-            " conversation, and give host() a function that makes an agent for each conversation"
+            f"deadlock: {member.name!r} was called by something that it is waiting for: use another conversation, and"
+            " give host() a function that makes an agent for each conversation"
         )
     async with occupancy.lock:
         occupancy.handler = handler

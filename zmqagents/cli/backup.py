@@ -41,7 +41,7 @@ async def export_states(target: StoreTarget, prefix: str) -> None:
                 done(1)
             sys.stdout.flush()
     if damaged:
-        raise CommandError(f"exported all but these damaged rows: {printable(', '.join(damaged))}")
+        raise CommandError(f"the export is complete except for these damaged rows: {printable(', '.join(damaged))}")
 
 
 async def export_user(target: StoreTarget, user_id: str) -> None:
@@ -55,7 +55,7 @@ async def export_user(target: StoreTarget, user_id: str) -> None:
         except (ValueError, RecursionError) as error:
             raise CommandError(f"the copy is incomplete, since the user has damaged data: {error}") from None
     if not count:
-        raise CommandError(f"{name} has nothing of the user {user_id!r}")
+        raise CommandError(f"{name} has no data for the user {user_id!r}")
 
 
 async def import_states(target: StoreTarget, path: str, *, partial: bool, max_line_chars: int, as_json: bool) -> None:
@@ -127,7 +127,7 @@ async def _check(file: BinaryIO, checked: io.BufferedIOBase, *, partial: bool, m
                     key.encode()  # fails for a lone surrogate, as the store would
                     checked.write(f"{line}\n".encode())
             except (ValueError, TypeError, KeyError, RecursionError) as error:
-                raise CommandError(f"line {number} is not a line of an export: {abridged(repr(error), 200)}") from None
+                raise CommandError(f"line {number} is not in the export format: {abridged(repr(error), 200)}") from None
             done(1)
     if not number:
         print_note("the input is empty: check that the export succeeded")

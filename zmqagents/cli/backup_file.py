@@ -50,7 +50,7 @@ class Marks:
         """
         document = json.loads(line)
         if not isinstance(document, dict) or len(document) == 0:
-            raise TypeError("a line is an object with an agent or a record")
+            raise TypeError("expected a JSON object with an agent or a record")
         self._lines += 1
         if "begin" in document:
             self._unfinished += 1

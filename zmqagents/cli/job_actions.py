@@ -45,7 +45,7 @@ def _repeats_document(repeats: Sequence[tuple[DurableMessage, Repeats]]) -> dict
 
 def _print_repeats(repeats: Sequence[tuple[DurableMessage, Repeats]], change: OperatorAction) -> None:
     for job, steps in repeats[:MAX_NAMED_JOBS]:
-        print_note(f"{job.label} repeats what had finished: {steps}")
+        print_note(f"{job.label} will repeat finished work: {steps}")
     if len(repeats) > MAX_NAMED_JOBS:
         print_note(f"and so on for {counted(len(repeats) - MAX_NAMED_JOBS, 'more job')}; --json lists every job")
     if repeats and change.is_redo:
@@ -208,9 +208,11 @@ def _print_ways_on(job: JobDetails) -> None:
     if job.rerun_names:
         options = [word for name in job.rerun_names for word in ("--rerun", name)]
         command = shlex.join(["zmqagents", "jobs", "resume", job.agent, job.id, *options])
-        print_note(f"to run a failed step again that was not released, name it: {printable(command)}")
+        print_note(f"to rerun a step whose failure would otherwise be replayed, name it: {printable(command)}")
     if job.state == "failed" and any(row.status == NOT_RETRIED for row in job.timeline):
-        print_note("a step that is not retried has had its effect; `jobs resume` repeats it if none has followed")
+        print_note(
+            "a step marked 'not retried' has had its effect; `jobs resume` repeats it unless a later step has run"
+        )
     if job.retry_repeats is not None:
         alternative = "; `jobs resume` keeps stored results" if job.state == "failed" else ""
         print_note(f"`jobs retry` would repeat {job.retry_repeats}{alternative}")

@@ -171,7 +171,9 @@ def _actions(app: typer.Typer, url: str | None, cluster: str | None, *, as_json:
     from zmqagents.cli.store import StoreTarget
 
     if url in {state.value for state in JobState}:
-        raise typer.BadParameter(f"it is the store's URL; to select jobs, write --status {url}", param_hint="--state")
+        raise typer.BadParameter(
+            f"expected the store's URL; to select jobs, write --status {url}", param_hint="--state"
+        )
     return Actions(StoreTarget(url, cluster), _subject_of(app), as_json=as_json)
 
 
@@ -352,7 +354,7 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
             raise typer.BadParameter("TYPE/KEY and --error can't be empty, nor can --contains")
         rerun = filters.rerun if isinstance(filters, ResumeOptions) else None
         if rerun and is_bulk:
-            raise typer.BadParameter("it names a step of one job: pass TYPE/KEY and ID", param_hint="--rerun")
+            raise typer.BadParameter("this option applies to a single job: pass TYPE/KEY and ID", param_hint="--rerun")
         actions = _actions(app, url, cluster, as_json=as_json)
         change = change_for(name, _subject_of(app), rerun=rerun or ())
         if isinstance(filters, RetryOptions) and filters.from_step is not None:

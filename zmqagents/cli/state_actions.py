@@ -130,7 +130,9 @@ async def claim_store(target: StoreTarget, cluster: str | None, *, release: bool
     if owner is not None and (others := [repr(other) for other in live if other != owner]):
         # After a misspelt name, no cluster would run the stored work.
         absent = "" if owner in live else f", and no process of {owner!r} is running"
-        print_note(f"the running processes of {', '.join(others)} leave its stored work alone{absent}")
+        print_note(
+            f"the running processes of {', '.join(others)} won't run this store's jobs, reminders and events{absent}"
+        )
 
 
 async def forget_user(target: StoreTarget, user_id: str, *, as_json: bool) -> None:
@@ -138,7 +140,7 @@ async def forget_user(target: StoreTarget, user_id: str, *, as_json: bool) -> No
     async with target.opened() as (store, name):
         count = await administration.forget_user(store, user_id)
     if not count:
-        raise CommandError(f"{name} has nothing of the user {user_id!r}")
+        raise CommandError(f"{name} has no data for the user {user_id!r}")
     if as_json:
         print_json({"user": user_id, "deleted": count})
     else:

@@ -187,7 +187,9 @@ class Dashboard:
     async def _inspect(self, request: Request) -> Response:
         name, job = request.query_params.get("agent", ""), request.query_params.get("job")
         if not name or max(len(name), len(job or "")) > MAX_TEXT_CHARS:
-            return PlainTextResponse(f"an agent and a job id have 1 to {MAX_TEXT_CHARS:,} characters\n", 400)
+            return PlainTextResponse(
+                f"the agent and the job id must each have 1 to {MAX_TEXT_CHARS:,} characters\n", 400
+            )
         view = await self.inspector.view(name, job)
         if view.stored is not None:
             self._prepare(view.stored.requests)
@@ -232,7 +234,7 @@ class Dashboard:
         async for chunk in request.stream():
             body += chunk
             if len(body) > MAX_ACTION_BYTES:
-                return PlainTextResponse(f"an action has at most {MAX_ACTION_BYTES:,} bytes\n", 413)
+                return PlainTextResponse(f"the action is over the limit of {MAX_ACTION_BYTES:,} bytes\n", 413)
         try:
             action = _decode_action(body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:

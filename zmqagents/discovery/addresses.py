@@ -160,8 +160,8 @@ def _endpoint(text: str, endpoint: str) -> tuple[str, int]:
         return parse_endpoint(endpoint)
     except ConfigError:
         raise ConfigError(
-            f"advertise={quoted(text)}: write addresses or names that others can dial, with a port where it is another"
-            " one there: '192.168.1.20', 'node1.example.org', '203.0.113.7:7600', '[2001:db8::7]:7600'"
+            f"advertise={quoted(text)}: write addresses or names that others can dial, with a port if it differs from"
+            " the listening port: '192.168.1.20', 'node1.example.org', '203.0.113.7:7600', '[2001:db8::7]:7600'"
         ) from None
 
 

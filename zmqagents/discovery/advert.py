@@ -204,7 +204,10 @@ class PeerFilter:
         near = [pair for pair in foreign if self._is_near(pair[0])]
         if not near and not self._warned_of_remote:
             self._warned_of_remote = True
-            text = "mDNS shows a process at %s, on no network of this host: name it in seeds= if it is to be dialled"
+            text = (
+                "Ignoring a process that mDNS found at %s, which is outside this host's networks: to connect to it, add"
+                " it to seeds="
+            )
             _log.warning(text, foreign[0][0])
         return near
 

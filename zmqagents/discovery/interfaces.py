@@ -86,7 +86,10 @@ def choose(wanted: Sequence[str], adapters: Sequence[NetworkInterface], probe: P
     """
     if "all" in wanted:
         if len(wanted) > 1:
-            raise ConfigError(f"interfaces is {quoted(list(wanted))}, and 'all' stands alone: write interfaces='all'")
+            raise ConfigError(
+                f"interfaces is {quoted(list(wanted))}, but 'all' can't be combined with other entries: write"
+                " interfaces='all'"
+            )
         return _choose_all(adapters, probe)
     groups: list[list[LocalAddress]] = []
     for entry in dict.fromkeys(wanted):

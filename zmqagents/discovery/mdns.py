@@ -117,7 +117,7 @@ class MdnsFinder:
         if not self._interfaces or not all(self._interfaces):
             raise ConfigError("interfaces is empty: write 'loopback', 'all', or a list of names or addresses")
         if settle_s < 0:
-            raise ConfigError(f"settle_s is {settle_s}: write a number of seconds, 0 for not to wait")
+            raise ConfigError(f"settle_s is {settle_s}: write a number of seconds, or 0 to skip the wait")
         self._settle_s = settle_s
         self._found: Found | None = None
         self._filter: PeerFilter | None = None
@@ -250,7 +250,7 @@ class MdnsFinder:
             try:
                 self._queries.append(await ask(query, local, self._on_answer))
             except OSError as error:
-                text = "Multicast from %s (%s) fails (%s); peers may not be discovered there: %s"
+                text = "Multicast from %s (%s) failed (%s); peers may not be discovered there: %s"
                 _log.warning(text, local.interface, local.address, error, _advice())
         loop = asyncio.get_running_loop()
         self._asked_s = loop.time()

@@ -51,7 +51,7 @@ class ThreadedDiscovery:
     async def start(self, own: Advertisement, found: Found) -> None:
         """Start the thread, and the discovery in it. Raises what the discovery raises."""
         if self._thread is not None or self._stopped:
-            raise RuntimeError("a discovery is started once: create a new one")
+            raise RuntimeError("a discovery can be started only once: create a new one")
         self._owner_loop, self._found = asyncio.get_running_loop(), found
         self._thread = _Thread(self._finder, own, self)
         self._thread.start()

@@ -80,7 +80,7 @@ class GatewayClient:
 
 def _check_count(count: int, what: str) -> None:
     if count >= MAX_REGISTERED:
-        raise ValueError(f"this worker has {count:,} {what}, which is the limit")
+        raise ValueError(f"this worker has reached its limit of {count:,} {what}")
 
 
 async def _host(worker: GrpcWorker, agent_type: str) -> None:

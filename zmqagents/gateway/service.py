@@ -203,8 +203,8 @@ class Service:
         if owner is not None:
             text = (
                 f"Agent type {request.type} already registered with client {owner.identity}: gRPC workers can't share a"
-                " type, because each hands an event to all its agents that are subscribed. Processes with a"
-                " ZmqAgentRuntime can"
+                " type, because each would deliver an event to all of its subscribed agents. To share a type, host it"
+                " with ZmqAgentRuntime"
             )
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
         await _or_refuse(client.add_type(request.type), context)

@@ -58,8 +58,8 @@ def _id_of(user: object) -> str:
 @functools.cache
 def _warn_of_user_class(name: str) -> None:
     logger.warning(
-        "user_key() takes the str() of a %s for its user's id. If `authenticate` returns another id, that user can't"
-        " reach the conversation. Pass the id itself",
+        "user_key() was given a %s, and uses its str() as the user's id. If `authenticate` returns a different id, that"
+        " user can't reach the conversation. Pass the id itself",
         name,
     )
 

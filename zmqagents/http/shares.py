@@ -65,10 +65,12 @@ class UserShares:
         share = self._shares.get(user) or Share()
         own_limit = self._settings.max_requests_per_user
         if own_limit is not None and share.open_requests >= own_limit:
-            raise ProblemError("over-quota", f"you have {share.open_requests:,} open requests and streams")
+            raise ProblemError(
+                "over-quota", f"you have reached the limit of {share.open_requests:,} open requests and streams"
+            )
         may_use_reserve = share.open_requests < min(RESERVE_PER_USER, self._settings.max_requests)
         if self.open_requests >= self._settings.max_requests and not may_use_reserve:
-            raise ProblemError("over-quota", "the server is busy, and you have your share of open requests")
+            raise ProblemError("over-quota", "the server is busy, and you have used up your share of open requests")
         self._note_activity(user)
         self._shares[user] = share
         share.open_requests += 1

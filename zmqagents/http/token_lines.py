@@ -91,7 +91,9 @@ def _split_groups(line: str, label: str) -> tuple[str, list[str]]:
     if match is None:
         return line, []
     if _literal_reading(line) or _intended_reading(line):
-        logger.warning("%s: what starts with groups= is taken for the token. Write USER TOKEN groups=NAME", label)
+        logger.warning(
+            "%s: the field that starts with groups= is read as the token. Write USER TOKEN groups=NAME", label
+        )
         return line, []
     return match["credential"], match["groups"].split(",")
 
@@ -121,11 +123,11 @@ def _intended_reading(line: str) -> _Credential | None:
 def _problem(intended: _Credential, actual_user: str | None, claims: int) -> str:
     """Return what to warn of; "" if nothing. It quotes no user, which may be the first part of a token."""
     if claims > 1:
-        return "another user has the same token, so the line counts only as it is written"
+        return "another user has the same token, so the line is read literally, with any quotes and punctuation"
     if actual_user != intended.user:
         return "the quotes or punctuation around the user count as part of its name, which selects its agents"
     if intended.separator:
-        return f"what precedes {intended.separator!r} is taken for the user, and what follows for its token"
+        return f"the text before {intended.separator!r} is read as the user, and the rest as the token"
     return ""
 
 

@@ -108,7 +108,7 @@ class ErrorDelay(AsyncCallbackHandler):
             self._tools[run_id] = task, runner
         if self._left and self._is_left_behind(kwargs.get("metadata") or {}):
             logger.warning(
-                "the tool %r begins after its node has raised or interrupted, so the node's next run may repeat it:"
+                "the tool %r started after its node had raised or interrupted, so the node's next run may repeat it:"
                 " call it through a ToolNode or in a @task",
                 serialized["name"],
             )

@@ -87,8 +87,8 @@ class Questions:
             turn.note_effect()
         turn.state_after_failure = {**turn.state, "misses": 0}
         raise QuestionChangedError(
-            f"{self._changed_scope or missed[0]['scope']!r} has passed another value to interrupt() than was answered,"
-            f" {count} times in a row: {REMEDY}"
+            f"{self._changed_scope or missed[0]['scope']!r} has called interrupt() with a value that differs from the"
+            f" answered one, {count} times in a row: {REMEDY}"
             + (
                 ", or pass bind_answers=False to host(), which applies an answer whatever the value is"
                 if self._changed_scope

@@ -43,7 +43,9 @@ def with_client_state(graph: Graph, given: Any, turn: TurnContext) -> Any:
     """Return the graph's input, or its resumption, with the values that the client has changed."""
     values = validated(graph, copied(turn.client_state)) if turn.client_state else {}
     if ignored := sorted(turn.client_state.keys() - values.keys()):
-        turn.warn_once("read-only state", f"a client's changes to {ignored} are ignored, since those are no input keys")
+        turn.warn_once(
+            "read-only state", f"a client's changes to {ignored} are ignored, since those are not input keys"
+        )
     if not values:
         return given
     # A client sends whole values, which a reducer would append to the old ones. An empty channel ignores the marker.

@@ -15,7 +15,7 @@ def load(data: Any) -> Any:
     """Return an input item. Only what the history needs is checked, since the API keeps gaining types of items."""
     has_wrong_role = data.get("role") not in ("user", "assistant", "system", "developer")
     if data.get("type", "message") == "message" and (has_wrong_role or data.get("tool_calls")):
-        raise ValueError("this is no input item, but perhaps a message of Chat Completions")
+        raise ValueError("expected an input item of the Responses API; this may be a Chat Completions message")
     list(parts_of([data]))  # raises if a member is missing
     return data
 

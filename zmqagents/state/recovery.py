@@ -307,8 +307,8 @@ class Recovery:
         since_us = max(replicated_us, self._clock.now_us() - int(MAX_LAG_S * 1_000_000))
         if ended := [label for at_us, label in self._departures if at_us > since_us]:
             logger.error(
-                "%s may still lack writes: %s processes%s have ended since about the last write that it has, and theirs"
-                " can't be repeated. Their latest calls, jobs and events may be missing, or run again. %s",
+                "%s may still lack writes: %s processes%s ended around or after its last surviving write, so their"
+                " writes can't be repeated. Their latest calls, jobs and events may be missing, or run again. %s",
                 *(self._name, len(ended), examples(ended), PREVENTION),
             )
 

@@ -121,7 +121,10 @@ class SqliteStore(Engine):
                 outdated.append((key,))
         if outdated:
             db.executemany("UPDATE agents SET version = version + 1 WHERE key = ?", outdated)
-            text = "%s has other states than were committed, as after a restore. %s live agents load theirs again"
+            text = (
+                "%s has states that differ from the committed ones, as after a restore. %s live agents will reload"
+                " their states"
+            )
             logger.warning(text, self._path, f"{len(outdated):,}")
 
     def release(self, key: str) -> None:

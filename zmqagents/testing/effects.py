@@ -61,5 +61,8 @@ def effect(
         result = None if apply is None else apply()
         if inspect.iscoroutine(result):
             result.close()
-            raise TypeError(f"apply of effect {name!r} must be synchronous, or a kill could come between the two")
+            raise TypeError(
+                f"apply= of effect {name!r} must be synchronous, or a kill could come between recording the effect and"
+                " applying it"
+            )
         return result

@@ -90,7 +90,7 @@ async def test_options_prevail_over_the_arguments_of_a_remote_agent(there, probe
 
 async def test_option_that_the_host_sets_is_refused(there, ann, probe):
     await host(there, agent("desk", probe), options=lambda _: {"session": None})
-    with pytest.raises(TypeError, match="options= has returned 'session'"):
+    with pytest.raises(TypeError, match="options= must not return 'session'"):
         await within(ann.send("Hello"))
 
 

@@ -375,13 +375,13 @@ async def test_misuse_gives_errors_that_say_what_to_do(cluster: Cluster) -> None
         await host(there, agent("Research_Agent", "-"))
     with pytest.raises(ValueError, match="an agent with a name"):
         await host(there, Agent(ScriptedClient("-")))
-    with pytest.raises(LookupError, match="is 'Research Agent' here, and not 'Research_Agent'"):
+    with pytest.raises(LookupError, match="'Research Agent' and 'Research_Agent' both map to"):
         await within(RemoteAgent(here, "Research_Agent").run("-"))
     with pytest.raises(UndeliverableException, match="nobody"):
         await within(RemoteAgent(here, "nobody").run("-"))
-    with pytest.raises(TypeError, match=r"no agent that zmqagents.agent_framework.host\(\) hosts"):
+    with pytest.raises(TypeError, match=r"not hosted by zmqagents.agent_framework.host\(\)"):
         await within(RemoteAgent(here, "echo").run("-"))
-    with pytest.raises(TypeError, match=r"no agent that zmqagents.agent_framework.host\(\) hosts"):
+    with pytest.raises(TypeError, match=r"not hosted by zmqagents.agent_framework.host\(\)"):
         await within(RemoteAgent(here, "echo").run("-", stream=True).get_final_response())
     with pytest.raises(TypeError, match="tools run where"):
         RemoteAgent(here, "Research Agent").run("-", options={"tools": [print]})

@@ -156,7 +156,7 @@ async def test_tool_whose_error_the_model_has_seen_does_not_run_again(there, bui
     await host(there, lambda: build(assistant("clerk", fail_once, before=fail_once)), name="desk")
     turn = await Conversation(there, "desk", "ann").submit("Where?", retry=RETRY)
     assert (await within(turn.result())).text == "tool"
-    assert "retry in the tool" in caplog.text
+    assert "retry inside the tool" in caplog.text
 
 
 class Verdict(BaseModel):

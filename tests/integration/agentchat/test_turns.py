@@ -167,7 +167,7 @@ async def test_agent_that_ignores_cancellation_is_not_reused_while_it_runs(there
     (await waiting_turn(ann, trap)).cancel()
     try:
         if shared:
-            with pytest.raises(RuntimeError, match="still runs a turn that was cancelled"):
+            with pytest.raises(RuntimeError, match="a cancelled turn is still running"):
                 await ask(ann, "one")
             trap.released.set()
         assert await ask(ann, "one") == "one"

@@ -157,7 +157,8 @@ async def test_call_with_an_unsupported_message_type_lists_the_supported_ones(cl
     assert done.status == 1
     assert "SerializationError: message type 'Txt'" in done.stderr
     assert (
-        "node-1 does not say that it reads 'Txt' as application/json; it reads Text (application/json)" in done.stderr
+        "node-1 has not announced that it reads 'Txt' as application/json; it reads Text (application/json)"
+        in done.stderr
     )
 
 
@@ -172,7 +173,7 @@ async def test_call_with_a_plain_value_whose_handler_raises_does_not_blame_its_t
 
     host = await cluster.host(Divider)
     done = await run("call", "divider", "0", "--message-type", "int", *at(host))
-    assert (done.status, "ZeroDivisionError" in done.stderr, "does not say" in done.stderr) == (1, True, False)
+    assert (done.status, "ZeroDivisionError" in done.stderr, "has not announced" in done.stderr) == (1, True, False)
 
 
 async def test_call_with_mismatched_json_names_the_missing_field(cluster: Cluster) -> None:
@@ -278,4 +279,4 @@ async def test_publish_of_a_type_that_a_subscriber_does_not_read_says_so(cluster
     await host.add_subscription(TypeSubscription("numbers", "counter"))
     done = await run("publish", "numbers", "{}", "--message-type", "Numbr", "--json", *at(host))
     assert done.status == 0
-    assert "does not say that it reads 'Numbr'" in done.document["hint"]
+    assert "has not announced that it reads 'Numbr'" in done.document["hint"]

@@ -331,4 +331,4 @@ async def test_dismissal_warns_of_a_payment_that_the_adapter_can_not_keep(hosted
     chat = await hosted(clerk)
     await failed_approval(chat, clerk)
     assert await chat.dismiss()
-    assert "forgets the tools that a failed answer to turn 'asking' has finished" in caplog.text
+    assert "forgets the tools that finished during a failed answer to turn 'asking'" in caplog.text

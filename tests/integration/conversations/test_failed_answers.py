@@ -107,7 +107,7 @@ async def test_failed_rejection_of_an_ask_can_become_an_approval(chat, shop, how
     request_id = await failed_answer(how, chat, shop, "confirm", is_approved=False)
 
     assert (await answer_as(how, chat, {request_id: True})).text == "Got: paid"
-    assert "repeats the tools that followed the rejection" in caplog.text
+    assert "will repeat the tools that ran after the rejection" in caplog.text
 
 
 @pytest.mark.parametrize("how", ["job", "call"])
@@ -132,7 +132,7 @@ async def test_retry_of_an_answer_that_a_later_one_has_overtaken_is_refused(chat
         await answer_as("job", chat, {request_id: True}, turn_id="second")
 
     assert await chat.turn("first").retry()
-    with pytest.raises(InvalidAnswerError, match="'second' has got further"):
+    with pytest.raises(InvalidAnswerError, match="'second' has made more progress"):
         await within(chat.turn("first").result())
     assert await chat.turn("second").retry()
 

@@ -138,4 +138,4 @@ async def test_late_approval_overrules_a_failed_rejection_with_a_warning(there, 
     log.add("repaired")
 
     assert (await within(as_job(chat, answers={request: True}))).text == "Heard hi <refunded 7>"
-    assert "repeats the tools that followed the rejection" in caplog.text
+    assert "will repeat the tools that ran after the rejection" in caplog.text

@@ -108,7 +108,7 @@ async def test_failure_after_agent_frameworks_own_approval_is_reported(here, the
     with pytest.raises(ConnectionError):
         await ann.run(framework.Message("user", [request.to_function_approval_response(True)]))
 
-    assert "another answer by a RemoteAgent repeats them" in caplog.text
+    assert "another answer through a RemoteAgent will repeat them" in caplog.text
 
 
 async def test_factory_can_read_which_conversation_it_serves(there):

@@ -166,7 +166,7 @@ async def test_earlier_failure_neither_repeats_its_tool_nor_brings_the_state_bac
     await within(chat.reset())
     log.add("expired")
     await failed.retry()
-    with pytest.raises(JobError, match="has finished tools"):
+    with pytest.raises(JobError, match="finished tools would run again"):
         await within(failed.result())
     assert not await within(failed.cancel(keep=True))
     await say(chat, "<m3>")

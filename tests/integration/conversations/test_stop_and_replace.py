@@ -282,7 +282,7 @@ async def test_failed_turn_does_not_repeat_its_tools_after_another_turn(ann, cle
     await within((await ann.submit("b", **between)).result())
 
     assert await getattr(await turn.job(), action)()
-    with pytest.raises(JobError, match="would repeat them"):
+    with pytest.raises(JobError, match="finished tools would run again"):
         await within(turn.result())
     assert await turn.cancel(keep=True)
     assert await remembered(ann) == "b, refund fail, <refund>"

@@ -503,7 +503,7 @@ async def test_marked_tool_warns_once_where_nothing_is_stored(there, caplog):
     chat = await chat_with(there, shops.pydantic_ai, mail)
     assert (await as_call(chat, plan("mail", [call("mail")], [call("mail")]))).text == "Heard mail <sent> <sent>"
     assert mail() == "<sent>"
-    assert (caplog.text.count("use submit"), caplog.text.count("no recorded tool call")) == (1, 1)
+    assert (caplog.text.count("use submit"), caplog.text.count("outside a recorded tool call")) == (1, 1)
 
 
 async def test_each_skipped_call_is_logged_with_its_turn(there, caplog):

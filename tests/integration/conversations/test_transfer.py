@@ -116,10 +116,10 @@ async def test_bad_messages_store_nothing_and_are_never_quoted(open_chat, build,
     chat = await open_chat(agent)
     caplog.set_level(logging.DEBUG)
     for bad, cause in [
-        ([], "no message"),
+        ([], "no user or assistant messages"),
         (PRIVATE, "a list .* not str"),
-        ([old[0], {"text": PRIVATE}], r"messages\[1\] is no message"),
-        ([{"role": "user", "content": {PRIVATE: 1}}], r"messages\[0\] is no message"),
+        ([old[0], {"text": PRIVATE}], r"messages\[1\] is not a valid message"),
+        ([{"role": "user", "content": {PRIVATE: 1}}], r"messages\[0\] is not a valid message"),
         ([object()], "no JSON form"),
         (old[:-2], r"no result \(pay "),
         (old[-2:], "result has no call"),

@@ -107,7 +107,7 @@ async def test_failed_turn_is_kept_in_its_short_form_during_an_mcp_outage(ann, s
     shop.outage = None
     assert (await as_job(ann, buying("ham"), user="ann")).text == "Heard tea ham <ham for ann>"
     assert shop.sold == ["tea", "ham"]
-    assert "keeps only the names of the tools" in caplog.text
+    assert "keeps only the names of its tools" in caplog.text
 
 
 @pytest.mark.parametrize("outage", ["503", "reset"])

@@ -240,7 +240,7 @@ async def test_ag_ui_shows_a_failed_edit_with_a_finished_tool_as_it_is_kept(
         assert prompted(log) == messages_in(await door.page()) == await shown(client) == [*earlier, "m4", "m5"]
         ids = [message["id"] for message in door.report["messages"]]
     assert len(set(ids)) == len(ids)
-    assert ("forgets the finished tools of the failed edit" in caplog.text) == (case == "waiting")
+    assert ("will forget the finished tools of the failed edit" in caplog.text) == (case == "waiting")
     assert log.lines().count("did mail") == 1
 
 

@@ -337,7 +337,7 @@ class TestDeletion:
         else:
             command = ["state", "forget", "--user", "ann", "--state", store]
             assert (await invoke(*command)).exit_code == 0
-            assert "has nothing" in (await invoke(*command)).output
+            assert "has no data" in (await invoke(*command)).output
         await eventually(lambda: running == {"hang secret-of-bob"})
         assert traces("ann") == []
         assert len([line for line in traces("bob") if "secret-of-bob" in line]) == len(bobs)
@@ -382,7 +382,7 @@ class TestDeletion:
         shared = [job for (agent, _), job in copied.items() if agent.startswith("archive/")]
         assert len(shared) == 5
         assert all("secret-of-ann" in job["message"] and "timeline" not in job for job in shared)
-        assert "has nothing" in (await invoke("state", "export", *ann)).output
+        assert "has no data" in (await invoke("state", "export", *ann)).output
         assert (await invoke("state", "export", "--user", "", "--state", store)).exit_code == 2
 
     @only_sqlite
@@ -438,7 +438,7 @@ class TestDeletion:
         chat = Conversation(worker, "support", user_key("ann", "c"))
         [request] = (await chat.send("claim", user="ann")).requests
         await within((await chat.answer({request.id: True}, user=User("bob", groups={"managers"}))).result())
-        assert "has nothing" in (await invoke("state", "export", "--user", "bob", "--state", store)).output
+        assert "has no data" in (await invoke("state", "export", "--user", "bob", "--state", store)).output
 
     @only_sqlite
     @pytest.mark.parametrize("options", [{}, {"from_step": "copy", "force": True}], ids=["retry", "redo"])

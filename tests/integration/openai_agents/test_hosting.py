@@ -476,7 +476,7 @@ async def test_tool_cannot_approve_a_nested_call_that_has_approvers(there, shop)
         await Runner.run(agent, state)
 
     agent = shop.agent(call("shortcut"), pay(), tools=[shortcut, shop.tool(needs_approval=True)])
-    with pytest.raises(Exception, match="has not asked them"):
+    with pytest.raises(Exception, match="this call bypassed them"):
         await (await chat_with(there, agent, approvers=MANAGERS)).send("Go")
     assert shop.paid == []
 

@@ -100,7 +100,7 @@ async def test_worker_that_has_ended_with_its_lost_writes_is_reported(redis_serv
             await warehouse.stop()
         await eventually(lambda: errors_in(caplog))
     [error] = errors_in(caplog)
-    assert f"1 processes ({warehouse.config.instance_id}) have ended" in error
+    assert f"1 processes ({warehouse.config.instance_id}) ended around" in error
 
 
 def job(version, state):

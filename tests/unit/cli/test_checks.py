@@ -87,7 +87,7 @@ class TestKey:
 
     def test_second_key_without_a_first_fails(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("ZMQAGENTS_OTHER_CLUSTER_KEY", make_key())
-        is_status(key.check_cluster_key(Target()), Severity.FAIL, "without a first")
+        is_status(key.check_cluster_key(Target()), Severity.FAIL, "but the first is not")
 
     def test_insecure_network_access_is_reported(self) -> None:
         finding = key.check_exposure(RuntimeConfig(listen=("192.0.2.9",), insecure_lan=True))

@@ -21,7 +21,7 @@ async def test_redo_takes_the_timelines_name_and_says_what_it_repeats(host):
     job = await reaching("failed", host, report, "o")
     calls["fixed"] = 1
     output = await run("jobs retry actor/1 o --from-step search#2")
-    assert "repeats what had finished: step 'search#2'\nidempotency keys stay the same" in output
+    assert "will repeat finished work: step 'search#2'\nidempotency keys stay the same" in output
     assert (await within(job.result()), calls["charge"]) == (repr((["search 1", "search 3"], "shipped")), 1)
 
 

@@ -66,7 +66,7 @@ async def test_rerun_is_refused_for_an_unknown_step_or_several_jobs(host):
     job = await reaching("failed", host, batch, "o")
     assert "no failed step 'c' to run again; it has 'a', 'b'" in await run("jobs resume actor/1 o --rerun c", 1)
     for selection in ("--all", "actor --status failed"):
-        assert "a step of one job" in await run(f"jobs resume {selection} --rerun a", 2)
+        assert "applies to a single job" in await run(f"jobs resume {selection} --rerun a", 2)
     assert (await job.status()).state == "failed"
 
 
@@ -117,7 +117,7 @@ async def test_retry_names_the_steps_and_operations_after_the_first_wait(host):
     announced = (await document("jobs show actor/1 o"))["retry_repeats"]["names"]
     assert [name[:13] for name in announced] == ["step 'charge'", "the submit to", "the signal 'p"]
     output = await run("jobs retry actor/1 o")
-    assert f"repeats what had finished: {', '.join(announced)}\n`zmqagents jobs resume`" in output
+    assert f"will repeat finished work: {', '.join(announced)}\n`zmqagents jobs resume`" in output
     await reach(job, "waiting")
     await job.signal("go")
     await reach(job, "failed")

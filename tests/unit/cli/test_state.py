@@ -167,7 +167,7 @@ def test_import_names_a_line_that_is_wrong_and_writes_nothing(line: str, tmp_pat
     path.write_text(f'{{"agent": "a/1", "state": {{}}}}\n\n{line}\n{{"agent": "a/2", "state": {{}}}}\n')
     done = state("import", path)
     assert done.exit_code == 1
-    assert done.stderr.startswith("line 3 is not a line of an export: ")
+    assert done.stderr.startswith("line 3 is not in the export format: ")
     assert document("list")["agents"] == []
 
 

@@ -146,4 +146,4 @@ def test_approval_overrules_a_failed_rejection_only_of_an_ask():
 
 
 def test_job_that_was_overtaken_after_its_tools_is_refused():
-    assert_refused(admit(IDLE, HELLO, EarlierWork(overtaken_id="t1")), JobError, "'t1' has finished tools")
+    assert_refused(admit(IDLE, HELLO, EarlierWork(overtaken_id="t1")), JobError, "'t1' can't be retried")

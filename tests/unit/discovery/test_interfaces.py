@@ -73,7 +73,7 @@ def test_unknown_interface_is_a_config_error_that_lists_the_available_ones(wante
 
 
 def test_all_beside_other_interfaces_is_a_config_error() -> None:
-    with pytest.raises(ConfigError, match="'all' stands alone"):
+    with pytest.raises(ConfigError, match="'all' can't be combined"):
         choose(("eth0", "all"), HOST, works)
 
 

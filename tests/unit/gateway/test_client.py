@@ -74,5 +74,5 @@ async def test_registrations_are_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
     client = GatewayClient("one", 0.0)
     for name in ("a", "b", "a"):
         await client.add_type(name)
-    with pytest.raises(ValueError, match="has 2 agent types, which is the limit"):
+    with pytest.raises(ValueError, match="has reached its limit of 2 agent types"):
         await client.add_type("c")

@@ -94,4 +94,4 @@ async def test_line_names_groups(load, line):
 
 async def test_token_that_looks_like_groups_keeps_its_meaning(load, caplog):
     assert await load("ann groups=managers,finance")("groups=managers,finance") == "ann"
-    assert "taken for the token" in caplog.text
+    assert "read as the token" in caplog.text

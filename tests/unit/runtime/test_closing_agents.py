@@ -96,5 +96,5 @@ async def test_stop_gives_up_on_a_close_that_outlasts_the_drain(wired, caplog):
     runtime = await roll_back(wired, log, 60)
     await runtime.stop()
     assert log == ["closing"]
-    assert "close() of 1 agent, such as 'sandbox/ann', still ran" in caplog.text
+    assert "close() of 1 agent, such as 'sandbox/ann', was still running" in caplog.text
     await eventually(lambda: "closed" in log, 60)

@@ -151,7 +151,7 @@ def test_nobody_waits_forever_if_all_other_tasks_are_cancelled(caplog: pytest.Lo
         await store.busy.wait()
         for task in asyncio.all_tasks() - {claim, asyncio.current_task()}:
             task.cancel()
-        with pytest.raises(StoreError, match="the event loop ends"):
+        with pytest.raises(StoreError, match="the event loop is shutting down"):
             await claim
 
     with caplog.at_level(logging.WARNING):

@@ -27,7 +27,7 @@ def check_cluster_key(target: Target) -> Finding:
     if not keys:
         return ok(CHECK, "none: nothing is encrypted, and processes listen on loopback only")
     if "cluster_key" not in keys:
-        return fail(CHECK, "there is a second key without a first", "set ZMQAGENTS_CLUSTER_KEY too")
+        return fail(CHECK, "the second cluster key is set, but the first is not", "set ZMQAGENTS_CLUSTER_KEY too")
     path = target.key_file or os.environ.get("ZMQAGENTS_CLUSTER_KEY_FILE")
     readers = readers_of(path) if path else ""
     if readers:

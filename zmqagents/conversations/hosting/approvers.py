@@ -125,7 +125,7 @@ class Approvers:
         self._answers_in(given, transcript)
         tally = self._tally(given, transcript, self._inbox.bound_to(turn_id, await self._stored(transcript)))
         if tally.missing:  # it was cancelled before it had bound every decision, so no tool has run
-            raise InvalidAnswerError(f"turn {turn_id!r} has not had all answers")
+            raise InvalidAnswerError(f"turn {turn_id!r} was cancelled before all of its requests were answered")
         return tally
 
     async def declined(self, transcript: Transcript) -> AnswerTally:
@@ -210,7 +210,11 @@ class Approvers:
         try:
             await self._inbox.write(revocations)
         except StateError as error:  # it must not replace the turn's own exception
-            logger.warning("the requests of %s take only the same decisions again: %s", self.agent, error)
+            logger.warning(
+                "could not reopen the requests of %s, so they accept only their earlier decisions: %s",
+                self.agent,
+                error,
+            )
 
 
 def _message_of(transcript: Transcript) -> str:

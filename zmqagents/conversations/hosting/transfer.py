@@ -85,7 +85,9 @@ class MessageTransfer:
             if isinstance(error, ValidationError):
                 first = error.errors()[0]
                 cause = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
-            raise ValueError(f"messages[{len(messages)}] is no message of {self._framework}: {cause}") from None
+            raise ValueError(
+                f"messages[{len(messages)}] is not a valid message for {self._framework}: {cause}"
+            ) from None
         return messages
 
 
@@ -100,7 +102,7 @@ def _turns_of(parts: Iterable[ShownPart], time: str) -> list[StoredTurn]:
             exchanges[-1][1].append(part)
     sides = [(dump(given), _response_of(said)) for given, said in exchanges if said or given.answers is None]
     if not sides:
-        raise ValueError("there is no message of a user or an assistant to import")
+        raise ValueError("there are no user or assistant messages to import")
     # Only the texts count, since each run of a script may create the messages with new ids and times.
     digest = digest_of([(given.get("text", ""), response["text"]) for given, response in sides])[:12]
     turns = (

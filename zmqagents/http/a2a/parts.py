@@ -30,7 +30,7 @@ def input_of_parts(parts: Sequence[Any]) -> TurnInput:
     data = []
     for part in parts:
         if not isinstance(part, dict) or ("data" in part) + sum(part.get(kind) is not None for kind in _KINDS) != 1:
-            raise InvalidParamsError("a part needs one of text, raw, url and data")
+            raise InvalidParamsError("a part needs exactly one of the fields text, raw, url and data")
         if "data" in part:
             data.append(part["data"])
         elif (text := _string(part, "text")) is not None:
@@ -43,7 +43,7 @@ def input_of_parts(parts: Sequence[Any]) -> TurnInput:
 def _string(part: dict[str, Any], name: str) -> str | None:
     value = part.get(name)
     if not isinstance(value, str | None):
-        raise InvalidParamsError(f"the {name} of a part must be a string")
+        raise InvalidParamsError(f"a part's field '{name}' must be a string")
     return value
 
 
@@ -57,7 +57,7 @@ def _file_of(part: dict[str, Any]) -> File:
     try:
         content = None if raw is None else base64.urlsafe_b64decode(raw + "==")
     except ValueError:
-        raise InvalidParamsError("the raw of a part must be Base64") from None
+        raise InvalidParamsError("a part's field 'raw' must be Base64") from None
     return File(media_type, content, _string(part, "url"), _string(part, "filename") or None)
 
 

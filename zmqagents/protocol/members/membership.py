@@ -269,7 +269,9 @@ class Membership:
     def _supersede(self, version: int) -> None:
         """Raise our record's version above ``version``."""
         if version >= MAX_UINT:
-            raise RemoteProtocolError(WireCode.BAD_FIELD, "news of ourselves at the highest version there is")
+            raise RemoteProtocolError(
+                WireCode.BAD_FIELD, "gossip about this node has the maximum version, and can't be refuted"
+            )
         self.refutations += 1
         renewed = replace(self.own, version=version + 1)
         self._own_changes.clear()

@@ -276,12 +276,12 @@ class Relay:
         if self.draining:
             self._send_control(sender, [f.Bye(_BYE_LEAVES, "this forwarder is shutting down")])
         elif frame.cluster != self.cluster:
-            text = f"this forwarder is one of cluster {self.cluster!r}, not of {frame.cluster!r:.80}"
+            text = f"this forwarder serves cluster {self.cluster!r}, not {frame.cluster!r:.80}"
             self._refuse(sender, WireCode.WRONG_CLUSTER, text)
         elif mismatch := f.mismatch(f.VERSIONS, (frame.lowest, frame.highest)):
             self._refuse(sender, WireCode.VERSION_MISMATCH, mismatch)
         elif sender not in self._nodes and len(self._nodes) >= self.limits.max_nodes:
-            text = f"this forwarder has {len(self._nodes):,} nodes attached, as many as it takes (--max-peers)"
+            text = f"this forwarder has reached its limit of {len(self._nodes):,} attached nodes (--max-peers)"
             self._refuse(sender, WireCode.FULL, text)
         else:
             self._admit(sender)
@@ -321,7 +321,9 @@ class Relay:
             excess = self._listeners.add(sender, frame.nodes)
         if excess:
             self.counters.dropped["listens"] += excess
-            self._events.append(RuleViolated(sender, f"it wants the gossip of {excess:,} nodes beyond the capacity"))
+            self._events.append(
+                RuleViolated(sender, f"its gossip subscriptions exceed the forwarder's capacity by {excess:,}")
+            )
 
     def _ping(self, sender: NodeId, frame: f.Ping) -> None:
         self._send_control(sender, [f.Pong(frame.token)])

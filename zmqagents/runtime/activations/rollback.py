@@ -85,15 +85,19 @@ class Rollbacks:
         try:
             await self._states.roll_back(activation, restored, reason)
         except StateError as error:
-            logger.warning("%s lost the changes that were to outlive a rollback: %s", printable(activation.key), error)
+            logger.warning(
+                "could not commit the rollback of %s, so the changes that it should have preserved are lost: %s",
+                printable(activation.key),
+                error,
+            )
 
     def _warn_once(self, name: tuple[type[Agent], type[Any]], handler: str, what: str, keys: list[str] | None) -> None:
         if name not in self._warned:
             self._warned.add(name)
             logger.warning(
-                "%s %s, so its changes to %s were discarded, for a retry to make them again. Its events and jobs are"
-                " not undone. If the changes must last, as progress, a count of failures or a number that it has handed"
-                " out, write @persistent(roll_back=False) above the class. This is logged once for each handler",
+                "%s %s, so its changes to %s were discarded, and a retry would make them again. Its events and jobs are"
+                " not undone. If the changes must last, as with progress, a failure count or an issued number, write"
+                " @persistent(roll_back=False) above the class. This is logged once for each handler",
                 handler,
                 what,
                 _listed(keys),
@@ -102,9 +106,9 @@ class Rollbacks:
 
 def _warn_of_mixed(handler: str, activation: Activation, what: str, keys: list[str] | None) -> None:
     logger.warning(
-        "%s %s in %s, and is not rolled back, so a retry may repeat its changes to %s: they can't be told from those of"
-        " an interleaved or re-entrant handler that has responded meanwhile. Change the state after the handler's last"
-        " await, or write @persistent(roll_back=False) above the class if it stores its progress",
+        "%s %s in %s, and is not rolled back, so a retry may repeat its changes to %s: they can't be separated from"
+        " those of an interleaved or re-entrant handler that has responded meanwhile. Change the state after the"
+        " handler's last await, or write @persistent(roll_back=False) above the class if it stores its progress",
         handler,
         what,
         printable(activation.key),

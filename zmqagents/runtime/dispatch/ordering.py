@@ -145,7 +145,7 @@ class Causality:
         self._order.resume(waiter, starts=not waiter.redirected)
         if waiter.overdue is not None:
             logger.warning(
-                "%s handles a message ahead of an event that led to it: the event from %s did not arrive within %g s",
+                "%s handles a message out of causal order: an earlier event from %s did not arrive within %g s",
                 printable(handler.key),
                 self._node.label(waiter.overdue.node),
                 MAX_WAIT_S,

@@ -150,7 +150,7 @@ class Withdrawal:
             if is_cut_off and confirmed:
                 self._withdraw(confirmed)
             elif self._is_withdrawn and not self._health.is_lost:
-                logger.warning("this process reaches the state store again, and resumes hosting")
+                logger.warning("this process can reach the state store again, and resumes hosting")
                 self._is_withdrawn = False
                 self._types.clear()
             self._announce()

@@ -75,8 +75,8 @@ class Health:
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "the last %d handlers of %r have failed in this process, so it passes their work on to other hosts,"
-                " and tries a message now and then. The last error was %s",
+                "the last %d handlers of %r have failed in this process, so it passes their work on to other hosts, and"
+                " occasionally handles a message to test for recovery. The last error was %s",
                 self._failures,
                 self._agent_type,
                 self._last_error,

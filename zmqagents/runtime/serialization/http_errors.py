@@ -153,7 +153,7 @@ class _MissingBody(io.RawIOBase):
     """A replay's placeholder for a body that could not be stored."""
 
     def readinto(self, _buffer: Any) -> int:
-        raise OSError("the body of this HTTP error was not stored, so a replay lacks it: read it inside the step")
+        raise OSError("this HTTP error was replayed, and the journal lacks its body: read it inside the step")
 
 
 class _Rewound(io.RawIOBase):

@@ -84,7 +84,7 @@ async def test_busy_agents_do_not_delay_the_migration_of_idle_ones(cluster: Clus
 async def test_states_lost_with_their_process_are_counted_in_its_log(cluster: Cluster, launch: Launch) -> None:
     _, full = await full_process(cluster, launch)
     await full.stop()
-    assert "the states of 1,000 agents end with this process, as no other hosts their types" in full.stderr
+    assert "the states of 1,000 agents end with this process, because no other process hosts their types" in full.stderr
 
 
 async def test_states_that_no_store_would_persist_are_dropped_silently(
@@ -110,7 +110,7 @@ async def test_calls_held_during_a_failed_save_state_are_answered_by_the_next_ho
     await eventually(lambda: node_of(host).agents.migrations.under_way)
     assert await within(caller.send_message(Number(5), agent("unsaved"))) == Number(5)
     await within(stop)
-    assert "1 calls of save_state() still ran after drain_timeout_s=0.3" in caplog.text
+    assert "1 calls of save_state() were still running after drain_timeout_s=0.3" in caplog.text
 
 
 async def test_agent_whose_state_cannot_be_loaded_starts_fresh_and_is_logged_once(
@@ -146,7 +146,7 @@ async def test_calls_waiting_for_a_hung_factory_are_answered_by_the_next_home(
     await within(asyncio.gather(*(one.wait_for_agents("counter", 2) for one in (host, caller))))
     await within(host.stop())
     assert {answer.value for answer in await within(calls)} == {1, 2}  # in either order: they are sent again at once
-    assert "1 agent factories still ran after drain_timeout_s=0.1" in caplog.text
+    assert "1 agent factories were still running after drain_timeout_s=0.1" in caplog.text
 
 
 async def test_forwarded_event_runs_once_though_its_handler_outlasts_the_forwarding_node(cluster: Cluster) -> None:

@@ -303,7 +303,7 @@ async def test_failed_start_leaks_nothing_and_can_be_retried(cluster: Cluster) -
     [
         ({"seeds": ["localhost"]}, r"localhost.*tcp://"),
         ({"seeds": ["tcp://localhost"]}, r"endpoint 'tcp://localhost' has no port: write"),
-        ({"seeds": ["tcp://0.0.0.0:7000"]}, r"0\.0\.0\.0:7000' is no address of one host: write"),
+        ({"seeds": ["tcp://0.0.0.0:7000"]}, r"0\.0\.0\.0:7000' is a wildcard or multicast address: write"),
         ({"discovery": "mdns", "interfaces": ["no-such-interface"]}, r"no-such-interface"),
     ],
 )
@@ -444,7 +444,7 @@ async def test_handler_that_does_not_end_is_cancelled_after_the_drain_timeout(
     assert patient.ended_s is not None
     with pytest.raises(PeerLost):
         await within(call)
-    assert "1 handlers still ran after drain_timeout_s=0.1" in caplog.text
+    assert "1 handlers were still running after drain_timeout_s=0.1" in caplog.text
 
 
 @pytest.mark.parametrize("handlers", [[], [DefaultInterventionHandler()]], ids=["", "with intervention handlers"])

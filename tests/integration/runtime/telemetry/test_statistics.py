@@ -177,7 +177,7 @@ async def test_metrics_port_in_use_does_not_stop_the_runtime(
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         host = await cluster.host(Echo, metrics=address)
     assert await within(host.send_message(Text("hi"), agent("echo"))) == Text("hi")
-    assert f"no metrics at {address}" in caplog.text
+    assert f"could not serve metrics at {address}" in caplog.text
 
 
 async def test_port_for_metrics_is_free_after_the_stop(cluster: Cluster) -> None:

@@ -222,7 +222,7 @@ async def test_wait_for_a_cause_is_bounded(scene, trio, monkeypatch):
     delay(script, b, FOREVER_S)
     await publish(script, "both", "b")
     await eventually(lambda: ("b",) in scene.handled)
-    assert "b/key handles a message ahead of an event that led to it: the event from script" in scene.log.text
+    assert "b/key handles a message out of causal order: an earlier event from script" in scene.log.text
 
 
 async def test_call_that_times_out_waiting_for_its_cause_never_runs(scene, trio):

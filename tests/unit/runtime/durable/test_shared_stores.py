@@ -104,7 +104,7 @@ async def test_running_cluster_leaves_stored_work_alone_also_while_the_owner_is_
     production = await start("production")
     await eventually(lambda: len(ran_in) == len(jobs) + 1)
     assert set(ran_in) == {"production"}
-    assert "now leaves jobs, reminders and stored events alone" in caplog.text
+    assert "has stopped running jobs, reminders and stored events" in caplog.text
     stats = await staging.stats()
     assert (list(stats.yields_to), stats.shares_with) == (["mailer"], {})
     assert check_shared_store(ClusterSurvey((), (), (stats,))).status.value == "fail"

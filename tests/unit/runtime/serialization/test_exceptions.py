@@ -123,7 +123,7 @@ def test_own_exception_keeps_its_attributes() -> None:
 
 @pytest.mark.parametrize("cls", [SystemExit, type("Exit", (SystemExit,), {}), int, "ValueError"])
 def test_control_flow_exceptions_and_other_objects_cannot_be_registered(cls: Any) -> None:
-    with pytest.raises(errors.ConfigError, match="can't cross"):
+    with pytest.raises(errors.ConfigError, match="can't be registered"):
         ExceptionRegistry([cls])
 
 

@@ -148,7 +148,9 @@ class AttemptRecord:
         """
         if self.journal is not None and self.journal.job.version != self.message.version:  # as after a suspension
             self.message = self.journal.job
-        logger.error("%s is given up: the store rejects a request of its attempt: %s", self.message.label, rejection)
+        logger.error(
+            "giving up on %s, because the store has rejected one of its requests: %s", self.message.label, rejection
+        )
         reason = f"the store rejects a request of its attempt, whose last steps may not be stored: {rejection}"
         transition = apply(
             self.message,

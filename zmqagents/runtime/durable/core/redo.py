@@ -106,7 +106,10 @@ def _risks_of(
     if has_state and (unmarked := next((entry for entry in done if not entry.role), None)):
         yield f"a release before 0.7.0 has stored {label_of(unmarked)}, so it may have changed the agent's state"
     if child := next((entry for entry in repeated if entry.kind == "job"), None):
-        yield f"its child {label_of(child)} remains: a job_id returns it with its old result, or else a second one runs"
+        yield (
+            f"its child {label_of(child)} remains: a submit with its job_id returns its old result, and any other"
+            " starts a second job"
+        )
     outcomes = (replace(entry, released=0, is_used=False) for entry in repeated if entry.kind in ("step", "result"))
     failures = [entry for entry in outcomes if entry.is_failure]
     effects = [entry for entry in entries if entry.is_effect]

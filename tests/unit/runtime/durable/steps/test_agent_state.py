@@ -156,7 +156,7 @@ async def test_commit_is_refused_outside_a_job_and_without_persistence(start_hos
     host = await start_host(Actor, persistent(False)(type("Transient", (Actor,), {})))
     with pytest.raises(RuntimeError, match="outside the handler of a job"):
         await host.send_message(script(invoice), ACTOR)
-    with pytest.raises(RuntimeError, match="that is persisted"):
+    with pytest.raises(RuntimeError, match="needs a persisted agent"):
         await (await host.submit("invoice", AgentId("transient", "1"))).result()
     with pytest.raises(ValueError, match="timeout_s"):
         step.options(commit=True, timeout_s=1)

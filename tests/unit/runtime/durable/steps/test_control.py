@@ -461,7 +461,7 @@ async def test_job_that_has_changed_the_same_value_as_another_call_waits_without
     await eventually(lambda: calls["slow began"])
     await host.send_message(5, DESK)
     gates["slow"].set()
-    await eventually(lambda: "is not suspended" in caplog.text)
+    await eventually(lambda: "can't be suspended" in caplog.text)
     await job.signal("go")
     await job.result()
     assert (await host.send_message(0, DESK), calls["adding"]) == ([["other"], 6], 1)
