@@ -80,7 +80,7 @@ class CallLimits(Struct, frozen=True, kw_only=True):
 
 
 class ReceivedParts(Struct):
-    """The cumulative weights of a streamed response, at its caller."""
+    """The caller's flow-control counters for one streamed response."""
 
     granted_bytes: int
     """The last credit."""
@@ -89,7 +89,7 @@ class ReceivedParts(Struct):
 
 
 class PartsOut(Struct):
-    """The cumulative weights of a streamed response, at the agent's host."""
+    """The host's flow-control counters for one streamed response."""
 
     credit_bytes: int
     sent_bytes: int = 0

@@ -18,7 +18,7 @@ class Wish(Struct, frozen=True, array_like=True):
 
 
 def sharer(node: Node, node_id: NodeId) -> Record | None:
-    """Return the record of a process that takes part in passing on work, unless it is gone or out of reach."""
+    """Return the record of a reachable process that supports work sharing, or else None."""
     record = node.record if node_id == node.node_id else node.membership.get(node_id)
     return record if record is not None and SHARES_WORK in record.features and not node.is_cut_off(node_id) else None
 
