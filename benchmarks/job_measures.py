@@ -8,10 +8,12 @@ import time
 from .contenders import Contender
 from .measures import IN_FLIGHT, TEXT_SIZE, Bench, Sample
 from .stages import Stage, open_stage
+from .wire import BenchError, Json
 
 PROBE_EVERY_S = 0.005
 PROBES_PER_SAMPLE = 20
 BURST_MEASUREMENTS = 3  # a burst is watched for this many times --seconds; "handled" says how far it got
+BURST_TIMEOUT_S = 120.0
 
 
 async def jobs(stage: Stage, seconds: float, in_flight: int = IN_FLIGHT) -> Sample:
@@ -54,17 +56,41 @@ async def due_at_once(bench: Bench, contender: Contender) -> Sample:
         await stage.caller.ask("fill", url=stage.address["store"], count=count, agents=agents)
         await stage.caller.ask("probe")
         [server] = stage.servers
-        samples, slowest_ms = [await server.ask("progress")], 0.0
+        first = await server.ask("progress")
         await server.ask("begin_burst")
-        until_s = time.monotonic() + BURST_MEASUREMENTS * bench.settings.seconds
-        while samples[-1]["handled"] < count and time.monotonic() < until_s:
-            for _ in range(PROBES_PER_SAMPLE):
-                slowest_ms = max(slowest_ms, await stage.caller.ask("probe"))
-                await asyncio.sleep(PROBE_EVERY_S)
-            samples.append(await server.ask("progress"))
+        return await _probe_burst(stage, first, count, BURST_MEASUREMENTS * bench.settings.seconds)
     finally:
         await stage.close()
-    first, last = samples[0], samples[-1]
+
+
+async def become_due(bench: Bench, contender: Contender) -> Sample:
+    """The same for reminders that become due on a running host, each for its own agent, until all are handled."""
+    count = bench.settings.agents // 10
+    stage = await open_stage(bench.workers, contender)
+    try:
+        [server] = stage.servers
+        await server.ask("begin_burst")
+        await stage.caller.ask("probe")
+        await stage.caller.ask("remind_all", count=count)
+        sample = await _probe_burst(stage, await server.ask("progress"), count, BURST_TIMEOUT_S)
+    finally:
+        await stage.close()
+    if sample.details["handled"] != count:
+        raise BenchError(f"{sample.details['handled']:,} of {count:,} reminders were handled")
+    return sample
+
+
+async def _probe_burst(stage: Stage, first: Json, count: int, within_s: float) -> Sample:
+    """Make unrelated calls until that many reminders are handled. ``first`` is the host's progress before them."""
+    [server] = stage.servers
+    samples, slowest_ms = [first], 0.0
+    until_s = time.monotonic() + within_s
+    while samples[-1]["handled"] < count and time.monotonic() < until_s:
+        for _ in range(PROBES_PER_SAMPLE):
+            slowest_ms = max(slowest_ms, await stage.caller.ask("probe"))
+            await asyncio.sleep(PROBE_EVERY_S)
+        samples.append(await server.ask("progress"))
+    last = samples[-1]
     extra_mb = (max(sample["bytes"] for sample in samples) - first["bytes"]) / 1e6
     cpu_us = (last["cpu_s"] - first["cpu_s"]) / max(last["handled"], 1) * 1e6
     return Sample(slowest_ms, {"extra MB": extra_mb, "handled": last["handled"], "CPU µs": cpu_us})

@@ -35,8 +35,8 @@ EXAMPLES = """examples:
   tools/bench scale --sizes 2,5,10,20,40            what one process costs as the cluster grows
   tools/bench profile                               where a call's microseconds go
 
-The peers need: pip install '.[bench]', for NATS: apt install nats-server, and for Restate: npm install
---global @restatedev/restate-server@1.8. A peer that isn't installed is shown as such.
+The peers need: pip install '.[bench]', for NATS and Serf: apt install nats-server serf, and for Restate:
+npm install --global @restatedev/restate-server@1.8. A peer that isn't installed is shown as such.
 Only the files that you name are written.
 
 exit status: 0 if everything was measured, even if a goal was missed; 1 if a measurement failed;

@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from .contenders import LATEST_COMMIT
+from .contenders import LATEST_COMMIT, OWN_NETWORK
 from .wire import MAX_LINE_BYTES, BenchError, Json, line, parse
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -161,10 +161,11 @@ class Workers:
             if self._extracted:
                 self._extracted.cleanup()
 
-    async def start(self, name: str, arguments: Sequence[str], release: str = "") -> Worker:
+    async def start(self, name: str, arguments: Sequence[str], release: str = "", *, isolated: bool = False) -> Worker:
         """Start Python with ``arguments``; its imports may still be running when this returns (``Worker.ready``).
 
         It gets its own session, so that Ctrl-C reaches only the conductor, which then stops the others in order.
+        With ``isolated``, it also gets its own network namespace.
         """
         environment = {
             key: value for key, value in os.environ.items() if not key.startswith(("ZMQAGENTS_", "COVERAGE_"))
@@ -173,7 +174,9 @@ class Workers:
         environment[SHARED_FOLDER] = self._shared.name
         if release:  # after the working directory, which has the release's package
             environment["PYTHONPATH"] = str(ROOT)
+        launcher = OWN_NETWORK if isolated else ()
         process = await asyncio.create_subprocess_exec(
+            *launcher,
             sys.executable,
             *arguments,
             stdin=PIPE,

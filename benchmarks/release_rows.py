@@ -136,6 +136,14 @@ RELEASE_ROWS = (
         {"steps-distant": _NO_SLOWER},
         how=partial(job_measures.time_per_job, in_flight=STEP_JOBS_IN_FLIGHT),
     ),
+    _time_row(
+        "reminder-burst",
+        "{tenth} agents have a reminder for the same moment: slowest unrelated call",
+        "ms",
+        {"reminded-script": (0.5, 0.2)},
+        how_alone=job_measures.become_due,
+        most_rounds=5,
+    ),
     _time_row("cpu-lone-job", "CPU of a lone job", "µs", {_ON_POSTGRESQL: _NO_SLOWER}, how=measures.cpu_of_lone_calls),
     _time_row(
         "cpu-steps",

@@ -69,7 +69,8 @@ class Stage:
         name = f"{self.contender.name} {role}" + (f" {index}" if index else "")
         # This tree starts the database, so that the release gets the same one.
         release = "" if role == "host" and "engine" in self.contender.options else self.contender.release
-        worker = await self._workers.start(name, ["-m", WORKER, self.contender.name, role, str(index)], release)
+        arguments = ["-m", WORKER, self.contender.name, role, str(index)]
+        worker = await self._workers.start(name, arguments, release, isolated=self.contender.isolated)
         self._all.append(worker)
         return worker
 

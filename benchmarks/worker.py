@@ -56,7 +56,7 @@ def start() -> None:
 
     async def start_side(address: Address) -> Address:
         address = await side.start(address)
-        if role != "caller" and side.has_our_runtime:
+        if role != "caller" and side.has_our_runtime and not options.get("default_gc"):
             tune_as_worker()
         return address
 

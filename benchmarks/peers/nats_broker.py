@@ -27,7 +27,10 @@ class NatsHost(Side):
         port = free_port()
         self._folder = Path(tempfile.mkdtemp(prefix="bench-nats-"))
         settings = self._folder / "nats.conf"
-        settings.write_text(f"listen: {LOCALHOST}:{port}\nmax_payload: 8MB\n")
+        text = f"listen: {LOCALHOST}:{port}\nmax_payload: 8MB\n"
+        if self.options.get("jetstream"):
+            text += f'jetstream {{ store_dir: "{self._folder}" }}\n'
+        settings.write_text(text)
         self._process = await asyncio.create_subprocess_exec("nats-server", "-c", str(settings), "-l", "/dev/null")
         until_s = asyncio.get_running_loop().time() + _START_TIMEOUT_S
         while True:
@@ -61,9 +64,13 @@ class NatsServer(Server):
         self._client = await _connect(address)
         if self.index == 0:
             await self._client.subscribe(_ECHO, cb=self._on_ask)
-        await self._client.subscribe(_NEWS, cb=self._on_news)
+        await self.subscribe_to_news()
         await self._client.flush()
         return address
+
+    async def subscribe_to_news(self) -> None:
+        """Receive the events from now on."""
+        await self._client.subscribe(_NEWS, cb=self._on_news)
 
     @staticmethod
     async def _on_ask(message: Msg) -> None:

@@ -18,7 +18,8 @@ class JobServer(ZmqServer):
         self._runtime = make_runtime({"settings": settings}, address)
         await Echo.register(self._runtime, ECHO.type, Echo)
         await Counting.register(self._runtime, "kept", Counting)
-        freeze_as_worker()
+        if not self.options.get("default_gc"):
+            freeze_as_worker()
         await self._runtime.start()
         return address
 

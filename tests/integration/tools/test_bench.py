@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import json
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
@@ -110,6 +112,24 @@ def test_message_arrives_equal_and_is_measured_in_each_way(tmp_path):
     [result] = json.loads((tmp_path / "run.json").read_text())["rows"][0]["results"]
     assert list(result["details"]) == ["call", "id", "job"]
     assert result["median"] == max(result["details"].values()) > 0
+
+
+@pytest.mark.soak
+def test_membership_counts_only_the_traffic_of_its_members(tmp_path):
+    if why := CONTENDERS["members"].absent():
+        pytest.skip(why)
+    arguments = ["--quick", "--rows", "membership", "--peers", "members", "--json", str(tmp_path / "run.json")]
+
+    with ThreadPoolExecutor() as pool, socket.socket(type=socket.SOCK_DGRAM) as neighbour:
+        neighbour.bind(("127.0.0.1", 0))
+        running = pool.submit(bench, *arguments)
+        while wait([running], timeout=0.01).not_done:
+            neighbour.sendto(bytes(60_000), neighbour.getsockname())
+    running.result()
+
+    [result] = json.loads((tmp_path / "run.json").read_text())["rows"][0]["results"]
+    assert 0 < result["median"] < 60_000
+    assert list(result["details"]) == ["packets/s", "killed, s", "frozen, s"]
 
 
 def test_profile_breaks_down_the_time_on_both_sides(tmp_path: Path) -> None:

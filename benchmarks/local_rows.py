@@ -1,0 +1,81 @@
+"""The workloads within one process, beside AutoGen's ``SingleThreadedAgentRuntime`` and the latest release."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from .contenders import LATEST
+from .measures import Sample
+from .results import Better, Goal
+from .row import Row
+from .stages import Stage
+from .wire import Json
+
+OWN, RELEASED, AUTOGEN = "script", f"script-{LATEST}", "autogen-script"
+
+_NO_SLOWER_THAN_AUTOGEN = Goal(OWN, AUTOGEN, must=1, aim=0.5)
+
+
+async def _cpu_us(command: str, arguments: Json, stage: Stage, seconds: float) -> Sample:
+    return Sample(await stage.caller.ask(command, seconds=seconds, **arguments), {})
+
+
+async def _time_of_script(stage: Stage, _seconds: float) -> Sample:
+    return Sample(await stage.caller.ask("run_script"), {})
+
+
+def _cpu_row(name: str, title: str, command: str, *goals: Goal, **arguments: object) -> Row:
+    """Return a row that compares one command of ``peers/one_process.py`` with the references of its goals."""
+    contenders = (OWN, *(goal.reference for goal in goals))
+    how = partial(_cpu_us, command, arguments)
+    return Row(name, f"CPU of {title}", "µs", Better.LESS, contenders, how, goals=goals, needs_warming=False)
+
+
+def _state_rows(change: str, title: str, *, must: float, aim: float) -> tuple[Row, Row]:
+    """Return a row for 100 kB, where the commit itself weighs more, and one for 1 MB, which has the goal."""
+
+    def row(size: str, size_bytes: int, goal: Goal) -> Row:
+        name = f"state-{change}-{size.replace(' ', '').lower()}"
+        described = f"a call that {title} a chat of {size}, on SQLite"
+        return _cpu_row(name, described, "change_state", goal, change=change, size_bytes=size_bytes)
+
+    return row("100 kB", 100_000, Goal(OWN, RELEASED, aim=1)), row("1 MB", 1_000_000, Goal(OWN, RELEASED, must, aim))
+
+
+LOCAL_ROWS = (
+    _cpu_row("local-call", "a local call", "call", _NO_SLOWER_THAN_AUTOGEN),
+    _cpu_row("local-new-agent", "a local call that creates its agent", "call_new_agent", _NO_SLOWER_THAN_AUTOGEN),
+    _cpu_row("local-chat", "a local call with a chat of 50 messages", "send_chat", _NO_SLOWER_THAN_AUTOGEN),
+    _cpu_row(
+        "local-logged",
+        "a local call with 500 rows, logging at INFO",
+        "send_logged_rows",
+        _NO_SLOWER_THAN_AUTOGEN,
+        count=500,
+    ),
+    _cpu_row("local-event", "a local event for one subscriber", "publish", _NO_SLOWER_THAN_AUTOGEN, subscribers=1),
+    _cpu_row(
+        "local-fan-out",
+        "a local event for 100 subscribers",
+        "publish",
+        Goal(OWN, RELEASED, must=0.9, aim=0.8),
+        _NO_SLOWER_THAN_AUTOGEN,
+        subscribers=100,
+    ),
+    Row(
+        "local-start",
+        "a script that makes one local call, from its launch to its exit",
+        "ms",
+        Better.LESS,
+        ("zmqagents-import", "autogen-import"),
+        _time_of_script,
+        goals=(Goal("zmqagents-import", "autogen-import", aim=1),),
+    ),
+)
+
+LARGE_STATE_ROWS = (
+    *_state_rows("read", "only reads", must=0.4, aim=0.2),
+    *_state_rows("append", "appends a message to", must=0.4, aim=0.2),
+    *_state_rows("window", "appends a message and drops the oldest of", must=1.15, aim=1),
+    *_state_rows("rewrite", "changes every message of", must=1.15, aim=1),
+)
