@@ -1,6 +1,7 @@
 """Every handler has an ordinary task of its own, whatever the application has done to its event loop."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 
 import pytest
@@ -63,3 +64,26 @@ async def test_work_starts_after_spawn_has_returned_when_the_factory_is_eager(ta
     order.append("spawner")
     await asyncio.gather(*spawned)
     assert order == ["spawner", "a", "b"]
+
+
+@pytest.mark.parametrize("spawn", [Tasks.spawn_local_handler, Tasks.spawn_handler])
+def test_handler_is_released_when_the_loops_end_cancels_it_before_its_start(spawn):
+    """Otherwise a program that forgets ``stop`` would wait for that handler, and report it as still running."""
+    left = []
+
+    async def watch(tasks):
+        try:
+            await tasks.sentinel
+        finally:
+            left.append(len(tasks))
+
+    async def main():
+        tasks = Tasks(lambda: None)
+        watcher = asyncio.create_task(watch(tasks))
+        await asyncio.sleep(0)
+        asyncio.get_running_loop().call_soon(spawn, tasks, asyncio.sleep(0))  # in the loop's last iteration
+        return watcher
+
+    with ThreadPoolExecutor() as thread:  # asyncio.run would unset this thread's event loop
+        thread.submit(asyncio.run, main()).result()
+    assert left == [0]
