@@ -39,6 +39,8 @@ class Factories:
         self._runtime = runtime
         self._log = log
         self._factories: dict[str, Factory] = {}
+        self._argument_counts: dict[str, int] = {}
+        """The number of required arguments of each factory that has been called."""
         self.classes: dict[str, type[Agent] | None] = {}
         """The agent class of each type that has a factory; None if the class is unknown."""
         self.keyless: set[str] = set()
@@ -63,6 +65,7 @@ class Factories:
     def remove(self, agent_type: str) -> None:
         """Unregister the factory of an agent type, which must have no instances."""
         self._factories.pop(agent_type, None)
+        self._argument_counts.pop(agent_type, None)
         self.classes.pop(agent_type, None)
         self._has_other_class.discard(agent_type)
 
@@ -142,10 +145,9 @@ class Factories:
         return agent
 
     def _call(self, factory: Factory, identity: AgentId) -> Agent | Awaitable[Agent]:
-        parameters = inspect.signature(factory).parameters.values()
-        required = sum(
-            parameter.default is parameter.empty and parameter.kind not in _VARIADIC for parameter in parameters
-        )
+        required = self._argument_counts.get(identity.type)
+        if required is None:
+            required = self._argument_counts[identity.type] = _count_required(factory)
         if required == 0:
             return cast("Callable[[], Agent | Awaitable[Agent]]", factory)()
         if required != 2:
@@ -156,3 +158,8 @@ class Factories:
             stacklevel=2,
         )
         return cast("Callable[[AgentRuntime, AgentId], Agent | Awaitable[Agent]]", factory)(self._runtime, identity)
+
+
+def _count_required(factory: Factory) -> int:
+    parameters = inspect.signature(factory).parameters.values()
+    return sum(parameter.default is parameter.empty and parameter.kind not in _VARIADIC for parameter in parameters)
