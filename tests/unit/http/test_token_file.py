@@ -38,7 +38,7 @@ async def test_line_with_another_separator_has_both_readings_and_a_warning(load,
     assert await user_of(TOKEN) == "ann"
     assert await user_of(line.format(TOKEN)) == "default"
     [warning] = caplog.messages
-    assert "line 2: what precedes" in warning
+    assert "line 2: the text before" in warning
     assert "ann" not in warning
     assert TOKEN not in warning
 
