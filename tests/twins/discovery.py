@@ -42,7 +42,7 @@ class MemoryDiscovery:
     async def start(self, own: Advertisement, found: Found) -> None:
         """Announce ``own`` on the network and report the existing peers."""
         if self._own is not None or self._stopped:
-            raise RuntimeError("a discovery is started once: create a new one")
+            raise RuntimeError("a discovery can be started only once: create a new one")
         write_txt(own)  # refuses what mDNS would refuse
         self._own, self._found = own, found
         self._network.put(self, own)

@@ -229,6 +229,7 @@ class Wire:
         self.dial = dial
         self.listener = listener
         self._hub = hub
+        self.timeout_ms = dial.owner.timeout_ms
         self._expiry: asyncio.TimerHandle | None = None
         here, there = dial.owner.node_id, listener.node_id
         self.there = Pipe(hub, here, there, dial.limit, partial(listener.accept, self))
@@ -241,7 +242,7 @@ class Wire:
         if self._hub.passes(here, there) and self._hub.passes(there, here):
             self._stop_expiry()
         elif self._expiry is None:
-            timeout_s = self.dial.owner.options.zmtp_timeout_ms / 1_000
+            timeout_s = self.timeout_ms / 1_000
             self._expiry = asyncio.get_running_loop().call_later(timeout_s, self.lose)
         self.there.resume()
         self.back.resume()
@@ -268,6 +269,7 @@ class MemoryTransport:
         self.hub = hub
         self.node_id: NodeId = b""
         self.options = TransportOptions()
+        self._is_overloaded = False
         self._ports: list[int] = []
         self._events: TransportEvents | None = None  # None: not bound, or closed
         self._paths: dict[int, Dial | None] = {}  # None: its endpoint can't be dialled
@@ -349,6 +351,20 @@ class MemoryTransport:
         if parts[0].startswith(GOSSIP_PREFIX):
             for wire in self._subscribers:
                 wire.back.put(parts)
+
+    @property
+    def timeout_ms(self):
+        """That of new connections."""
+        options = self.options.for_overload() if self._is_overloaded else self.options
+        return options.zmtp_timeout_ms
+
+    def set_overloaded(self, *, is_overloaded):
+        self._is_overloaded = is_overloaded
+
+    def renew(self, target):
+        dial = self._paths.get(target) or self._subscriptions.get(target)
+        if dial is not None and dial.wire is not None and dial.wire.timeout_ms != self.timeout_ms:
+            dial.wire.lose()
 
     async def refuses(self, endpoint):
         return self.hub.listener(endpoint) is None

@@ -27,7 +27,7 @@ class DropLog:
         label = _bounded(self._senders, label, "other senders")
         more = _due(self._senders, label, now_s, EVERY_S)
         if more is not None:
-            self._logger.warning("dropped a message of %s: %s%s", label, text, more)
+            self._logger.warning("dropped a message from %s: %s%s", label, text, more)
 
     def report_rejected(self, host: str, text: str, now_s: float) -> None:
         """Log or count a failed connection with ``host``; ``text`` says why. Both directions share a line."""

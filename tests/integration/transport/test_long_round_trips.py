@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+from tests.contract.transports import LockedTransport, Node
 from tests.support.agents import Echo, agent
 from tests.support.clusters import endpoint_of, eventually, within
 from tests.support.forwarders import new_lab
@@ -12,6 +13,7 @@ from tests.support.messages import Text
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.endpoints import parse_endpoint
 from zmqagents.keys import make_key
+from zmqagents.transport.base import TransportOptions
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -64,9 +66,22 @@ async def test_process_attaches_to_a_distant_forwarder_with_the_same_heartbeat(c
             await eventually(lambda: forwarder.relay.attached)
 
 
+async def test_overloaded_process_completes_and_reports_a_slow_handshake_with_a_healthy_one():
+    a, b = Node(LockedTransport, "a"), Node(LockedTransport, "b")
+    a.transport.set_overloaded(is_overloaded=True)
+    try:
+        async with distant(b.endpoint) as endpoint:
+            await a.dial(1, endpoint)
+            assert a.seen.slow == [endpoint]
+    finally:
+        await a.close()
+        await b.close()
+
+
 @pytest.mark.parametrize("heartbeat_s", [0.75, 5], ids=["neither has it", "the seed lacks it"])
 async def test_slow_handshake_is_reported_with_the_setting(cluster, caplog, monkeypatch, heartbeat_s):
     monkeypatch.setattr("zmqagents.transport.zeromq.dialling._QUICK_S", ())  # report the first failure
+    monkeypatch.setattr(TransportOptions, "for_overload", lambda self: self)  # the seed's limit before 0.12.0
     worker = await cluster.host(**SETTINGS)
     async with distant(endpoint_of(worker)) as seed:
         await cluster.host(seeds=[seed], zmtp_heartbeat_s=heartbeat_s, join_timeout_s=0, **SETTINGS)

@@ -53,7 +53,7 @@ async def test_process_reserves_descriptors_when_unidentified_peers_connect(laun
     [peer] = caller.peers()
 
     with idle_connections(peer.endpoint, 2 * DESCRIPTORS):
-        await worker.log("connections from others already")
+        await worker.log("incoming connections")
         await eventually(lambda: len([*Path(f"/proc/{worker.pid}/fd").iterdir()]) < DESCRIPTORS * 3 / 4)
         assert await within(caller.send_message(Text("hello"), agent("worker"))) == Text("HELLO")
 

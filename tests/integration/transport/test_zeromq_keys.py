@@ -81,7 +81,7 @@ async def test_key_mismatch_is_reported_on_both_sides_and_nothing_passes(
         assert reason.startswith(f"{endpoint} ")
         assert told_here in reason
     assert turned_away(a)[0][1].endswith("Retrying in 10 s")
-    assert {host for host, _ in turned_away(b)} <= {"127.0.0.1", "an address that was gone before it could be seen"}
+    assert {host for host, _ in turned_away(b)} <= {"127.0.0.1", "an unknown address"}
     b.transport.publish([b"zmqagents/1", b"secret"])
     assert not a.send(1, b"x")
     assert {event[0] for event in a.seen.events + b.seen.events} == {"turned away"}

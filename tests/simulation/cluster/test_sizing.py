@@ -7,10 +7,10 @@ from tests.simulation.scale import run_scale
 from tests.support.effort import soak
 from tests.support.limits_page import assert_costs_are_stated
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1_800)]
 
 
-@pytest.mark.parametrize("processes", [10, *soak(100, 300)])
+@pytest.mark.parametrize("processes", [10, *soak(100, 300, 1_000)])
 def test_membership_costs_what_the_page_says(processes):
     report = run_scale(processes, seed=1)
     measured = {
@@ -20,7 +20,7 @@ def test_membership_costs_what_the_page_says(processes):
         "The same, at the busiest seed": report.open_files_most,
         "Seconds until all know of a killed process": report.crash_s,
     }
-    assert_costs_are_stated(f"{processes} processes", measured)
+    assert_costs_are_stated(f"{processes:,} processes", measured)
 
 
 @pytest.mark.parametrize("workers", [10, *soak(30, 100)])

@@ -11,8 +11,10 @@ import zmq
 
 from tests.contract.transports import eventually
 from zmqagents.endpoints import parse_numeric
+from zmqagents.transport.base import TransportOptions
 from zmqagents.transport.zeromq.curve import KeyPair
 from zmqagents.transport.zeromq.dialling import Connection, ConnectionCallbacks
+from zmqagents.transport.zeromq.stopwatch import HandshakeStopwatch
 
 ENDPOINT = "tcp://127.0.0.1:5555"
 CONNECTED, SUCCEEDED, DISCONNECTED, RETRIED = (
@@ -42,7 +44,7 @@ class DiallingSocket:
             self._key = value
 
     def get(self, option: int) -> int:
-        return {zmq.HANDSHAKE_IVL: 3_000}[option]
+        return {zmq.HANDSHAKE_IVL: 3_000, zmq.HEARTBEAT_IVL: 750}[option]
 
     def connect(self, endpoint: str) -> None:
         self.calls.append("connect " + endpoint)
@@ -70,6 +72,7 @@ class Dialled:
             parse_numeric(ENDPOINT),
             callbacks,
             disconnect=lambda endpoint: self.socket.disconnect(str(endpoint)),
+            stopwatch=HandshakeStopwatch(TransportOptions(), lambda: None, is_gossip=False),
             redial_ms=10,
             pairs=pairs,
         )
@@ -146,7 +149,7 @@ OURS, OTHER = KeyPair(b"o" * 32), KeyPair(b"x" * 32)
             "has no cluster key, and this process has one",
         ),
         ((), (PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH), "has a cluster key, and this process has none"),
-        ((OURS,), (ENDED, 32), "ended the handshake: it has another cluster key, or none, or another cluster's name"),
+        ((OURS,), (ENDED, 32), "ended the handshake: it has another cluster key, or none, or another cluster name"),
         ((), (ENDED, 32), "ended the handshake: it has a cluster key and this process has none"),
     ],
 )

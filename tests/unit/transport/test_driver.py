@@ -205,7 +205,7 @@ async def test_invalid_transport_input_is_counted_and_logged(
 ) -> None:
     pair[0].driver.on_invalid("a message of 5,001 parts")
     assert pair[0].node.counters.invalid_messages == 1
-    assert "dropped a message of an unknown sender: a message of 5,001 parts" in caplog.text
+    assert "dropped a message from an unknown sender: a message of 5,001 parts" in caplog.text
 
 
 async def test_illegal_message_is_logged_with_the_name_of_its_sender(
@@ -214,7 +214,7 @@ async def test_illegal_message_is_logged_with_the_name_of_its_sender(
     one, two = pair
     two.driver.on_message(one.node.node_id, [b"garbage"])
     assert two.node.counters.invalid_messages == 1
-    assert "dropped a message of one (" in caplog.text
+    assert "dropped a message from one (" in caplog.text
 
 
 async def test_gossip_that_leaves_nothing_to_do_is_followed_by_no_flush(

@@ -18,7 +18,7 @@ def test_first_invalid_message_of_a_sender_is_logged_at_once_with_the_reason(
     strays: DropLog, caplog: pytest.LogCaptureFixture
 ) -> None:
     strays.report("node-1", "not msgpack", 0.0)
-    assert caplog.messages == ["dropped a message of node-1: not msgpack"]
+    assert caplog.messages == ["dropped a message from node-1: not msgpack"]
     assert caplog.records[0].levelno == logging.WARNING
 
 
@@ -27,7 +27,7 @@ def test_flood_of_one_sender_is_one_line_and_later_its_count(strays: DropLog, ca
         strays.report("node-1", "not msgpack", number / 1_000)
     assert len(caplog.messages) == 1
     strays.report("node-1", "still not", EVERY_S)
-    assert caplog.messages[1] == "dropped a message of node-1: still not (999 more since the last report)"
+    assert caplog.messages[1] == "dropped a message from node-1: still not (999 more since the last report)"
 
 
 def test_flood_of_one_sender_does_not_hide_another(strays: DropLog, caplog: pytest.LogCaptureFixture) -> None:
@@ -40,7 +40,7 @@ def test_senders_beyond_the_bound_share_one_line(strays: DropLog, caplog: pytest
     for number in range(10 * MAX_SENDERS):
         strays.report(f"node-{number}", "not msgpack", 0.0)
     assert len(caplog.messages) == MAX_SENDERS + 1
-    assert caplog.messages[-1] == "dropped a message of other senders: not msgpack"
+    assert caplog.messages[-1] == "dropped a message from other senders: not msgpack"
     assert len(strays._senders) == MAX_SENDERS + 1
 
 

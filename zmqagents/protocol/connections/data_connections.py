@@ -159,7 +159,7 @@ class DataConnections:
             if connection.again_s is not None:
                 if connection.again_s <= now_s:
                     self.reopen(connection)
-            elif connection.dial.is_overdue(now_s, stretch=self._state.limits.stretch):
+            elif connection.dial.is_overdue(now_s, stretch=self._state.stretch):
                 connection.dial.move(now_s)
                 self.reopen(connection)
 

@@ -16,6 +16,7 @@ from zmqagents.protocol.connections.redundant import RedundantConnections
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.evidence import NEVER_UP_AFTER_S, is_out_of_reach
 from zmqagents.protocol.liveness.failure_detector import FailureDetector
+from zmqagents.protocol.liveness.overload import OverloadDetector
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId, PathId
 
@@ -37,6 +38,7 @@ class LostConnections:
         self._gossip = dialling.gossip
         self.declare_dead = declare_dead
         self.detector = FailureDetector(state, dialling, declare_dead)
+        self.overload = OverloadDetector(state, dialling.dialled, self.detector.is_busy)
         self.redundant = RedundantConnections(state, greeter, dialling)
         self.idle = IdleConnections(state, dialling)
 
@@ -135,11 +137,12 @@ class LostConnections:
             return
         self._dialling.leave_silent(now_s)
         self._check_all(now_s)
+        self.overload.tick(now_s)
         self.idle.tick(now_s)
         self._dialling.tick(now_s)
 
     def _check_all(self, now_s: float) -> None:
-        stretch = self._state.limits.stretch
+        stretch = self._state.stretch
         for node_id in self._gossip.nodes():
             gossip = self._gossip.dial_to(node_id)
             if gossip is not None and not gossip.up:

@@ -151,7 +151,7 @@ class Suspicions:
             return
         suspicion.unanswered = {helper.node_id for helper in helpers}
         suspicion.unasked = set(suspicion.unanswered)
-        suspicion.ends_s, suspicion.again_s = now_s + self._state.limits.stretch * PROBE_WAIT_S, _NO_TIME_S
+        suspicion.ends_s, suspicion.again_s = now_s + self._state.stretch * PROBE_WAIT_S, _NO_TIME_S
         for helper in helpers:
             record = self._state.membership.get(helper.node_id)
             if record is not None:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from zmqagents.errors import LocalProtocolError, RemoteProtocolError, WireCode
-from zmqagents.protocol.members.overlay import FULL_MESH_MAX
+from zmqagents.protocol.members.overlay import FULL_MESH_MAX, place
 from zmqagents.protocol.wire.bounds import MAX_UINT
 from zmqagents.protocol.wire.frames import DeathEntry, VersionEntry
 from zmqagents.protocol.wire.ids import NodeId
@@ -40,6 +40,7 @@ MAX_NODES = 8_192  # SPEC.md section 10
 MAX_TOMBSTONES = 4_096
 TOMBSTONE_LIFE_S = 600.0  # far longer than stale gossip circulates
 CROWDED_S = 5.0  # after the last sign of a mass start
+MESH_TURN_S = 0.3  # for each member to connect to all others afterwards: 63 handshakes take some 0.2 s of CPU time
 MAX_PUSH_BYTES = 1 << 17  # 32 parts that are small enough for a slow link
 
 
@@ -279,13 +280,19 @@ class Membership:
 
     def expire(self, now_s: float) -> None:
         """Drop expired tombstones and expectations."""
-        if self._crowded_until_s is not None and self._crowded_until_s <= now_s:
+        if self._crowded_until_s is not None and self._crowded_until_s + self._mesh_delay_s() <= now_s:
             self._crowded_until_s = None
         while self._tombstones:
             node_id, (_, since_s) = next(iter(self._tombstones.items()))
             if now_s - since_s < TOMBSTONE_LIFE_S and len(self._tombstones) <= MAX_TOMBSTONES:
                 return
             del self._tombstones[node_id]
+
+    def _mesh_delay_s(self) -> float:
+        """Return the wait for this node's turn to complete the full mesh. All at once would be a second mass start."""
+        if self.live_count > FULL_MESH_MAX:
+            return 0.0
+        return place(self._own_id) * (self.live_count - 1) * MESH_TURN_S
 
     # -- anti-entropy ------------------------------------------------------------------------------------------
 

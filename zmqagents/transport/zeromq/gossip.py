@@ -12,7 +12,9 @@ from zmqagents.transport.base import TransportEvents, TransportOptions
 from zmqagents.transport.zeromq.curve import KeyPair
 from zmqagents.transport.zeromq.dialling import Connection, ConnectionCallbacks
 from zmqagents.transport.zeromq.monitor import Monitor
+from zmqagents.transport.zeromq.options import get_int, set_timeouts
 from zmqagents.transport.zeromq.reading import Reader
+from zmqagents.transport.zeromq.stopwatch import HandshakeStopwatch
 
 
 class Subscriber:
@@ -44,7 +46,7 @@ class Subscriber:
         try:
             target = parse_numeric(endpoint)
         except ValueError as error:
-            self._loop.call_soon(self._events.on_invalid, f"no gossip is read: {error}")
+            self._loop.call_soon(self._events.on_invalid, f"could not subscribe to gossip: {error}")
             return
         key = str(target)
         if key in self._connections:
@@ -62,6 +64,7 @@ class Subscriber:
             target,
             callbacks,
             disconnect=self._disconnect,
+            stopwatch=HandshakeStopwatch(self._options, partial(self._events.on_slow_handshake, key), is_gossip=True),
             redial_ms=self._options.reconnect_max_ms,
             pairs=self._pairs,
         )
@@ -78,6 +81,17 @@ class Subscriber:
             connection.close()
             self._disconnect(target)
 
+    def use(self, options: TransportOptions) -> None:
+        """Give later connections the heartbeat of these options."""
+        set_timeouts(self._socket, options, is_keyed=bool(self._pairs))
+
+    def renew(self, endpoint: str) -> None:
+        """Reconnect, if connected with an outdated heartbeat."""
+        connection = self._connections.get(_canonical(endpoint))
+        if connection is not None and self._is_outdated(connection):
+            connection.reconnect()
+            self._reader.touch()
+
     def detach(self) -> None:
         """Stop reading and reporting. Another thread may then call ``close``."""
         for connection in self._connections.values():
@@ -92,15 +106,22 @@ class Subscriber:
         self._monitor.close()
         self._socket.close()
 
+    def _is_outdated(self, connection: Connection) -> bool:
+        return connection.heartbeat_ms != get_int(self._socket, zmq.HEARTBEAT_IVL)
+
     def _disconnect(self, endpoint: Endpoint) -> None:
         self._monitor.disconnect(endpoint)
         self._reader.touch()
 
     def _on_event(self, event: int, value: int, endpoint: str) -> None:
         connection = self._connections.get(endpoint) or self._connections.get(_canonical(endpoint))
-        if connection is not None:
+        if connection is None:
+            return
+        if event == zmq.Event.CONNECTED and self._is_outdated(connection):  # libzmq reconnects with the old options
+            connection.reconnect()
+        else:
             connection.handle(event, value)
-            self._reader.touch()
+        self._reader.touch()
 
 
 def _canonical(endpoint: str) -> str:

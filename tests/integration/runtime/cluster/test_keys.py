@@ -92,7 +92,7 @@ async def test_process_with_a_wrong_or_missing_key_starts_but_is_refused_and_log
     assert said_here in by_stranger[0]
     for line in lines:
         peer = ADDRESS if line in by_stranger else "127.0.0.1"
-        assert line.startswith(f"no connection with {peer}: ") or "before it could be seen" in line
+        assert line.startswith(f"no connection with {peer}: ") or "an unknown address" in line
     assert host.peers() == stranger.peers() == []
     assert [record.node_id for record in node_of(host).membership.live()] == [node_of(host).node_id]
 

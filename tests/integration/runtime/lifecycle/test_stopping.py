@@ -509,7 +509,7 @@ async def test_leaving_process_names_the_peers_with_unacknowledged_messages(
     frozen.signal(signal.SIGSTOP)
     await within(process.publish_message(Text("lost?"), TopicId("default", "default")))
     await within(process.stop())
-    assert re.search(r"frozen \(\w+\) did not confirm within 0.05 s what was sent: it may be lost", caplog.text)
+    assert re.search(r"frozen \(\w+\) did not acknowledge .* within 0.05 s, so they may be lost", caplog.text)
 
 
 async def test_calls_that_a_process_has_in_flight_end_when_it_stops(cluster: Cluster) -> None:

@@ -122,7 +122,7 @@ class TestFaults:
             for _ in range(3):
                 with pytest.raises(StateError, match="it is away"):
                     await within(caller.send_message(Number(1), COUNTER))
-        assert caplog.text.count("the state store fails") == 1
+        assert caplog.text.count("the state store is failing") == 1
         store.data.is_away = False
         assert await within(host.send_message(Number(1), COUNTER)) == Number(2)
 
@@ -176,7 +176,7 @@ class TestFaults:
         host = await wired.host(Listener, state=store)
         store.data.is_away = True
         await within(host.publish_message(Number(2), DefaultTopicId()))
-        await eventually(lambda: "the state store fails" in caplog.text)
+        await eventually(lambda: "the state store is failing" in caplog.text)
         store.data.is_away = False
         await eventually(lambda: "listener/default" in store.rows_by_key and kept(store, "listener/default"))
         assert kept(store, "listener/default") == {"total": 2}

@@ -185,7 +185,7 @@ async def test_event_runs_after_an_outage_if_the_write_check_is_rejected(start_h
     rejected.add("@probe")
     data.is_away = True
     gates["g"].set()
-    await eventually(lambda: "the state store fails" in caplog.text)
+    await eventually(lambda: "the state store is failing" in caplog.text)
     data.is_away = False
     await eventually(lambda: data.rows["book/1"].value)
 
