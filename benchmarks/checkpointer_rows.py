@@ -8,8 +8,8 @@ from .results import Better, Goal
 from .row import Row
 from .turn_measures import cost_per_turn, have_history
 
-LENGTHS = (10, 1_000)
 HOSTED, PEERS = "hosted-langgraph", ("langgraph", "langgraph-delta")
+_GOALS = {10: Goal(HOSTED, "langgraph", must=1.8, aim=1.5), 1_000: Goal(HOSTED, "langgraph", must=0.5)}
 
 _BY_LENGTH = tuple(
     Row(
@@ -20,9 +20,9 @@ _BY_LENGTH = tuple(
         (HOSTED, *PEERS),
         partial(cost_per_turn, length),
         partial(have_history, length),
-        goals=tuple(Goal(HOSTED, peer, aim=1) for peer in PEERS),
+        goals=(goal, Goal(HOSTED, "langgraph-delta", aim=1)),
     )
-    for length in LENGTHS
+    for length, goal in _GOALS.items()
 )
 
 CHECKPOINTER_ROWS = (

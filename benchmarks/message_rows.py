@@ -69,7 +69,7 @@ async def cost_of_value(name: str, without: str, ways: Sequence[str], stage: Sta
     return Sample(max(ratios.values()), ratios)
 
 
-def _autogen_row(row_name: str, name: str, *, must: float | None, aim: float) -> Row:
+def _autogen_row(row_name: str, name: str, *, must: float, aim: float) -> Row:
     return Row(
         row_name,
         f"CPU of a call with {_MESSAGES[name]}, {IN_FLIGHT} in flight",
@@ -111,13 +111,13 @@ def _release_row(name: str, way: str) -> Row:
 
 
 MESSAGE_ROWS = (
-    _autogen_row("chat-calls", "chat", must=1, aim=0.5),
-    _autogen_row("embedding-calls", "vectors", must=None, aim=1),
+    _autogen_row("chat-calls", "chat", must=1, aim=0.8),
+    _autogen_row("embedding-calls", "vectors", must=0.4, aim=0.33),
     _value_row("vectors-decimal", "vectors"),
     _value_row("vectors-date", "vectors"),
     _value_row("dict-date", "dict"),
     _value_row("dict-tuple", "dict"),
-    _value_row("models-date", "models"),
+    _value_row("models-date", "models", must=3.5),
     _value_row("models-set", "models", ["id"], must=3, aim=1.5),
     *(_release_row(name, way) for name in _MESSAGES for way in _WAYS),
 )

@@ -34,7 +34,7 @@ class Goal:
     subject: str
     reference: str
     must: float | None = None
-    """A requirement: it holds on any machine."""
+    """A bound that has been reached, so that missing it on a quiet machine means a regression."""
     aim: float | None = None
     """A target, which may depend on the processor or the disk."""
 
