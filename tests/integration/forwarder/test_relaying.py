@@ -16,6 +16,7 @@ from tests.support.clusters import eventually, within
 from tests.support.forwarders import Lab, RawNode, new_lab
 from tests.support.lines import new_line
 from tests.support.processes import Launch
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import ConfigError
 from zmqagents.errors import WireCode
 from zmqagents.forwarder import Forwarder
@@ -178,11 +179,11 @@ async def test_idle_process_is_reattached_after_a_brief_disconnection(lab: Lab) 
 
 
 async def test_slow_reader_blocks_nobody_and_uses_bounded_memory(lab: Lab) -> None:
-    forwarder = await lab.forwarder()
+    forwarder = await lab.forwarder(zmtp_heartbeat_s=DEADLINE_S)  # or a reader that stays full is disconnected
     a, b, slow = [await lab.attached(forwarder) for _ in range(3)]
     heard = len(slow.rosters)
     payload = os.urandom(1 << 20)
-    for number in range(1, 201):
+    for number in range(1, 251):  # libzmq takes 100, the forwarder 34, and the kernel's buffers can grow to 36
         a.write(slow, payload, number)
         a.write(b, number=number)
         if not number % 10:
@@ -206,7 +207,7 @@ async def test_slow_reader_blocks_nobody_and_uses_bounded_memory(lab: Lab) -> No
 
 
 async def test_small_messages_for_a_slow_reader_are_bounded_too(lab: Lab) -> None:
-    forwarder = await lab.forwarder()
+    forwarder = await lab.forwarder(zmtp_heartbeat_s=DEADLINE_S)  # or a reader that stays full is disconnected
     a, b, slow = [await lab.attached(forwarder) for _ in range(3)]
     number = 0
     while not relay_of(forwarder).counters.dropped["queue full"]:  # libzmq and the kernel have queues of their own
