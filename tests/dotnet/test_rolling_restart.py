@@ -5,44 +5,19 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from dataclasses import dataclass
 from functools import partial
 
 import pytest
-from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+from autogen_core import AgentId
 
 from tests.dotnet.programs import MARKS, RUNTIMES
 from tests.support.clusters import endpoint_of, eventually, within
 from tests.support.effort import soak
+from tests.support.tallies import Increment, Tally
 
 pytestmark = [*MARKS, pytest.mark.parametrize("runtime", [RUNTIMES[0], *soak(*RUNTIMES[1:])])]
 
 KEYS = 400  # more than move at a time
-
-
-@dataclass
-class Increment:
-    amount: int
-    delay_ms: int = 0
-
-
-class Tally(RoutedAgent):
-    """As actor/Tally.cs."""
-
-    def __init__(self):
-        super().__init__("counts")
-        self.count = 0
-
-    @rpc
-    async def on_increment(self, message: Increment, ctx: MessageContext) -> int:
-        self.count += message.amount
-        return self.count
-
-    async def save_state(self):
-        return {"count": self.count}
-
-    async def load_state(self, state):
-        self.count = state["count"]
 
 
 class Load:
