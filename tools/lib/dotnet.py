@@ -7,10 +7,12 @@ import subprocess
 from pathlib import Path
 
 BUILD_S = 150.0  # ten seconds where nothing else runs
+COMPILER_VARIABLE = "SharedCompilationId"
+"""Names a compiler server for builds to share. Whoever sets it must stop that server."""
 
 
 def settings(folder: Path) -> dict[str, str]:
-    """Environment for commands of the SDK: they build into the folder, and leave no process behind for later builds."""
+    """Environment for commands of the SDK: they build into the folder, and by default leave no process behind."""
     return {
         "ArtifactsPath": str(folder),
         "Configuration": "Release",
@@ -21,7 +23,7 @@ def settings(folder: Path) -> dict[str, str]:
         "DOTNET_TC_CallCounting": "0",  # a build ends before optimizing its own code pays off
         "MSBUILDDISABLENODEREUSE": "1",
         "UseArtifactsOutput": "true",
-        "UseSharedCompilation": "false",
+        "UseSharedCompilation": "true" if COMPILER_VARIABLE in os.environ else "false",
     }
 
 

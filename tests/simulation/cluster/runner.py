@@ -15,6 +15,7 @@ import sys
 import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
@@ -23,6 +24,7 @@ import msgspec
 from msgspec import Struct
 
 from tests.simulation.cluster.plan import Plan, Report, plan_of, simpler_plans
+from tests.support.shared_codecs import PACKAGES, share_codecs
 
 ROOT = Path(__file__).resolve().parents[3]
 MAX_CPU_S = 120  # of one plan, which needs a few seconds unless it spins
@@ -149,6 +151,8 @@ def serve():
         return report
 
     gc.disable()
+    with suppress(ImportError, AttributeError):  # another commit may build its codecs elsewhere
+        share_codecs((*PACKAGES, "tests.simulation."))
     # Exceptions are sent and stored with their tracebacks, whose paths and line numbers must not change a fingerprint.
     sys.tracebacklimit = 0
     sys.addaudithook(_refuse_sockets)

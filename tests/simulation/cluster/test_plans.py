@@ -64,13 +64,13 @@ def with_failed_turns(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 200))])
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 200))])
 def test_failed_turns_are_kept_through_faults(simulator, seed):
     assert simulator.run(with_failed_turns(seed)).violations == {}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 200))])
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 200))])
 def test_recorded_function_repeats_no_call_through_faults(simulator, seed):
     plan = plan_of(seed, stories=("textbook",))
     stories = tuple(replace(story, variant="research") for story in plan.stories)
