@@ -24,6 +24,7 @@ LIMITS = LinkLimits(
 )
 GREET_AGAIN_S = 0.5
 HEALED_WITHIN_S = 60.0
+CROSSINGS = 12
 
 
 class Side:
@@ -249,6 +250,22 @@ class LinkMachine(Machine):
         self.settle()
         self.seen["repaired losses"] += 1
 
+    @rule()
+    def link_recovers_although_all_greetings_cross(self) -> None:
+        """Each end adopts a session that the other has given up. They must not reset each other for ever."""
+        for side in self.sides:
+            side.reset()
+            side.greet(self.now_s)
+            side.reset()
+        self.cross()
+        for side in self.sides:
+            side.greet(self.now_s)
+        for _ in range(CROSSINGS):
+            self.cross()
+        one, other = (side.link for side in self.sides)
+        assert (one.session, one.peer_session) == (other.peer_session, other.session)
+        self.seen["crossings"] += 1
+
     @invariant()
     def windows_are_bounded(self) -> None:
         for side in self.sides:
@@ -270,6 +287,18 @@ class LinkMachine(Machine):
         for sender, receiver in (self.sides, self.sides[::-1]):
             sender.transmit(self.now_s)
             envelopes, sender.outbox = sender.outbox, []
+            for parts in envelopes:
+                receiver.receive(parts, self.now_s)
+
+    def cross(self) -> None:
+        """Both ends send before either receives, as on a path with a steady delay."""
+        for side in (0, 1):
+            self.send(side, 1, 0)
+            self.transmit(side)
+        flights = [side.outbox for side in self.sides]
+        for side in self.sides:
+            side.outbox = []
+        for receiver, envelopes in zip(self.sides[::-1], flights, strict=True):
             for parts in envelopes:
                 receiver.receive(parts, self.now_s)
 
@@ -301,7 +330,7 @@ class LinkMachine(Machine):
 
 @pytest.mark.slow
 def test_link_delivers_once_and_in_order() -> None:
-    assert_seen(walk(LinkMachine, examples=300, steps=50), ["delivered", "duplicates", "repaired losses"])
+    assert_seen(walk(LinkMachine, examples=300, steps=50), ["delivered", "duplicates", "repaired losses", "crossings"])
 
 
 def test_link_recovers_when_crossing_resets_leave_both_ends_up_in_different_sessions() -> None:
