@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 
+import pytest
 from hypothesis import Phase, seed, settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
@@ -25,7 +26,7 @@ class Machine(RuleBasedStateMachine):
             self.finish()
 
 
-def walk(make, *, examples, steps, salt=""):
+def walk(make, *, examples, steps, salt="", shrinks=True):
     """Run random walks of the machines from ``make``, and return what they have seen, for ``assert_seen``.
 
     ``examples`` is their number with ``--all``. Otherwise they are fewer, and depend only on ``salt``.
@@ -37,10 +38,13 @@ def walk(make, *, examples, steps, salt=""):
         machine.seen = seen
         return machine
 
+    skipped = {Phase.explain}  # it would trace every line
+    if not shrinks:
+        skipped.add(Phase.shrink)
     options = settings(
         max_examples=effort.examples(examples),
         stateful_step_count=steps,
-        phases=set(settings().phases) - {Phase.explain},  # it would trace every line
+        phases=set(settings().phases) - skipped,
         report_multiple_bugs=False,
         database=None,  # it would take all machines for one
     )
@@ -51,3 +55,11 @@ def walk(make, *, examples, steps, salt=""):
 def assert_seen(seen, names):
     missing = [name for name in names if not seen[name]]
     assert not missing, f"the test is vacuous: it has seen no {missing}, only {dict(+seen)}"
+
+
+def assert_caught(mutant, make, *, steps):
+    """Plant a bug of ``mutants.py``, and walk until a promise is broken."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(mutant.owner, mutant.function, mutant.wrap(getattr(mutant.owner, mutant.function)))
+        with pytest.raises(AssertionError):
+            walk(make, examples=1_000, steps=steps, shrinks=False)
