@@ -33,7 +33,11 @@ LATE_WRITE_MS = 30_000  # from the creation of a message to its write; several t
 
 
 class Arrivals:
-    """Estimates each member's *arrival*: a time on the store's clock before which it has created no message."""
+    """Estimates each member's *arrival*: a time on the store's clock before which it has created no message.
+
+    The estimate is too late if the member's clock is over 5 s ahead, and this process has met it over 5 s after its
+    start. The events that it leaves behind can then wait for the next pass over the queue. They keep their order.
+    """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
