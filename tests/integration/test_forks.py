@@ -8,8 +8,7 @@ import sys
 
 import pytest
 
-from tests.support.fork_imports import USERS_OF_FRAMEWORKS
-from tests.support.processes import FORKED, ROOT
+from tests.support.processes import FORKED
 from tests.support.timeouts import DEADLINE_S
 
 pytestmark = pytest.mark.integration
@@ -24,7 +23,6 @@ print(list(map(os.path.abspath, sys.path)), sorted(os.listdir("/dev/fd")))
 sys.exit(3)
 """
 IS_FORK = "import sys; print('zmq' in sys.modules)"
-HAS_FRAMEWORK = "import sys; print('langgraph' in sys.modules)"
 
 
 def run(python, *arguments, **options):
@@ -68,27 +66,6 @@ def test_program_starts_afresh_only_if_a_fork_would_differ(tmp_path, pytestconfi
     assert run(FORKED, "-c", IS_FORK, env=os.environ | {"PYTHONHASHSEED": "71"})[1] == "False"
     (tmp_path / "cbor2.py").touch()
     assert run(FORKED, "-c", IS_FORK, cwd=tmp_path)[1] == "False"
-
-
-def test_fork_has_no_framework_by_default():
-    assert run(FORKED, "-c", HAS_FRAMEWORK)[1] == "False"
-
-
-@pytest.mark.slow
-def test_listed_test_gets_the_frameworks_unless_its_program_shadows_one(tmp_path, pytestconfig):
-    pytest.importorskip("langgraph")
-    are_forks_on = str(pytestconfig.pluginmanager.has_plugin("forks"))
-    assert run(FORKED, "-c", HAS_FRAMEWORK, cwd=tmp_path)[1] == are_forks_on
-    (tmp_path / "langchain_core.py").touch()
-    assert run(FORKED, "-c", HAS_FRAMEWORK, cwd=tmp_path)[1] == "False"
-    assert run(FORKED, "-c", IS_FORK, cwd=tmp_path)[1] == are_forks_on
-
-
-def test_listed_tests_exist():
-    for prefix in USERS_OF_FRAMEWORKS:
-        path, _, test = prefix.partition("::")
-        files = [file for file in ROOT.glob(f"tests/{path}*") if file.is_file()]
-        assert any(test in file.read_text() for file in files), prefix
 
 
 @pytest.mark.real_start

@@ -121,7 +121,7 @@ def exit_quickly(status):
 
 
 if __name__ == "__main__":
-    sys.path[:] = [entry for entry in sys.path if Path(entry) != Path(__file__).resolve().parent]
+    del sys.path[0]  # this folder
     gc.disable()
     for module in sys.argv[1:]:
         importlib.import_module(module)

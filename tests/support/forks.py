@@ -2,7 +2,8 @@
 
 Write ``FORKED`` in place of ``sys.executable``, for ``subprocess`` or for asyncio. The fork is a child of the test's
 process, with its own streams, folder and environment, so signals and exit statuses work as usual. Successive programs
-come from two servers in turn, so that their hash seeds differ. ``fork_imports.py`` says what they import.
+come from two servers in turn, so that their hash seeds differ. The servers import no agent framework, since the package
+patches those that it finds loaded.
 
 A fork has more modules loaded than its program imports, doesn't free them at its exit, and collects garbage less often.
 Mark a test ``real_start`` if that matters. Programs also start afresh with ``--all``, outside Linux, and whenever a
@@ -23,10 +24,21 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fork_imports import imports_for
 from tests.support.processes import FORKED, ROOT
 
 SERVER = Path(__file__).with_name("fork_server.py")
+LIBRARIES = [
+    "asyncio",
+    "autogen_core",
+    "cbor2",
+    "msgspec",
+    "rich.table",
+    "sqlite3",
+    "typer",
+    "zeroconf",
+    "zmq",
+]
+PACKAGE = ["zmqagents.runtime.runtime", "zmqagents.state.sqlite", "zmqagents.discovery.mdns", "zmqagents.cli.main"]
 _PR_SET_CHILD_SUBREAPER = 36
 _IN_NETWORK = ["ip", "netns", "exec"]
 _MAY_DIFFER = ("PYTHON", "PYTHONPATH", "PYTHONUNBUFFERED")  # only our scripts read the first; a fork applies the others
@@ -44,7 +56,7 @@ class ForkServers:
         self._turns = itertools.cycle(range(2))
         self._lock = threading.Lock()
         self._ending = contextlib.ExitStack()
-        self._choices = []
+        self._is_on = False
 
     def pytest_configure(self):
         subprocess.Popen._execute_child = lambda *arguments: self._execute_child(*arguments)  # noqa: PLW0108
@@ -55,16 +67,16 @@ class ForkServers:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item):
-        self._choices = imports_for(item)
+        self._is_on = item.get_closest_marker("real_start") is None
         # Now, rather than while the test's own runtimes need the event loop.
-        if self._choices and {"cluster", "launch"} & set(item.fixturenames):
+        if self._is_on and {"cluster", "launch"} & set(item.fixturenames):
             for turn in range(2):
-                self._server_of(self._choices[0], turn, str(ROOT))
+                self._server_of(turn, str(ROOT))
 
     def _execute_child(self, process, *arguments):
         """Replaces ``Popen._execute_child``, which gets the pipes and has to set the process id."""
         given = inspect.signature(_execute_child).bind(process, *arguments).arguments
-        if self._choices and (pid := self._fork(given)):
+        if self._is_on and (pid := self._fork(given)):
             process.pid, process._child_created = pid, True
             process._close_pipe_fds(*(given[pipe + end] for pipe in ("p2c", "c2p", "err") for end in ("read", "write")))
         else:
@@ -83,30 +95,26 @@ class ForkServers:
         request = _request(rest, given["cwd"] or ".", environment, network)
         source = next((folder for folder in request["path"] if Path(folder, "zmqagents/__init__.py").exists()), ROOT)
         ends = (given["p2cread"], given["c2pwrite"], given["errwrite"])
-        streams = [number if end == -1 else end for number, end in enumerate(ends)]
         with self._lock:
-            turn = next(self._turns)
-            for imports in self._choices:
-                channel = self._server_of(imports, turn, str(source))
-                if channel is not None and (pid := _adopt(channel, request, streams)):
-                    return pid
-        return 0
+            channel = self._server_of(next(self._turns), str(source))
+            streams = [number if end == -1 else end for number, end in enumerate(ends)]
+            return 0 if channel is None else _adopt(channel, request, streams)
 
-    def _server_of(self, imports, turn, source=None):
+    def _server_of(self, turn, source=None):
         """The socket of a server; None if ``source`` has other versions of the libraries."""
-        key = imports, turn, source
+        key = turn, source
         if key not in self._channels:
             ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
             with theirs, Path(os.devnull).open("wb") as null:
                 if source is None:
-                    command = [sys.executable, SERVER, *imports.installed_libraries()]
+                    command = [sys.executable, SERVER, *LIBRARIES]
                     server = subprocess.Popen(command, stdin=theirs, stdout=null, cwd=ROOT, env=self._environment)
                     pid = self._ending.enter_context(server).pid
                 else:
-                    environment = self._environment | {"PYTHONPATH": source}
-                    request = _request([SERVER, *imports.modules_in(source)], ROOT, environment)
-                    request["path"] = [source]  # in the server's own folder, agents.py would shadow a framework
-                    if pid := _adopt(self._server_of(imports, turn), request, [theirs.fileno(), null.fileno(), 2]):
+                    # For a module that a release lacks, the editable install would supply today's.
+                    modules = [name for name in PACKAGE if Path(source, f"{name.replace('.', '/')}.py").exists()]
+                    request = _request([SERVER, *modules], ROOT, self._environment | {"PYTHONPATH": source})
+                    if pid := _adopt(self._server_of(turn), request, [theirs.fileno(), null.fileno(), 2]):
                         self._ending.callback(os.waitpid, pid, 0)
             self._ending.callback(ours.close)
             self._ending.callback(ours.shutdown, socket.SHUT_RDWR)  # a fork of this process may have a copy
