@@ -194,14 +194,15 @@ namespace ZmqAgents.Links
         /// <summary>On <see cref="Greeted.ResetFirst"/>, reset the link and greet.</summary>
         public Greeted Welcome(long session, long knownSession)
         {
+            // Whatever its known session, or two ends whose resets have crossed would keep resetting each other.
+            if (IsUp && session > PeerSession)
+            {
+                return Greeted.ResetFirst;
+            }
             if (knownSession != Session || session == 0 || session < PeerSession
                 || (IsUp && !_helloIsOut && session == PeerSession))
             {
                 return Greeted.Ignore;
-            }
-            if (IsUp && session > PeerSession)
-            {
-                return Greeted.ResetFirst;
             }
             Adopt(session);
             return Greeted.Adopted;

@@ -71,6 +71,14 @@ namespace ZmqAgents.Tests
             Expect.Equal(Greeted.Adopted, link.Hello(6, 2));
         }
 
+        public static void WelcomeOfANewerSessionResetsWhateverItsKnownSession()
+        {
+            var link = new Link(NodeId.Make(0), NodeId.Make(0), 2);
+            link.Hello(5, 0);
+            Expect.Equal(Greeted.Ignore, link.Welcome(5, 1));
+            Expect.Equal(Greeted.ResetFirst, link.Welcome(6, 1));
+        }
+
         private sealed class End
         {
             private readonly NodeId _id = NodeId.Make(0);

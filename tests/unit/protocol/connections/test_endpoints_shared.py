@@ -94,6 +94,17 @@ class TestData:
         bench.pass_time(0.3)
         assert bench.done() == ["dial data://1"]
 
+    @pytest.mark.parametrize("was_heard", [False, True])
+    def test_pub_vouches_for_a_member_whose_data_ports_others_have_only_if_it_was_heard_there(self, bench, was_heard):
+        bench.dialling.gossip.subscribe(bench.record, bench.now_s)
+        bench.dialling.gossip_up("pub://1", bench.now_s)
+        if was_heard:
+            bench.dialling.gossip.dial_to(PEER).meets()
+        bench.reach()
+        bench.wrong(OTHER)
+        bench.wrong(OTHER)
+        assert bench.buried == ([] if was_heard else [PEER])
+
     def test_previously_connected_member_is_gone_when_another_node_answers(self, bench: Bench) -> None:
         bench.reach()
         path = bench.state.peers[PEER].dialled
