@@ -63,6 +63,7 @@ def never_pausing(monkeypatch):
     """Otherwise, states as small as these would soon be left to ``encode_state``."""
     monkeypatch.setattr(state_blocks, "MAX_MISSES", math.inf)
     monkeypatch.setattr(state_blocks, "PAUSE_STATES", 0)
+    monkeypatch.setattr(state_blocks, "LONG_PAUSE_STATES", 0)
 
 
 def outcome(encode, state, version):

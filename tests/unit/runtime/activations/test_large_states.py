@@ -97,3 +97,11 @@ def test_encoder_pauses_while_everything_changes_and_then_tries_again(encoded):
         encoded.clear()
         encoder.encode({"history": messages()}, 1)
     assert sum(encoded) < SIZE_BYTES / 10
+
+
+def test_each_pause_is_longer_while_everything_keeps_changing():
+    encoder = StateEncoder()
+    with mock.patch.object(state_blocks, "_Writer", wraps=state_blocks._Writer) as divided:
+        for number in range(4 * PAUSE_STATES):
+            encoder.encode({"history": [number]}, 1)
+    assert divided.call_count == 2 * MAX_MISSES
