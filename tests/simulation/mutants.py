@@ -166,7 +166,7 @@ MESSAGES = [
     Mutant("a call ends twice", PendingCalls, "end", end_twice),
     Mutant("deadlines are forgotten", PendingCalls, "begin", forget_deadline),
     Mutant("no handler hears that its caller is gone", ServedCalls, "lose_peer", nothing([]), seed=1),
-    Mutant("a deadline cancels no handler", Traffic, "_send_cancel", nothing(), seed=5),
+    Mutant("a deadline cancels no handler", Traffic, "_send_cancel", nothing(), seed=6),
     Mutant("whatever was lost is undeliverable", NodeState, "reset_link", take_all_for_unread),
     Mutant("unfinished events are dropped with their link", EventOutbox, "drain", drop_events),
     Mutant("a finished event is not told of", Receipt, "finish", nothing()),
@@ -328,7 +328,7 @@ STORE = [
     Mutant("a refused write is taken for kept", StateManager, "_committed", take_all_for_kept, "kept-all"),
     Mutant("a lost answer is taken for kept", StateManager, "_committed", take_lost_answers_for_kept, "kept-all"),
     Mutant("nothing is checked after a freeze", StateManager, "is_fresh", nothing(True), "pause,slow-store", seed=4),
-    Mutant("outcomes are not looked for", Deduplicator, "_lookup", know_no_outcome, "kept-lives", seed=2),
+    Mutant("outcomes are not looked for", Deduplicator, "_lookup", know_no_outcome, "kept-lives", seed=11),
 ]
 
 CAUSALITY = [

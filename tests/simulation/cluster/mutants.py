@@ -240,7 +240,7 @@ MUTANTS = {
     "outage_is_a_failure": Mutant(attempt, "outage_in", resolving_to(None), seeds("saga", "store_down", 25)),
     "heartbeat_never_expires": Mutant(Liveness, "_update", expire_nothing, seeds("jobs", "power_off", 3)),
     "split_is_not_noticed": Mutant(Liveness, "_publish_split", returning(None), seeds("turns", "isolate_client", 8)),
-    "later_jobs_are_not_held_back": Mutant(Executor, "_hold_back", returning(None), seeds("jobs", "freeze", 2)),
+    "later_jobs_are_not_held_back": Mutant(Executor, "_hold_back", returning(None), seeds("jobs", "freeze", 24)),
     "receipts_are_not_read": Mutant(Receipts, "find", resolving_to(set()), seeds("events", "kill", 11)),
     "outbox_is_not_committed": Mutant(StateManager, "attach", returning(None), seeds("events", "kill")),
     "holders_are_not_asked": Mutant(HolderAudit, "check", returning(None), saved("late_write_of_a_peer")),
