@@ -253,7 +253,8 @@ class Relay:
             if len(self._notified) >= _MAX_NOTIFIED:
                 del self._notified[next(iter(self._notified))]
             self._notified[sender] = self._now_s
-            self._send_control(sender, [f.Bye(WireCode.ILLEGAL_NOW, "attach first: this is a forwarder")])
+            text = "this forwarder doesn't know the process; after a freeze or an outage, it reattaches by itself"
+            self._send_control(sender, [f.Bye(WireCode.ILLEGAL_NOW, text)])
 
     def _to_us(self, sender: NodeId, parts: list[Any]) -> None:
         try:

@@ -170,6 +170,7 @@ class TestAttaching:
         [(_, bye)] = said(bench.receive(A, request(A, B)))
         assert isinstance(bye, f.Bye)
         assert bye.code == WireCode.ILLEGAL_NOW
+        assert "reattaches by itself" in bye.text
         assert bench.receive(A, request(A, B)) == bench.receive(A, [b"garbage"]) == bench.receive(A, []) == []
         bench.wait(1.0)
         assert len(bench.receive(A, request(A, B))) == 1
