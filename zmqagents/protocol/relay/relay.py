@@ -253,7 +253,7 @@ class Relay:
             if len(self._notified) >= _MAX_NOTIFIED:
                 del self._notified[next(iter(self._notified))]
             self._notified[sender] = self._now_s
-            text = "this forwarder doesn't know the process; after a freeze or an outage, it reattaches by itself"
+            text = "this forwarder doesn't know the process, which reattaches by itself if this is its broker_url"
             self._send_control(sender, [f.Bye(WireCode.ILLEGAL_NOW, text)])
 
     def _to_us(self, sender: NodeId, parts: list[Any]) -> None:
