@@ -301,7 +301,7 @@ async def test_conversation_whose_closing_message_has_no_type_goes_on(provider, 
     shop = Shop(Conversation(there, "shop", "ann"), provider)
     await host(there, real_clients.openai_agents("responses", provider.url, *shop.tools()), name="shop")
     closing = {"role": "assistant", "content": "[This turn was stopped.]"}  # as release 0.8.0 has stored it
-    monkeypatch.setattr("zmqagents.openai_agents.adapter.closed", lambda items, *_: [*items, closing])
+    monkeypatch.setattr("zmqagents.openai_agents.adapter.with_closing_message", lambda items, *_: [*items, closing])
     provider.is_llama_cpp = True
     await within(shop.stop_in_model())
     assert (await shop.chat.send("And now?")).text == ANSWER
