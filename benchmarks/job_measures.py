@@ -80,13 +80,36 @@ async def become_due(bench: Bench, contender: Contender) -> Sample:
     return sample
 
 
-async def _probe_burst(stage: Stage, first: Json, count: int, within_s: float) -> Sample:
+async def drain_backlog(bench: Bench, contender: Contender) -> Sample:
+    """Due reminders that a new host handles for each round trip to its store, beside unrelated calls."""
+    count = bench.settings.agents // 10
+    stage = await open_stage(bench.workers, contender)
+    try:
+        [database], [server] = stage.hosts, stage.servers
+        await stage.caller.ask("fill", url=stage.address["direct_store"], count=count, agents=count)
+        await stage.caller.ask("probe")
+        first = await server.ask("progress")
+        trips_before = await database.ask("round_trips")
+        begun_s = time.monotonic()
+        await server.ask("begin_burst")
+        probed = await _probe_burst(stage, first, count, BURST_TIMEOUT_S, probes_per_sample=1)
+        took_s = time.monotonic() - begun_s
+        trips = await database.ask("round_trips") - trips_before
+    finally:
+        await stage.close()
+    handled = probed.details["handled"]
+    return Sample(handled / trips, {"reminders/s": handled / took_s, "slowest call, ms": probed.value})
+
+
+async def _probe_burst(
+    stage: Stage, first: Json, count: int, within_s: float, *, probes_per_sample: int = PROBES_PER_SAMPLE
+) -> Sample:
     """Make unrelated calls until that many reminders are handled. ``first`` is the host's progress before them."""
     [server] = stage.servers
     samples, slowest_ms = [first], 0.0
     until_s = time.monotonic() + within_s
     while samples[-1]["handled"] < count and time.monotonic() < until_s:
-        for _ in range(PROBES_PER_SAMPLE):
+        for _ in range(probes_per_sample):
             slowest_ms = max(slowest_ms, await stage.caller.ask("probe"))
             await asyncio.sleep(PROBE_EVERY_S)
         samples.append(await server.ask("progress"))

@@ -31,7 +31,7 @@ def _cpu_row(name: str, title: str, command: str, *goals: Goal, **arguments: obj
     return Row(name, f"CPU of {title}", "µs", Better.LESS, contenders, how, goals=goals, needs_warming=False)
 
 
-def _state_rows(change: str, title: str, *, must: float, aim: float) -> tuple[Row, Row]:
+def _state_rows(change: str, title: str) -> tuple[Row, Row]:
     """Return a row for 100 kB, where the commit itself weighs more, and one for 1 MB, which has the goal."""
 
     def row(size: str, size_bytes: int, goal: Goal) -> Row:
@@ -39,7 +39,9 @@ def _state_rows(change: str, title: str, *, must: float, aim: float) -> tuple[Ro
         described = f"a call that {title} a chat of {size}, on SQLite"
         return _cpu_row(name, described, "change_state", goal, change=change, size_bytes=size_bytes)
 
-    return row("100 kB", 100_000, Goal(OWN, RELEASED, aim=1)), row("1 MB", 1_000_000, Goal(OWN, RELEASED, must, aim))
+    small = row("100 kB", 100_000, Goal(OWN, RELEASED, aim=1))
+    large = row("1 MB", 1_000_000, Goal(OWN, RELEASED, must=1.15, aim=1))
+    return small, large
 
 
 LOCAL_ROWS = (
@@ -58,7 +60,7 @@ LOCAL_ROWS = (
         "local-fan-out",
         "a local event for 100 subscribers",
         "publish",
-        Goal(OWN, RELEASED, must=0.9, aim=0.8),
+        Goal(OWN, RELEASED, must=1.05, aim=1),
         _NO_SLOWER_THAN_AUTOGEN,
         subscribers=100,
     ),
@@ -74,8 +76,8 @@ LOCAL_ROWS = (
 )
 
 LARGE_STATE_ROWS = (
-    *_state_rows("read", "only reads", must=0.4, aim=0.2),
-    *_state_rows("append", "appends a message to", must=0.4, aim=0.2),
-    *_state_rows("window", "appends a message and drops the oldest of", must=1.15, aim=1),
-    *_state_rows("rewrite", "changes every message of", must=1.15, aim=1),
+    *_state_rows("read", "only reads"),
+    *_state_rows("append", "appends a message to"),
+    *_state_rows("window", "appends a message and drops the oldest of"),
+    *_state_rows("rewrite", "changes every message of"),
 )

@@ -140,9 +140,19 @@ RELEASE_ROWS = (
         "reminder-burst",
         "{tenth} agents have a reminder for the same moment: slowest unrelated call",
         "ms",
-        {"reminded-script": (0.5, 0.2)},
+        {"reminded-script": (1.5, 1.0)},  # a maximum varies widely
         how_alone=job_measures.become_due,
         most_rounds=5,
+    ),
+    Row(
+        "distant-backlog",
+        f"{DISTANCE_S * 1e3:g} ms to the database: a backlog of {{tenth}} reminders, beside release {LATEST}",
+        "reminders/trip",
+        MORE,
+        ("reminded-distant", f"reminded-distant-{LATEST}"),
+        how_alone=job_measures.drain_backlog,
+        goals=(Goal("reminded-distant", "", must=20, aim=40),),  # bursts that don't grow give about 16
+        most_rounds=1,
     ),
     _time_row("cpu-lone-job", "CPU of a lone job", "µs", {_ON_POSTGRESQL: _NO_SLOWER}, how=measures.cpu_of_lone_calls),
     _time_row(

@@ -84,6 +84,10 @@ SINCE_0_10_0 = {
     "zmqagents serve --metrics",
     "telemetry zmqagents.store.unreachable",
 }
+SINCE_0_12_0 = {
+    "zmqagents.drop_in.GrpcWorkerAgentRuntime",
+    "zmqagents.drop_in.GrpcWorkerAgentRuntimeHost.stop takes grace=",
+}
 FIRST_RELEASED = {
     "0.1.0": ONE_OF_EACH_KIND,
     "0.3.0": SINCE_0_3_0,
@@ -94,6 +98,7 @@ FIRST_RELEASED = {
     "0.8.0": SINCE_0_8_0,
     "0.9.0": SINCE_0_9_0,
     "0.10.0": SINCE_0_10_0,
+    "0.12.0": SINCE_0_12_0,
 }
 
 
@@ -124,7 +129,7 @@ def test_names_arguments_settings_variables_flags_and_routes_remain(source_of, v
 @pytest.mark.parametrize("selection", ["subscriber", pytest.param("not subscriber", marks=pytest.mark.soak)])
 @pytest.mark.parametrize("version", each_release())
 def test_examples_of_the_release_pass_its_tests_unedited(tmp_path, version, selection):
-    checkout(RELEASES[version], tmp_path, ["examples", "tests", "pyproject.toml"])
+    checkout(RELEASES[version], tmp_path, ["examples", "tests", "tools", "pyproject.toml"])
     (tmp_path / "zmqagents").symlink_to(ROOT / "zmqagents")  # an editable install is shadowed by their state folder
     (tmp_path / "tests/integration/conftest.py").unlink()  # imports internals, for fixtures that these tests don't use
     tests = [*(tmp_path / "tests/integration").rglob("test_examples.py"), "examples/testing"]

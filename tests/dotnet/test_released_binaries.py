@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, rpc
 
-from tests.compatibility.releases import each_release
+from tests.compatibility.releases import RELEASES, each_release
 from tests.dotnet.programs import ACTOR, MARKS, RUNTIMES, actors, built, released, shared
 from tests.support.agents import agent
 from tests.support.clusters import endpoint_of, within
@@ -43,6 +43,12 @@ class Map(RoutedAgent):
     @rpc
     async def locate(self, message: str, ctx: MessageContext) -> Point:
         return Point(3, 4)
+
+
+def has_todays_sources(version):
+    """If so, Mono builds the same bytes, since it ignores the package's version."""
+    compared = subprocess.run(["git", "diff", "--quiet", RELEASES[version], "--", "dotnet/*.cs"], cwd=ROOT, check=False)
+    return compared.returncode == 0
 
 
 def mcs(*arguments):
@@ -105,6 +111,6 @@ async def test_binary_behaves_as_before_through_an_upgrade_and_a_downgrade(pytho
     assert await within(python.send_message(0, agent("walker"))) == 3
     assert interfaces["old"] - interfaces["new"] == set()
     old, new = (Path(commands[library][-1]).with_name("ZmqAgents.dll").read_bytes() for library in ("old", "new"))
-    assert old != new
+    assert old != new or has_todays_sources(version)
     if version in ADDED_AFTER:
         assert any(ADDED_AFTER[version] in signature for signature in interfaces["new"] - interfaces["old"])
