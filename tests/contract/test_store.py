@@ -228,20 +228,23 @@ async def test_concurrent_callers_each_get_the_result_of_their_own_change(store:
 
 
 async def test_no_increment_is_lost_when_two_writers_contend_for_a_row(store: Store, other: Store) -> None:
-    async def increment(store: Store, times: int) -> int:
+    async def increment(store: Store, row: Row, times: int) -> int:
         refused = 0
         while times:
-            [row] = await store.claim(["counter/1"])
-            await asyncio.sleep(0)
             if await store.commit([Change("counter/1", row.version, b"%d" % (int(row.value or 0) + 1))]) == [True]:
                 times -= 1
             else:
                 refused += 1
+            [row] = await store.claim(["counter/1"])
+            await asyncio.sleep(0)
         return refused
 
-    refused = await asyncio.gather(increment(store, 20), increment(other, 20))
+    # Both claim before either writes. Otherwise one could finish while the other is still connecting.
+    [stale] = await store.claim(["counter/1"])
+    [current] = await other.claim(["counter/1"])
+    refused = await asyncio.gather(increment(store, stale, 20), increment(other, current, 20))
     assert [row.value for row in await store.rows("", "", 9)] == [b"40"]
-    assert sum(refused) > 0
+    assert refused[0] > 0
 
 
 async def test_rows_claimed_and_changed_in_any_order_do_not_deadlock(store: Store, other: Store) -> None:

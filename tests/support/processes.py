@@ -13,6 +13,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
@@ -34,6 +35,19 @@ class _Forked(str):
 
 FORKED = _Forked(sys.executable)
 """This interpreter, for a program that need not start afresh; see ``forks.py``."""
+
+
+def _has_live_threads(pid: int) -> bool:
+    """Whether a thread of the process has neither stopped nor ended."""
+    try:
+        threads = list(Path(f"/proc/{pid}/task").iterdir())
+    except (FileNotFoundError, ProcessLookupError):  # the process has ended
+        return False
+    for thread in threads:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
+            if (thread / "stat").read_text().rpartition(") ")[2][0] not in "TtZX":
+                return True
+    return False
 
 
 class Program:
@@ -87,8 +101,14 @@ class Program:
         return (await self.report(command))["value"]
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal."""
+        """Send a signal. After SIGSTOP, on Linux, return only when the whole process has stopped."""
         self._process.send_signal(number)
+        if sys.platform == "linux" and number == signal.SIGSTOP:
+            # One thread gets the signal. Until that one is scheduled, the others go on, and can still answer a call.
+            until_s = time.monotonic() + DEADLINE_S
+            while _has_live_threads(self.pid):
+                assert time.monotonic() < until_s, f"{self} does not stop"
+                time.sleep(0.001)
 
     def kill(self) -> None:
         """SIGKILL, if it still runs."""

@@ -11,6 +11,8 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
+import psutil
+
 from tests.support.cache import ROOT, cached, cached_packages, declared_requirements, uv
 from tests.support.requirements import require, require_tool
 from tests.support.timeouts import DEADLINE_S
@@ -32,6 +34,7 @@ class Wine:
     """
 
     def __init__(self, prefix):
+        self._prefix = str(prefix)
         self._environment = [
             "env",
             f"WINEPREFIX={prefix}",
@@ -52,8 +55,13 @@ class Wine:
         self._shell = subprocess.Popen([*self.command(), "cmd"], **(_QUIET | {"stdin": subprocess.PIPE}))
 
     def stop(self):
-        self._shell.communicate(timeout=DEADLINE_S)
         self.end_server()
+        # The server may have crashed after a kill. Its clients, the shell among them, then wait for it for ever.
+        for process in psutil.process_iter():
+            with contextlib.suppress(psutil.Error):
+                if process.environ().get("WINEPREFIX") == self._prefix:
+                    process.kill()
+        self._shell.communicate(timeout=DEADLINE_S)
 
     def restart(self):
         self.stop()

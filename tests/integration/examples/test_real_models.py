@@ -3,6 +3,7 @@
 import pytest
 
 from examples.expense_approval.worker import ask_model
+from examples.streaming_chat.model import complete
 from tests.support.strict_provider import ANSWER, StrictProvider
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -36,4 +37,9 @@ async def test_team_member_uses_the_named_model(provider, example, name):
 
 async def test_expense_is_reviewed_by_the_named_model(provider):
     assert await ask_model("Is tea allowed?") == ANSWER
+    assert_asked_for_a_chat_completion(provider)
+
+
+async def test_streaming_chat_is_answered_by_the_named_model(provider):
+    assert "".join([part async for part in complete([{"role": "user", "content": "Tea?"}])]) == ANSWER
     assert_asked_for_a_chat_completion(provider)
