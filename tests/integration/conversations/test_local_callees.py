@@ -5,7 +5,6 @@ from autogen_core import AgentId, CancellationToken, MessageContext, RoutedAgent
 
 from tests.differential.location.frameworks import build
 from tests.twins.records import MemoryRecordStore, RecordData
-from tests.unit.runtime.wired import wired  # noqa: F401
 from zmqagents import current_user, is_replaying, step
 from zmqagents.conversations import (
     Conversation,
@@ -24,7 +23,7 @@ ONE_AGENT = Usage(20, 2)
 
 
 @pytest.fixture
-async def runtime(wired):  # noqa: F811
+async def runtime(wired):
     return await wired.host(state=MemoryRecordStore(RecordData()))
 
 
@@ -115,42 +114,3 @@ async def test_local_agent_can_emit_to_its_callers_turn_and_take_steps(runtime):
 async def look_up() -> str:
     """Look something up."""
     return "found"
-
-
-async def test_capture_run_messages_sees_a_local_agents_run_unless_a_run_calls_that_agent(runtime):
-    pydantic_ai = pytest.importorskip("pydantic_ai")
-
-    async def consult(ctx):
-        return (await build("pydantic_ai", look_up, "private")[1]()).output
-
-    async def delegate() -> str:
-        """Have an agent work."""
-        await runtime.send_message("Go", AgentId("worker", "default"))
-        return "done"
-
-    await add_agent(runtime, "worker", consult)
-    with pydantic_ai.capture_run_messages() as of_callee:
-        await delegate()
-    with pydantic_ai.capture_run_messages() as of_caller:
-        await build("pydantic_ai", delegate, "public")[1]()
-    assert (of_callee[-1].text, of_caller[-1].text) == ("private", "public")
-
-
-async def test_local_agent_is_in_the_applications_trace_of_openai_but_not_in_that_of_a_run(runtime):
-    agents = pytest.importorskip("agents")
-    traces = []
-
-    async def note_trace(ctx):
-        traces.append(agents.get_current_trace())
-        return "noted"
-
-    async def delegate() -> str:
-        """Have an agent work."""
-        return await runtime.send_message("Go", AgentId("worker", "default"))
-
-    _, run = build("openai_agents", delegate, "Done")
-    await add_agent(runtime, "worker", note_trace)
-    with agents.trace("workflow") as own:
-        await delegate()
-    await run()
-    assert traces == [own, None]

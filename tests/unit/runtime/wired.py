@@ -1,6 +1,7 @@
 """Whole runtimes on the memory transport, so that a test can cut, kill and freeze them.
 
-A test that uses the fixture ``wired`` runs in virtual time; see ``tests/twins/clock.py``.
+A test that uses the fixture ``wired`` runs in virtual time; see ``tests/twins/clock.py``. For that, the ``conftest.py``
+of its folder imports the fixture together with ``pytest_asyncio_loop_factories``.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import pytest
 
 from tests.support.clusters import Cluster, node_of
 from tests.support.internals import lifecycle_of
+from tests.twins.clock import VirtualLoop
 from tests.twins.transport import MemoryHub
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.wire.codec import decode_envelope
@@ -103,7 +105,17 @@ async def wired_cluster() -> AsyncIterator[WiredCluster]:
     assert not unlisted, "add this kind of record to runtime/schema.py"
 
 
+def pytest_asyncio_loop_factories(item):
+    """A test that uses ``wired``, directly or through a fixture, runs in virtual time unless it is marked otherwise."""
+    if "wired" in item.fixturenames and not item.get_closest_marker("real_clock"):
+        return {"virtual": VirtualLoop}
+    return {"real": asyncio.new_event_loop}
+
+
 @pytest.fixture
-async def wired() -> AsyncIterator[WiredCluster]:
+async def wired(request) -> AsyncIterator[WiredCluster]:
+    if not request.node.get_closest_marker("real_clock"):  # on a busy machine, the times of QUICK would expire
+        is_virtual = isinstance(asyncio.get_running_loop(), VirtualLoop)
+        assert is_virtual, "import wired and pytest_asyncio_loop_factories in this folder's conftest.py"
     async with wired_cluster() as cluster:
         yield cluster

@@ -10,7 +10,7 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.tracers.context import register_configure_hook
 
 from zmqagents._tasks import setting
-from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.functions.body import FunctionBody
 from zmqagents.runtime.api.replay import enclosure
 
@@ -19,6 +19,10 @@ class _Refusal(BaseCallbackHandler):  # type: ignore[misc, unused-ignore]
     raise_error = run_inline = True
 
     def _refuse(self, *_arguments: object, **_options: object) -> None:
+        turn = current_context()
+        if turn is not None and turn.is_callee:
+            turn.note_unrecorded_work()
+            return
         body = enclosure.get()
         if isinstance(body, FunctionBody) and body.is_calling and not body.is_step:
             raise TypeError(
@@ -35,6 +39,6 @@ register_configure_hook(_refusal, inheritable=True)
 
 @asynccontextmanager
 async def record_function(_turn: TurnContext) -> AsyncIterator[None]:
-    """Refuse during the block."""
+    """Refuse during the block. In a local callee, only note that an answer would repeat them."""
     with setting(_refusal, _Refusal()):
         yield
