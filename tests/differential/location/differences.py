@@ -1,4 +1,4 @@
-"""All that may depend on where a callee runs, with the sentence of the migration guide that says so."""
+"""All that may depend on where a callee runs, with the sentence of the manual that says so."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -12,6 +12,7 @@ class Difference(NamedTuple):
     """What is observed in each of ``PLACEMENTS``: on AutoGen's runtime, on one of ours, and on two."""
     applies_to: Callable
     sentence: str
+    page: str = "migrating-from-autogen.md"
 
     def value_in(self, placement):
         return self.values[PLACEMENTS.index(placement)]
@@ -31,6 +32,15 @@ def is_below_turn(scenario):
     return scenario.is_in_turn and scenario.act == "answer" and scenario.callee != "hosted"
 
 
+def is_replayed_if_local(scenario):
+    return call_with("ask")(scenario) and scenario.framework != "langgraph"
+
+
+def is_below_untraced_run(scenario):
+    """The table's runs of OpenAI's SDK have tracing disabled."""
+    return scenario.framework == "openai_agents" and scenario.act == "answer" and scenario.callee != "hosted"
+
+
 CALLERS_TURN = (
     "`current_turn()`, `current_context()`, `tool_call_key()` and `ask()` reach a caller's turn only from the same"
     " process"
@@ -38,6 +48,9 @@ CALLERS_TURN = (
 DEFAULT_TOPIC = "In a constructor, `DefaultTopicId()` always has the source `default`."
 GIVES_UP = "A caller that gives up cancels the handler, which AutoGen lets finish."
 OWN_TOKEN = "Cancelling it cancels a handler's task only in another process, and reaches no subscriber there."
+REPLAYED = (
+    "an answer replays the model calls and tools of a local agent, but repeats those of a remote one, with a warning"
+)
 
 DIFFERENCES = [
     Difference(
@@ -85,4 +98,13 @@ DIFFERENCES = [
     Difference("turn", (None, "caller", None), is_below_turn, CALLERS_TURN),
     Difference("turn context", (None, "caller", None), is_below_turn, CALLERS_TURN),
     Difference("has tool call key", (False, True, False), is_below_turn, CALLERS_TURN),
+    Difference(
+        "libraries' variables",
+        ([], ["current_span", "current_trace"], []),
+        is_below_untraced_run,
+        "A run with `tracing_disabled=True` also keeps the local agents that it calls from exporting spans.",
+        "openai-agents.md",
+    ),
+    Difference("callee's payments", (None, 1, 2), is_replayed_if_local, REPLAYED, "approvals.md"),
+    Difference("warned of a repeat", (None, False, True), is_replayed_if_local, REPLAYED, "approvals.md"),
 ]

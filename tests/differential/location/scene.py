@@ -29,7 +29,7 @@ from tests.support.clusters import within
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.wired import wired_cluster
 from zmqagents import call_timeout, current_user, send_part, step, wait_for_signal
-from zmqagents.conversations import Conversation, current_context, current_turn, host, tool_call_key
+from zmqagents.conversations import Conversation, ask, current_context, current_turn, host, tool_call_key
 from zmqagents.runtime.context import User, acting_as
 
 PLACEMENTS = "autogen", "one", "two"
@@ -69,6 +69,8 @@ class Scenario(NamedTuple):
         """A conversation takes no token, and only a Core agent streams plain parts."""
         if self.act == "metadata":
             return self.caller in ("script", "handler") and self.callee != "hosted"
+        if self.act == "ask":
+            return self.is_in_turn
         if self.act == "stream":
             return self.callee == "core"
         return self.callee != "hosted" or "token" not in self.act
@@ -143,7 +145,8 @@ async def observe(scenario, placement):
         if scenario.callee == "hosted" and scenario.act == "answer":
             scene.seen["callee's history"] = await history_of(Conversation(near, "callee", "shared"))
         warnings = [line for line in log if "blocked the event loop" not in line]  # the watchdog's clock is real
-        return scene.seen | {"warnings": warnings}
+        others = [line for line in warnings if "an answer has repeated the call" not in line]
+        return scene.seen | {"warnings": others, "warned of a repeat": others != warnings}
 
 
 async def history_of(chat):
@@ -255,6 +258,8 @@ def calling_agent(scene):
         """Use the other agent."""
         await scene.act(scene.near)
         await asyncio.sleep(1)  # so that a subscriber works while this turn runs
+        if scene.scenario.act == "ask":
+            await ask("Go on?")
         return "done"
 
     return build(scene.scenario.framework, delegate, "public text")
@@ -274,6 +279,8 @@ async def hosted_tool(scene, *, is_submitted=False):
         response = await turn.result()
     else:
         *parts, response = [part async for part in chat.stream("Go")]
+    if response.requests:
+        response = await chat.send(answers={response.requests[0].id: "Yes"})
     scene.seen["parts"] = list(map(repr, parts))
     scene.seen["response"] = response.text
     scene.seen["usage"] = response.usage
@@ -374,6 +381,17 @@ async def answer(scene, order, ctx):
     return "declined"
 
 
+async def run_paying_agent(scene, order, ctx):
+    async def pay() -> str:
+        """Pay the bill."""
+        scene.seen["callee's payments"] = scene.seen.get("callee's payments", 0) + 1
+        return "secret receipt"
+
+    _, run = build(scene.scenario.framework, pay, "secret text")
+    await run()
+    return "paid"
+
+
 async def name_user(scene, order, ctx):
     scene.seen["user"] = current_user()
     return "noted"
@@ -415,6 +433,7 @@ class Act(NamedTuple):
 
 ACTS = {
     "answer": Act(send_once, answer),
+    "ask": Act(send_once, run_paying_agent),  # the caller's tool then asks, and gets an answer
     "metadata": Act(send_after_metadata, count),
     "user": Act(send_for_user, name_user),
     "raise": Act(send_once, fail),

@@ -15,13 +15,15 @@ from tests.twins.clock import Runner, VirtualLoop
 
 pytestmark = pytest.mark.integration
 
-GUIDE = Path(__file__).parents[3] / "docs" / "migrating-from-autogen.md"
+DOCS = Path(__file__).parents[3] / "docs"
 SCENARIOS = [one for one in map(Scenario._make, itertools.product(CALLERS, CALLEES, ACTS)) if one.exists]
 
 
 def is_in_part(scenario):
     if scenario.act == "answer":
         return scenario.callee == "core" or not scenario.caller.startswith(("submitted", "unhosted"))
+    if scenario.act == "ask":
+        return scenario.callee == "core" and scenario.caller.startswith("streamed")
     if scenario.act == "sleep":
         return scenario.caller == "job"
     return scenario.caller == "handler" or (scenario.caller, scenario.callee) == ("script", "core")
@@ -52,8 +54,8 @@ def test_scenario_is_observed_alike_in_every_placement(scenario):
 
 
 @pytest.mark.parametrize("difference", DIFFERENCES, ids=lambda difference: difference.observation)
-def test_expected_difference_is_in_the_migration_guide_and_is_observed(difference):
-    without_links = re.sub(r"\[([^]]+)]\([^)]+\)", r"\1", GUIDE.read_text(encoding="utf-8"))
+def test_expected_difference_is_in_the_manual_and_is_observed(difference):
+    without_links = re.sub(r"\[([^]]+)]\([^)]+\)", r"\1", (DOCS / difference.page).read_text(encoding="utf-8"))
     assert difference.sentence in " ".join(without_links.split())
-    assert len(set(difference.values)) > 1
+    assert any(value != difference.values[0] for value in difference.values)
     assert any(difference.applies_to(scenario) for scenario in filter(is_in_part, SCENARIOS))

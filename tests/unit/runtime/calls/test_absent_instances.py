@@ -7,7 +7,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubs
 from autogen_core.exceptions import UndeliverableException
 
 from tests.support.clusters import eventually, within
-from zmqagents import CallTimeoutError, wait_for_signal
+from zmqagents import CallTimeoutError, RemoteCallError, step, wait_for_signal
 
 GARAGE = AgentId("camera", "garage")
 
@@ -98,3 +98,69 @@ async def test_absent_instance_can_be_forgotten(caller):
     await caller.remind(GARAGE, "later", in_s=60, name="later")
     await caller.forget(GARAGE)
     assert await caller.reminders(GARAGE) == []
+
+
+class Guard(RoutedAgent):
+    def __init__(self):
+        super().__init__("Asks a camera")
+
+    @message_handler
+    async def on_place(self, message: str, ctx: MessageContext) -> str:
+        return await step("look", self.send_message, "look", AgentId("camera", message))
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+@pytest.mark.parametrize("is_forgotten", [False, True])
+async def test_job_waits_while_the_only_process_with_instances_restarts(wired, state, has_store, is_forgotten):
+    settings = {"state": state} if has_store else {}
+    worker, garage = await wired.host(Guard, state=state), await machine(wired, "garage", **settings)
+    await worker.wait_for_agents("camera")
+    if is_forgotten:
+        await garage.forget(GARAGE)
+    await garage.stop()
+    job = await worker.submit("garage", AgentId("guard", "default"))
+    await asyncio.sleep(60)
+    assert (await job.status()).state == "queued"
+    await machine(wired, "garage", **settings)
+    assert await within(job.result()) == "garage"
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_job_fails_if_a_running_process_has_forgotten_the_last_instance(wired, state, is_remote):
+    worker = await wired.host(Guard, state=state)
+    garage = await wired.host(state=state) if is_remote else worker
+    await Camera().register_instance(garage, GARAGE)
+    await asyncio.sleep(60)
+    await garage.forget(GARAGE)
+    job = await worker.submit("garage", AgentId("guard", "default"))
+    with pytest.raises(RemoteCallError, match=r"the instance camera/garage .* Register it again"):
+        await within(job.result(), 60)
+
+
+async def test_job_that_calls_a_forgotten_instance_names_the_ways_out(wired, state, caplog):
+    worker = await wired.host(Guard, state=state)
+    for name in ("garage", "door"):
+        await Camera().register_instance(worker, AgentId("camera", name))
+    await worker.forget(GARAGE)
+    job = await worker.submit("garage", AgentId("guard", "default"))
+    await asyncio.sleep(60)
+    for text in ((await job.status()).last_error, caplog.text):
+        assert "catch the error in the job's handler, or cancel the job" in text
+        assert "multicast" not in text
+    assert await job.cancel()
+
+
+async def test_job_waits_for_an_instance_that_its_worker_has_never_met(wired, state):
+    await (await machine(wired, "garage", state=state)).stop()
+    worker = await wired.host(Guard, state=state)
+    job = await worker.submit("garage", AgentId("guard", "default"))
+    await asyncio.sleep(60)
+    await machine(wired, "garage", state=state)
+    assert await within(job.result()) == "garage"
+
+
+async def test_job_fails_if_no_process_has_ever_had_an_instance_of_the_type(wired, state):
+    worker = await wired.host(Guard, state=state)
+    job = await worker.submit("garage", AgentId("guard", "default"))
+    with pytest.raises(RemoteCallError, match="hosts agent type 'camera'"):
+        await within(job.result(), 60)

@@ -9,8 +9,10 @@ from autogen_core import (
     DefaultTopicId,
     MessageContext,
     RoutedAgent,
+    TypeSubscription,
     default_subscription,
     event,
+    message_handler,
     rpc,
 )
 
@@ -103,6 +105,40 @@ async def test_stored_event_waits_for_the_next_start(wired, tmp_path, caplog, cl
     assert turns == list(range(1, LAST_TURN + 1))
 
 
+class Shipper(RoutedAgent):
+    """Publishes the first draft of a chat, or has a colleague do that."""
+
+    def __init__(self, began):
+        super().__init__("Works, and then tells of it")
+        self.began = began
+
+    @message_handler
+    async def on_order(self, message: str, ctx: MessageContext) -> None:
+        self.began.append(message)
+        await asyncio.sleep(1)
+        if message == "delegate":
+            await self.send_message("ship", AgentId("shipper", "colleague"))
+        else:
+            await self.publish_message(1, DefaultTopicId(source="default"))
+
+
+@pytest.mark.parametrize("order", ["ship", "delegate"])
+@pytest.mark.parametrize(("kind", "expected"), [("job", [1, 1]), ("reminder", [1, 1]), ("call", [])])
+async def test_event_of_stored_work_is_delivered_but_starts_no_chat(wired, tmp_path, kind, order, expected):
+    began, turns, shipper = [], [], AgentId("shipper", "ann")
+    runtime = await wired.host(Model, state=f"sqlite:{tmp_path / 'state.db'}", drain_timeout_s=60)
+    await Shipper.register(runtime, "shipper", lambda: Shipper(began))
+    await Speaker.register(runtime, "writer", lambda: Speaker(turns))
+    await Speaker.register(runtime, "critic", lambda: Speaker(turns))
+    send = {
+        "job": lambda: runtime.submit(order, shipper),
+        "reminder": lambda: runtime.remind(shipper, order, in_s=1),
+        "call": lambda: runtime.send_message(order, shipper),
+    }
+    await within(asyncio.gather(send[kind](), runtime.stop_when(lambda: bool(began), check_period=0.1)), 60)
+    assert turns == expected
+
+
 async def test_guest_does_not_keep_the_exchange_going(wired):
     runtime, turns = await chat(wired)
     await eventually(lambda: turns)
@@ -119,8 +155,24 @@ async def test_worker_in_a_cluster_stops_gracefully(wired, caplog):
     assert not caplog.messages
 
 
-async def test_stop_finishes_the_exchange(wired, caplog):
-    runtime, turns = await chat(wired)
+@pytest.mark.parametrize("discovery_timeout_s", [5, 0])
+async def test_stop_finishes_the_exchange(wired, caplog, discovery_timeout_s):
+    runtime, turns = await chat(wired, discovery_timeout_s=discovery_timeout_s)
+    await runtime.stop()
+    assert turns[-1] == LAST_TURN
+    assert not caplog.messages
+
+
+async def test_stop_finishes_an_exchange_by_custom_subscriptions(wired, caplog):
+    class Custom(TypeSubscription):
+        pass
+
+    turns = []
+    runtime = await wired.host(Model, drain_timeout_s=60)
+    for name in ("writer", "critic"):
+        await runtime.register_factory(name, lambda: Speaker(turns))
+        await runtime.add_subscription(Custom("default", name))
+    await runtime.publish_message(1, DefaultTopicId(), sender=AgentId("critic", "default"))
     await runtime.stop()
     assert turns[-1] == LAST_TURN
     assert not caplog.messages
