@@ -71,16 +71,20 @@ async def test_endpoint_refuses_once_its_node_has_closed(a, b):
 # Overload
 
 
-async def test_path_is_renewed_once_after_an_overload_and_carries_messages_again(a, b):
+async def test_path_is_renewed_once_after_an_overload_without_going_down(a, b):
     a.transport.set_overloaded(is_overloaded=True)
     await a.dial(1, b.endpoint)
     a.transport.set_overloaded(is_overloaded=False)
     a.transport.renew(1)
+    a.transport.renew(1)
+    assert a.send(1, b"meanwhile")
     await a.seen.saw("up", 1, times=2)
     a.transport.renew(1)
-    assert a.seen.events == [("up", 1), ("down", 1), ("up", 1)]
+    assert a.seen.events == [("up", 1), ("up", 1)]
     assert a.send(1, b"again")
     await b.seen.saw("message", a.id, [b"again"])
+    assert b.send(a.id, b"back")
+    await a.seen.saw("message", 1, [b"back"])
 
 
 async def test_subscription_is_renewed_once_after_an_overload_and_carries_gossip_again(a, b):

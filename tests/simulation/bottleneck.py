@@ -10,8 +10,6 @@ from collections import deque
 
 PACKET_BYTES = 1_400
 PACKET_OVERHEAD_BYTES = 100  # the headers of TCP/IP and Ethernet, and CURVE's
-PING_EVERY_S = 0.75
-PING_TIMEOUT_S = 0.75
 PING_BYTES = 10
 
 
@@ -58,7 +56,7 @@ class Crossing:
         self._to_listener = to_listener
         self._to_dialler = to_dialler
         self._parts_heard = 0
-        network.after(PING_EVERY_S, self._ping)
+        network.after(connection.heartbeat_s, self._ping)
 
     def carry(self, to, sizes, then):
         """Call ``then`` when all parts have crossed."""
@@ -91,5 +89,5 @@ class Crossing:
         self._carry_part(
             connection.listener, PING_BYTES, lambda: self._carry_part(connection.dialler, PING_BYTES, None)
         )
-        network.after(PING_TIMEOUT_S, expire)
-        network.after(PING_EVERY_S, self._ping)
+        network.after(connection.heartbeat_s, expire)
+        network.after(connection.heartbeat_s, self._ping)

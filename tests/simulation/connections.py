@@ -3,6 +3,8 @@
 A cut or a suspended process delays messages in flight, as TCP does. They arrive if the fault ends before ZMTP times
 out, and are otherwise lost with the connection. What a forwarder might add is random, and a property of the network:
 lost, duplicated or late envelopes.
+
+A connection keeps the heartbeat that its dialler had at the time. Its handshake is that of a cluster with a key.
 """
 
 from __future__ import annotations
@@ -11,15 +13,19 @@ from collections.abc import Callable, Sequence, Sized
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.transport.zeromq.stopwatch import SLOW_S
 
 if TYPE_CHECKING:
     from tests.simulation.network import Network
 
 FIRST_DIAL_WAIT_S = 0.05
 LAST_DIAL_WAIT_S = 1.0
-ZMTP_TIMEOUT_S = 1.5
+HEARTBEAT_S = 0.75  # the interval of PINGs, and their timeout
+OVERLOADED_HEARTBEAT_S = 5.0
+ZMTP_TIMEOUT_S = 2 * HEARTBEAT_S
 LOSS_SEEN_AFTER_S = 0.002
 HANDSHAKE_S = 0.003
+HANDSHAKE_ROUND_TRIPS = 3  # after the one of TCP
 LATE_S = 0.3  # how much later than its successors an envelope may come that is out of order, or a copy
 
 Callback: TypeAlias = Callable[[], None]
@@ -34,12 +40,22 @@ class Host(Protocol):
     node_id: NodeId
     alive: bool
     suspended: bool
+    heartbeat_s: float
+    """That of the connections that it dials now."""
+    admits_from_s: float
+    """Until then it holds the GIL, and completes no handshake."""
 
     def do(self, callback: Callback) -> None:
         """Run an input of the process, at once or when its program gets to it."""
 
     def shaken(self, source: NodeId, connection: Connection) -> None:
         """A connection that ``source`` has dialled is complete; its program need not know yet."""
+
+    def handed_over(self, source: NodeId, connection: Connection) -> None:
+        """The connection has replaced an open one of ``source``."""
+
+    def slow_handshake(self, endpoint: str) -> None:
+        """A handshake that it has dialled was slow."""
 
     def hung_up(self) -> None:
         """A connection that somebody else had dialled has ended."""
@@ -63,8 +79,10 @@ class Connection:
         self.listener = listener
         self.dial = dial
         self.open = True
+        self.heartbeat_s = dial.heartbeat_s
         self._network = network
         self._base_s = network.random.uniform(0, network.base_s) if network.base_s else 0.0
+        self._base_s += network.round_trip_s(dialler, listener) / 2
         self._last_s = {dialler.name: 0.0, listener.name: 0.0}
         self._held: list[tuple[Host, Callback]] = []
         self.crossing = network.crossing_of(self)
@@ -142,6 +160,8 @@ class Dial:
         """The scheme of the endpoint: data or gossip."""
         self.connection: Connection | None = None
         self.closed = False
+        self.heartbeat_s = owner.heartbeat_s
+        """That of its latest attempt."""
         self._network = network
         self._events = events
         self._wait_s = FIRST_DIAL_WAIT_S
@@ -167,9 +187,18 @@ class Dial:
             self._tell(self._events.refused)
             self._again()
         else:
-            network.after(HANDSHAKE_S + network.delay_s(), lambda: self._shake_hands(listener))
+            self._begin_handshake(listener, self._shake_hands)
 
-    def _shake_hands(self, listener: Host) -> None:
+    def _begin_handshake(self, listener: Host, finish: Callable[[Host, bool], None]) -> None:
+        """Call ``finish`` at its end, with whether it was slow."""
+        network = self._network
+        self.heartbeat_s = self.owner.heartbeat_s
+        round_trip_s = network.round_trip_s(self.owner, listener)
+        takes_s = HANDSHAKE_S + network.delay_s() + HANDSHAKE_ROUND_TRIPS * round_trip_s
+        takes_s = max(takes_s, listener.admits_from_s - network.now_s)
+        network.after(round_trip_s + takes_s, lambda: finish(listener, takes_s > SLOW_S))
+
+    def _shake_hands(self, listener: Host, is_slow: bool) -> None:
         if self.closed or not self.owner.alive:
             return
         network = self._network
@@ -178,11 +207,36 @@ class Dial:
             self._attempt()
             return
         network.hand_over(self)
+        self._connect(listener, is_slow)
+
+    def _connect(self, listener: Host, is_slow: bool) -> None:
+        network = self._network
         self.connection = Connection(network, self.owner, listener, self)
         network.connections.append(self.connection)
         self._wait_s = FIRST_DIAL_WAIT_S
         listener.shaken(self.owner.node_id, self.connection)
         self._tell(self._events.up)
+        if is_slow:
+            self._tell(lambda: self.owner.slow_handshake(self.endpoint))
+
+    def renew(self) -> None:
+        """Replace a connection whose heartbeat is outdated. One for data stays open until its successor is up."""
+        old = self.connection
+        if not self.is_up or old.heartbeat_s == self.owner.heartbeat_s:
+            return
+        if self.kind == "gossip":
+            old.close()
+            return
+
+        def replace(listener: Host, is_slow: bool) -> None:
+            if old.open and not self._network.is_silent(self.owner, listener):
+                old.open = False
+                self._network.connections = [one for one in self._network.connections if one is not old]
+                self._connect(listener, is_slow)
+                listener.handed_over(self.owner.node_id, self.connection)
+                listener.hung_up()
+
+        self._begin_handshake(old.listener, replace)
 
     def lost(self) -> None:
         """The connection broke."""

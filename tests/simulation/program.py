@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.simulation.connections import Callback, Connection
+from tests.simulation.connections import HEARTBEAT_S, Callback, Connection
 from tests.simulation.network import Network
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.protocol.wire.ids import NodeId
@@ -19,6 +19,8 @@ class Program:
         self.ended_s = float("inf")
         """When it was killed, or began to leave."""
         self.suspended = False
+        self.heartbeat_s = HEARTBEAT_S
+        self.admits_from_s = 0.0
         self._accepted: dict[NodeId, Connection] = {}
         """The newest connection of each routing id."""
         self._backlog: list[Callback] | None = None
@@ -31,6 +33,13 @@ class Program:
 
     def shaken(self, source: NodeId, connection: Connection) -> None:
         """A connection with our ROUTER is complete: libzmq knows it by the routing id."""
+
+    def handed_over(self, source: NodeId, connection: Connection) -> None:
+        """Our ROUTER gives the routing id of an open connection to this one."""
+        self._accepted[source] = connection
+
+    def slow_handshake(self, endpoint: str) -> None:
+        """A handshake that we have dialled was slow."""
 
     def hung_up(self) -> None:
         """A connection with our ROUTER has ended."""
@@ -63,6 +72,11 @@ class Program:
         self.network.note(f"{self.name} is busy for {seconds:.3f}")
         self._busy_until_s = max(self._busy_until_s, self.network.now_s + seconds)
         self._hold_up(seconds)
+
+    def hold_gil(self, seconds: float) -> None:
+        """The program is busy, and its thread that admits connections has to wait too."""
+        self.admits_from_s = self.network.now_s + seconds
+        self.freeze(seconds)
 
     def suspend(self, seconds: float) -> None:
         """SIGSTOP, and SIGCONT so much later: its libzmq does nothing either."""

@@ -170,6 +170,15 @@ class Dial:
             self._next = self._loop.call_later(self._wait_ms / 1_000, self._attempt)
             self._reports.down()
 
+    def renew(self) -> None:
+        """Replace the wire of a path without reporting it down, unless a fault prevents a new one."""
+        old = self.wire
+        hub, here, there = self.owner.hub, self.owner.node_id, old.listener.node_id
+        if hub.listener(self._endpoint) is old.listener and hub.passes(here, there) and hub.passes(there, here):
+            self.wire = Wire(hub, self, old.listener)
+            old.listener.connected(self.wire)  # which ends the old one
+            self._next = self._loop.call_soon(self._reports.up)
+
     def _attempt(self) -> None:
         hub, here = self.owner.hub, self.owner.node_id
         listener = hub.listener(self._endpoint)
@@ -363,8 +372,12 @@ class MemoryTransport:
 
     def renew(self, target):
         dial = self._paths.get(target) or self._subscriptions.get(target)
-        if dial is not None and dial.wire is not None and dial.wire.timeout_ms != self.timeout_ms:
+        if dial is None or dial.wire is None or dial.wire.timeout_ms == self.timeout_ms:
+            return
+        if dial.gossip:
             dial.wire.lose()
+        else:
+            dial.renew()
 
     async def refuses(self, endpoint):
         return self.hub.listener(endpoint) is None

@@ -1,7 +1,7 @@
 """Calls on real sockets outlast the renewal of their connections after an overload."""
 
 import asyncio
-from unittest import mock
+import logging
 
 import pytest
 
@@ -19,14 +19,15 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 async def test_each_call_runs_once_while_connections_are_renewed(cluster, monkeypatch, caplog):
     def start_overloaded(driver, application, attach=Driver.attach):
         attach(driver, application)
+        driver.on_starved(1)
         for number in range(overload.SLOW_ENDPOINTS):
             driver.on_slow_handshake(f"tcp://slow:{number}")
 
-    lost = mock.create_autospec(Driver.on_path_down, side_effect=Driver.on_path_down)
-    monkeypatch.setattr(Driver, "on_path_down", lost)
+    caplog.set_level(logging.INFO, "zmqagents")
     monkeypatch.setattr(Driver, "attach", start_overloaded)
     monkeypatch.setattr(overload, "CALM_S", 2.0)
     monkeypatch.setattr(overload, "RECOVERY_S", 1.0)
+    monkeypatch.setattr(overload, "WINDOW_S", 1.0)
     key = make_key()
     async with new_lab() as lab:
         forwarder = await lab.forwarder(cluster=cluster.name, cluster_key=key)
@@ -38,5 +39,6 @@ async def test_each_call_runs_once_while_connections_are_renewed(cluster, monkey
             calls = [caller.send_message(Number(1), agent("counter")) for _ in range(10)]
             totals += await within(asyncio.gather(*calls))
     assert totals == [Number(total) for total in range(1, len(totals) + 1)]
-    assert lost.called
+    losses = [record for record in caplog.records if "is not used" in record.getMessage()]
+    assert {record.levelname for record in losses if "renewed" in record.getMessage()} == {"INFO"}
     assert caplog.text.count("The cluster is overloaded") == 2

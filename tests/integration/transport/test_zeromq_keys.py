@@ -209,6 +209,20 @@ async def test_path_follows_a_peer_that_comes_back_with_the_next_key(node: MakeN
     assert turned_away(a) == []
 
 
+async def test_queued_message_does_not_keep_a_path_dialling_with_the_old_key(node: MakeNode) -> None:
+    a, b = node("a", OLD, NEW, options=replace(FAST, linger_ms=5_000)), node("b", OLD, NEW)
+    await a.dial(1, b.endpoint)
+    await b.close()
+    await a.seen.saw("refused", 1)
+    a.transport._paths[1].put(b"sent before the loss was noticed", 0)
+    again = node("b", NEW, OLD, options=at_ports_of(b.bound))
+    await a.seen.saw("up", 1, times=2)
+    await asyncio.sleep(0.3)  # a clock for what must not happen: the old key would fail within 0.1 s
+    assert a.seen.named("down") == [("down", 1)]
+    assert a.send(1, b"x")
+    await again.seen.saw("message", a.id, [b"x"])
+
+
 async def test_keys_are_never_shown_or_logged(node: MakeNode, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     options = with_keys(NEW)

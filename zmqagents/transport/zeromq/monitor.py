@@ -148,12 +148,21 @@ class Monitor:
         return None
 
     def _disconnect(self, endpoint: Endpoint) -> bool:
+        """Disconnect, and drop the queued messages, which the link resends. False if it wasn't connected.
+
+        While a message lingers, libzmq keeps dialling with the old key, and each failure would be taken for one of the
+        next connection.
+        """
+        linger_ms = get_int(self._socket, zmq.LINGER)
+        self._socket.set(zmq.LINGER, 0)
         try:
             self._socket.disconnect(str(endpoint))
         except zmq.ZMQError as error:
             if error.errno != errno.ENOENT:
                 raise
             return False
+        finally:
+            self._socket.set(zmq.LINGER, linger_ms)
         return True
 
     def _fetch(self) -> set[_Peer]:
