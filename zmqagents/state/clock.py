@@ -62,7 +62,7 @@ class StoreClock:
         self._host_now_us = environment.current.wall_us
         self._offset_us = self._host_offset_us = self._host_now_us() - self.uptime_us()
         self._floor_us = 0
-        self._measured_us = self.uptime_us() - MAX_AGE_US
+        self._stale_at_us = self.uptime_us()
         self.skipped: SkippedTime | None = None
         """The time that a test has skipped; None outside of tests."""
 
@@ -79,18 +79,24 @@ class StoreClock:
     def is_stale(self) -> bool:
         """Whether to measure again. After a virtual machine was paused, the only sign is a step of the host's clock."""
         uptime_us = self.uptime_us()
-        has_stepped = abs(self._host_now_us() - uptime_us - self._host_offset_us) > _STEP_US
-        return has_stepped or uptime_us - self._measured_us >= MAX_AGE_US
+        return self._has_stepped(self._host_now_us() - uptime_us) or uptime_us >= self._stale_at_us
 
     def observe(self, store_us: int, sent_us: int, resolution_us: int = 1) -> None:
         """Adjust to the time ``store_us`` in a response that has just arrived.
 
         Its request was sent at the uptime ``sent_us``.
         """
-        received_us = self._measured_us = self.uptime_us()
-        self._host_offset_us = self._host_now_us() - received_us
+        received_us = self.uptime_us()
+        host_offset_us = self._host_now_us() - received_us
+        # The step may have come while this response was on its way. Then ``store_us`` is from before it.
+        self._stale_at_us = received_us if self._has_stepped(host_offset_us) else received_us + MAX_AGE_US
+        self._host_offset_us = host_offset_us
         offset_us = min(max(self._offset_us, store_us - received_us), store_us + resolution_us - sent_us)
         if offset_us < self._offset_us:
             is_drift = self._offset_us - offset_us <= _STEP_US
             self._floor_us = max(self.uptime_us() + self._offset_us, self._floor_us) if is_drift else 0
         self._offset_us = offset_us
+
+    def _has_stepped(self, host_offset_us: int) -> bool:
+        """Whether the host's clock has stepped since the last measurement."""
+        return abs(host_offset_us - self._host_offset_us) > _STEP_US

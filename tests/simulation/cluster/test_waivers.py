@@ -43,6 +43,22 @@ def test_lost_writes_excuse_a_lost_effect_but_no_hang():
     assert tuple(oracle.violations) == HANGS
 
 
+@pytest.mark.parametrize(
+    ("has_lost_writes", "item_id", "count", "waiver"),
+    [
+        (True, "redone", 2, Waiver.NOT_REPAIRED),
+        (True, "redone", 3, None),
+        (True, "other", 2, None),
+        (False, "redone", 2, None),
+    ],
+)
+def test_lost_writes_excuse_one_effect_for_each_run_of_a_redone_job(has_lost_writes, item_id, count, waiver):
+    oracle = Oracle(Kernel(0))
+    oracle.has_lost_writes = has_lost_writes
+    oracle.sent_by_redos["redone"] = 2
+    assert oracle.why_effect_repeats(item_id, count) is waiver
+
+
 @pytest.mark.parametrize("has_lost_writes", [False, True])
 def test_only_lost_writes_excuse_a_handler_that_misses_a_job(has_lost_writes):
     oracle = Oracle(Kernel(0))

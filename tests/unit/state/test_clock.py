@@ -59,7 +59,20 @@ def test_step_of_host_clock_only_asks_for_measurement():
     machine.offset_us += 86_400 * SECOND
     assert (machine.clock.is_stale, machine.error_us(HOST)) == (True, 0)
     machine.measure(HOST)
+    assert machine.clock.is_stale  # that response might be from before the step
+    machine.measure(HOST)
+    assert (machine.clock.is_stale, machine.error_us(HOST)) == (False, 0)
+
+
+@pytest.mark.parametrize("step_us", [600 * SECOND, -600 * SECOND])
+def test_step_during_a_measurement_asks_for_another(step_us):
+    machine = Machine()
+    machine.offset_us += step_us
+    machine.measure(HOST)  # the store has read its clock just before the step
+    assert machine.clock.is_stale
+    machine.measure(HOST + step_us)
     assert not machine.clock.is_stale
+    assert machine.error_us(HOST + step_us) <= 1
 
 
 def test_measurement_becomes_stale_with_age():

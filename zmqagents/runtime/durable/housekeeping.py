@@ -37,6 +37,7 @@ from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Phase, Record
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.persistence import usage_record
+from zmqagents.runtime.activations.reclaiming import reclaimer
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.attempt.executor import Executor
 from zmqagents.runtime.durable.core.message import Kind
@@ -51,6 +52,7 @@ from zmqagents.runtime.durable.scheduler.rereads import EVERYTHING
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time, by_prefix, clock_of
 from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.schema import (
     LAST_USES,
     MESSAGE,
@@ -67,6 +69,7 @@ from zmqagents.runtime.schema import (
     queue_of,
 )
 from zmqagents.runtime.tasks import Tasks
+from zmqagents.runtime.telemetry.counters import RunRecorder
 from zmqagents.runtime.telemetry.stats import Backlog
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, MAX_NUMBER, StoredRecord, Transaction, Write
@@ -465,6 +468,7 @@ class EventUpkeep:
 MAX_AGENT_EXPIRY_S = 60.0  # between two checks of a type
 STATES_PAGE = 32  # rows are read with their states, which may be large
 EXPIRY_PAGE = 64  # agents whose deletions share round trips; their states are in memory together
+DROP_BATCH = 500  # instances that are checked in one turn of the event loop
 MIN_USAGE_SCAN_MS = 3_600_000
 
 
@@ -472,12 +476,22 @@ class AgentExpiry:
     """Deletes the agents that have been unused for their class's ``expire_s``.
 
     Each host closes its own instances, and the home deletes the stored state. A concurrent use anywhere changes the
-    last-use record (``activations/persistence.py``), which fails the deletion.
+    last-use record (``activations/persistence.py``), which fails the deletion. Under a keyless policy, hosts only close
+    their instances, and leave the store alone.
     """
 
     def __init__(
-        self, housekeeper: Housekeeper, view: ClusterView, catalog: Catalog, drop: Callable[[AgentKey], None]
+        self,
+        housekeeper: Housekeeper,
+        view: ClusterView,
+        catalog: Catalog,
+        *,
+        runs: RunRecorder,
+        limiter: Limiter,
+        drop: Callable[[AgentKey], None],
     ) -> None:
+        self._runs = runs
+        self._limiter = limiter
         self._housekeeper = housekeeper
         self._view = view
         self._agents = view.node.agents
@@ -489,18 +503,34 @@ class AgentExpiry:
 
     def poll(self) -> None:
         """Start the expiry chores of newly registered agent types that have ``expire_s``."""
-        if len(self._types) == len(self._usage.expire_ms) or not self._view.is_active:
-            return
-        for agent_type in self._usage.expire_ms.keys() - self._types:
-            self._types.add(agent_type)
+        for agent_type in self._new_types():
             self._start(agent_type)
 
+    def poll_keyless(self) -> None:
+        """Start those of keyless types, since without a registered class only a first instance shows ``expire_s``.
+
+        Other types are left alone: their factory may also create classes without it, whose states must stay.
+        """
+        for agent_type in self._new_types():
+            if agent_type in self._catalog.factories.keyless:
+                self._start(agent_type)
+
+    def _new_types(self) -> set[str]:
+        if len(self._types) == len(self._usage.expire_ms) or not self._view.is_active:
+            return set()
+        return self._usage.expire_ms.keys() - self._types
+
     def _start(self, agent_type: str) -> None:
+        self._types.add(agent_type)
+        interval_s = min(self._usage.expire_ms[agent_type] / 10_000, MAX_AGENT_EXPIRY_S)
+        if agent_type in self._catalog.factories.keyless:
+            close = partial(self._drop_unused, agent_type)
+            self._housekeeper.add(Chore(f"agent expiry {agent_type}", interval_s, close))
+            return
         store = self._usage.store
         if store is None and self._catalog.states.has_store:
             logger.warning("agents of type %r never expire: the store lacks the methods of RecordStore", agent_type)
             return
-        interval_s = min(self._usage.expire_ms[agent_type] / 10_000, MAX_AGENT_EXPIRY_S)
         self._housekeeper.add(Chore(f"agent expiry {agent_type}", interval_s, partial(self._expire, agent_type)))
         if store is not None:
             scan = partial(self._scan_usage, store, agent_type)
@@ -517,29 +547,53 @@ class AgentExpiry:
         return (resident is not None and resident.running > 0) or self._catalog.is_activating(agent)
 
     async def _expire(self, agent_type: str) -> None:
-        expire_ms = self._usage.expire_ms[agent_type]
-        await self._drop_unused(agent_type, expire_ms)
+        await self._drop_unused(agent_type)
         store = self._usage.store
         if store is None or self._view.is_store_foreign:
             return
-        used_since_ms = self._clock.now_ms() - expire_ms
+        used_since_ms = self._clock.now_ms() - self._usage.expire_ms[agent_type]
         async for page in by_due_time(store, LAST_USES.name + agent_type, used_since_ms - 1, EXPIRY_PAGE):
             own = [usage for usage in page if self._is_home(USAGE.agent_in(usage.key))]
             await gather_all(self._delete_if_unused(store, usage, used_since_ms) for usage in own)
 
-    async def _drop_unused(self, agent_type: str, expire_ms: int) -> None:
-        """Close this process's instances of the agent type that have been unused for ``expire_ms``."""
+    def _busy_keyless(self, agent_type: str) -> set[AgentKey]:
+        """Return a set with the busy agents of a keyless type, whose messages the protocol layer doesn't count.
+
+        Collecting them here costs a message nothing. The result is outdated by the next suspension.
+        """
+        if agent_type not in self._catalog.factories.keyless:
+            return set()
+        busy = {*self._runs.count_by_agent(), *self._catalog.dormant}
+        pool = self._limiter.pools.get(self._limiter.pool_type_of(agent_type))
+        if pool is not None:
+            busy.update(contender.key for contender in pool.queued)
+        return busy
+
+    async def _drop_unused(self, agent_type: str) -> None:
+        """Close this process's instances of the agent type that have been unused for its ``expire_s``."""
+        reclaimer.reclaim()  # what the previous run has dropped is closed and freed by now
         used = self._usage.used_ms[agent_type]
-        now_ms = self._clock.now_ms()
-        for agent, used_ms in list(takewhile(lambda item: item[1] < now_ms - expire_ms // 2, used.items())):
-            if self._is_busy(agent):  # a long handler is a use, recorded well before another process could miss it
+        half_expired_ms = self._clock.now_ms() - self._usage.expire_ms[agent_type] // 2
+        candidates = list(takewhile(lambda item: item[1] < half_expired_ms, used.items()))
+        for start in range(0, len(candidates), DROP_BATCH):
+            await self._drop_batch(agent_type, candidates[start : start + DROP_BATCH])
+            await asyncio.sleep(0)
+
+    async def _drop_batch(self, agent_type: str, last_uses: list[tuple[AgentKey, int]]) -> None:
+        used = self._usage.used_ms[agent_type]
+        expired_ms = self._clock.now_ms() - self._usage.expire_ms[agent_type]
+        busy = self._busy_keyless(agent_type)  # they have no state to flush, so nothing below suspends for them
+        for agent, used_ms in last_uses:
+            # A long handler is a use, recorded well before another process could miss it.
+            if agent in busy or self._is_busy(agent):
                 self._usage.mark(agent)
-            elif used_ms < now_ms - expire_ms:
+            elif used_ms < expired_ms:
                 await self._catalog.states.flush(agent)  # a pending job may keep the row
-                if used.get(agent) != used_ms:  # a message has arrived during the flush
+                if used.get(agent) != used_ms:  # a message has arrived during the flush, or an earlier batch
                     continue
                 if self._agents.activations.get(agent) is None or self._agents.retire(agent):
                     self._drop(agent)
+                    reclaimer.note_expiry()
 
     async def _delete_if_unused(self, store: GroupCommit, usage: StoredRecord, used_since_ms: int) -> None:
         agent = USAGE.agent_in(usage.key)

@@ -209,6 +209,7 @@ async def report(user, work):
             if user.errors > errors:  # a signal that timed out may arrive only now, and must not follow the redo
                 await asyncio.sleep(6)
             user.world.editions[job.id] += 1
+            user.oracle.sent_by_redos[f"{job.id}.edition{edition + 1}"] = edition + 2  # with the first run
             await user.persevere(job.retry, from_step="summarize", force=work.flaky)
     user.oracle.expect_effect(user.agent, f"{work.id}.invoice")
 
