@@ -15,6 +15,7 @@ from zmqagents._platform.memory import release_free_memory
 COLLECTION_BYTES = 16 << 20  # of evicted states; it takes thousands of conversations with short texts to reach that
 COLLECTION_SHARE = 0.05  # of the time, at most
 RELEASE_BYTES = 2 << 20  # of evicted states; releasing takes far less time than collecting
+EXPIRED_BYTES = 16 << 10  # assumed for an expired agent, which may have no state to measure
 
 
 class Reclaimer:
@@ -30,6 +31,10 @@ class Reclaimer:
         """Count the stored state of an evicted agent."""
         self._uncollected_bytes += size_bytes
         self._unreleased_bytes += size_bytes
+
+    def note_expiry(self) -> None:
+        """Count an expired agent. Its size is only assumed, so it never causes a collection."""
+        self._unreleased_bytes += EXPIRED_BYTES
 
     def reclaim(self) -> None:
         """Collect garbage and release memory if due. Call it regularly: a collection may await its share of time."""

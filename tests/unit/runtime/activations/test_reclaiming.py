@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from zmqagents.runtime.activations import reclaiming
-from zmqagents.runtime.activations.reclaiming import COLLECTION_BYTES, RELEASE_BYTES, Reclaimer
+from zmqagents.runtime.activations.reclaiming import COLLECTION_BYTES, EXPIRED_BYTES, RELEASE_BYTES, Reclaimer
 
 COLLECTION_US = 100_000
 
@@ -47,6 +47,14 @@ def process(monkeypatch):
 def evict(reclaimer, size_bytes):
     reclaimer.note_eviction(size_bytes)
     reclaimer.reclaim()
+
+
+def test_expired_agents_cause_a_release_but_no_collection(process):
+    reclaimer = Reclaimer()
+    for _ in range(COLLECTION_BYTES // EXPIRED_BYTES):
+        reclaimer.note_expiry()
+    reclaimer.reclaim()
+    assert (process.collections, process.releases) == (0, 1)
 
 
 def test_small_states_add_up_to_one_collection(process):
