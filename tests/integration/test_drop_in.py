@@ -8,13 +8,20 @@ import socket
 from importlib import import_module
 
 import pytest
-from autogen_core import AgentId, DefaultTopicId, TopicId, TypeSubscription
+from autogen_core import (
+    AgentId,
+    DefaultTopicId,
+    TopicId,
+    TypeSubscription,
+    default_subscription,
+    try_get_known_serializers_for_type,
+)
 
 from tests.support.clusters import eventually, new_name, node_of
 from tests.support.drop_in import News, Question, Reader, free_port
 from tests.support.internals import lifecycle_of
 from tests.support.processes import programs
-from zmqagents import ConfigError, ZmqAgentRuntime
+from zmqagents import ConfigError, SerializationError, ZmqAgentRuntime
 from zmqagents.drop_in import GrpcWorkerAgentRuntime, GrpcWorkerAgentRuntimeHost
 from zmqagents.keys import make_key
 
@@ -150,6 +157,70 @@ class TestSubscriptions:
             await blocked.ask("publish", text="tea")
             await eventually(lambda: heard_early == heard_late == ["tea"])
 
+    @pytest.mark.slow
+    async def test_event_of_a_new_worker_waits_for_a_blocked_subscriber(self, new_worker, address, cluster):
+        async with programs() as launch:
+            blocked = await launch("drop_in", address=address, name="own", environment={"ZMQAGENTS_CLUSTER": cluster})
+            await blocked.report("ready")
+            await blocked.ask("prompt")
+            late = new_worker(join_timeout_s=0.5)
+            await late.start()
+            await eventually(lambda: subscribers_known_to(late) == ["own"])
+            await late.publish_message(News("tea"), DefaultTopicId())
+            assert len(late.peers()) == 1
+            await blocked.tell("continue")
+            assert (await blocked.report("news"))["value"] == "tea"
+
+
+@pytest.mark.usefixtures("host")
+class TestMistypedDataclasses:
+    async def test_request_response_and_event_arrive_as_they_are(self, new_worker, caplog):
+        @default_subscription
+        class Echo(Reader):
+            async def on_message_impl(self, message, ctx):
+                heard.append(message)
+                return message
+
+        heard = []
+        server, client = new_worker(), new_worker()
+        await server.start()
+        await client.start()
+        await Echo.register(server, "echo", lambda: Echo(None))
+        client.add_message_serializer(try_get_known_serializers_for_type(Question))
+        assert await client.send_message(Question(None), AgentId("echo", "default")) == Question(None)
+        await client.publish_message(News(3), DefaultTopicId())
+        await eventually(lambda: heard == [Question(None), News(3)])
+        assert warnings_in(caplog) == []
+
+    async def test_event_of_a_persisted_agent_warns_that_it_is_not_stored(self, new_worker, tmp_path, caplog):
+        class Reporter(Reader):
+            async def on_message_impl(self, message, ctx):
+                await self.publish_message(News(None), DefaultTopicId())
+
+            async def save_state(self):
+                return {}
+
+            async def load_state(self, state):
+                pass
+
+        publisher, subscriber = (new_worker(state=f"sqlite:{tmp_path / 'state.db'}") for _ in range(2))
+        await publisher.start()
+        await subscriber.start()
+        await Reporter.register(publisher, "reporter", lambda: Reporter(None))
+        heard = await register_reader(subscriber, "reader")
+        await publisher.send_message(Question("tea"), AgentId("reporter", "default"))
+        await eventually(lambda: heard == [None])
+        assert "would not survive a crash" in caplog.text
+
+    async def test_job_and_reminder_are_refused(self, new_worker, tmp_path):
+        worker = new_worker(state=f"sqlite:{tmp_path / 'state.db'}")
+        await worker.start()
+        await register_reader(worker, "reader")
+        with pytest.raises(SerializationError, match="text: declared str"):
+            await worker.submit(Question(None), AgentId("reader", "default"))
+        with pytest.raises(SerializationError, match="text: declared str"):
+            await worker.remind(AgentId("reader", "default"), Question(None), in_s=60)
+
 
 class TestLifecycle:
     async def test_workers_of_two_hosts_do_not_meet(self, host, new_worker):
@@ -217,7 +288,43 @@ class TestAddresses:
     def test_worker_finds_a_host_of_this_machine_at_one_address(self, name):
         assert GrpcWorkerAgentRuntime(f"{name}:50051").config.forwarders() == ("tcp://127.0.0.1:50051",)
 
-    @pytest.mark.parametrize("name", ["0.0.0.0", "[::]", "192.0.2.1"])
+    @pytest.mark.parametrize(
+        ("text", "endpoints"),
+        [
+            ("dns:hub:1", ["hub:1"]),
+            ("dns:/hub:1", ["hub:1"]),
+            ("dns:[::1]:1", ["[::1]:1"]),
+            ("dns:1", ["dns:1"]),
+            ("unix:1", ["unix:1"]),
+            ("ipv4:///0.0.0.0:1", ["127.0.0.1:1"]),
+            ("ipv4:127.0.0.1:1,127.0.0.2:2,", ["127.0.0.1:1", "127.0.0.2:2"]),
+            ("ipv6:[::1]:1,[::1]:2", ["[::1]:1", "[::1]:2"]),
+        ],
+    )
+    def test_worker_takes_the_schemes_of_grpc(self, text, endpoints):
+        assert GrpcWorkerAgentRuntime(text).config.forwarders() == tuple(f"tcp://{one}" for one in endpoints)
+
+    async def test_host_on_port_0_logs_a_port_at_which_workers_meet(self, new_worker, caplog):
+        caplog.set_level(logging.INFO, "zmqagents")
+        host = GrpcWorkerAgentRuntimeHost("localhost:0")
+        host.start()
+        try:
+            address = caplog.messages[-1].removeprefix("the host listens at tcp://")
+            first, second = new_worker(f"ipv4:{address}"), new_worker(f"dns:{address}")
+            await first.start()
+            await second.start()
+            assert len(second.peers()) == 1
+        finally:
+            await host.stop()
+
+    async def test_worker_for_port_0_is_created_but_does_not_start(self, new_worker):
+        worker = new_worker("localhost:0")
+        with pytest.raises(ConfigError, match="can't connect to port 0"):
+            await worker.start()
+        with pytest.raises(ConfigError, match="can't connect to port 0"):
+            await worker.__aenter__()
+
+    @pytest.mark.parametrize("name", ["0.0.0.0", "[::]", "ipv4:127.0.0.1:50051,0.0.0.0", "192.0.2.1"])
     def test_host_beyond_loopback_needs_a_key(self, name, monkeypatch):
         with pytest.raises(ConfigError, match=r"^address=.* Set ZMQAGENTS_CLUSTER_KEY .* 'localhost:50051'"):
             GrpcWorkerAgentRuntimeHost(f"{name}:50051")
@@ -230,7 +337,13 @@ class TestAddresses:
         [warning] = warnings_in(caplog)
         assert warning.startswith("INSECURE")
 
-    @pytest.mark.parametrize("text", ["", "localhost", "localhost:0", "unix:/run/host", "http://host:50051", None])
+    @pytest.mark.parametrize(
+        "text",
+        [
+            *("", None, "localhost", ":0", "localhost:65536", "hub:1,hub:2", "unix:/run/host", "http://host:50051"),
+            *("dns:", "dns:hub", "dns://hub:1", "dns://127.0.0.1:53/hub:1", "ipv4:127.0.0.1", "ipv6:::1"),
+        ],
+    )
     def test_invalid_address_names_its_argument(self, text):
         with pytest.raises(ConfigError, match=r"^host_address=.*: write HOST:PORT"):
             GrpcWorkerAgentRuntime(text)

@@ -43,3 +43,30 @@ async def test_first_event_and_all_calls_arrive(launch, topology, host_machine, 
         for caller, callee in permutations(machines, 2):
             assert await workers[caller].ask("call", type=callee) == f"{callee}: {caller}"
         assert [worker.stderr for worker in workers.values()] == [""] * len(workers)
+
+
+@pytest.mark.parametrize(
+    ("topology", "machines"),
+    [
+        pytest.param(flat(("a", "b", "c")), ("a", "b", "c"), id="lan", marks=pytest.mark.soak),
+        pytest.param(nat(), ("out1", "left1", "right1"), id="two nats"),
+    ],
+)
+async def test_event_of_a_new_worker_waits_for_a_blocked_subscriber(launch, topology, machines):
+    environment = {"ZMQAGENTS_CLUSTER": new_name(), "ZMQAGENTS_CLUSTER_KEY": make_key()}
+    with lab(topology) as net:
+        address = f"ipv4:{net.address(machines[0])}:{PORT}"
+
+        async def start(machine, **settings):
+            prefix = net.inside(machine)
+            program = await launch("drop_in", prefix=prefix, address=address, environment=environment, **settings)
+            await program.report("ready")
+            return program
+
+        await start(machines[0])
+        blocked = await start(machines[1], name="blocked")
+        await blocked.ask("prompt")
+        late = await start(machines[2], name="late")
+        await late.ask("publish", text="tea")
+        await blocked.tell("continue")
+        assert (await blocked.report("news"))["value"] == "tea"

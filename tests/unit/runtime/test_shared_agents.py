@@ -29,7 +29,8 @@ async def test_hosts_of_one_type_get_one_warning_with_the_ways_out(wired, caplog
     for name in names:
         await wired.host(Analyst, instance_id=name)
     [warning] = await warnings_in(caplog)
-    assert all(part in warning for part in ("'analyst'", wired.name, "cluster=uuid.uuid4().hex", "instance_id"))
+    ways_out = ("drop_in.SingleThreadedAgentRuntime without cluster=", "a key for each user", "instance_id")
+    assert all(part in warning for part in ("'analyst'", wired.name, *ways_out))
 
 
 async def test_type_that_is_registered_after_the_start_counts(wired, caplog):

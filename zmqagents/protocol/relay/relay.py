@@ -6,7 +6,8 @@ All state is bounded (``state.RelayLimits``).
 
 **How.** The ids of sender and receiver are at fixed offsets in a header, so neither header nor payloads are decoded.
 Parts after the first (for gossip: the second) are never read; the shell may pass any objects that have a length. Only
-messages to the forwarder itself are decoded, by the codec, which tolerates hostile input.
+messages to the forwarder itself are decoded, by the codec, which tolerates hostile input. So is gossip, in a forwarder
+that repeats the nodes' records to newcomers (``records.py``).
 
 **Liveness.** Only the shell can find out whether a node is still connected, by sending to it. So each node is sent
 a periodic keep-alive, and all nodes are probed when any connection has ended. A node whose program is busy stays
@@ -21,11 +22,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.relay.reconnections import Reconnections
+from zmqagents.protocol.relay.records import RecordCache
 from zmqagents.protocol.relay.rosters import AttachedNode, RosterPublisher
 from zmqagents.protocol.relay.state import (
     Attached,
@@ -85,6 +87,7 @@ class Relay:
         self._sends = self._rosters.sends
         self._returns = Reconnections()
         self._listeners = Listeners(max_each=self.limits.max_listened, max_total=self.limits.max_listened_in_all)
+        self._records = RecordCache(max_bytes=self.limits.max_record_bytes)
         self._events: deque[RelayEvent] = deque(maxlen=_MAX_EVENTS)
         self._notified: dict[NodeId, float] = {}  # when each sender was last notified that it is not attached
         self._on_control: dict[type[Any], Callable[[NodeId, Any], None]] = {
@@ -217,6 +220,24 @@ class Relay:
             target = self._nodes.get(listener)
             if target is not None and self._forward(listener, target, parts):
                 self.counters.gossip += 1
+        if self.limits.max_record_bytes:
+            self._remember(sender, parts)
+
+    def _remember(self, sender: NodeId, parts: list[Any]) -> None:
+        is_first = sender not in self._records.nodes
+        try:
+            self._records.learn(sender, parts)
+        except RemoteProtocolError as error:
+            self._events.append(RuleViolated(sender, f"its record is not kept for newcomers: {error}"))
+        if is_first and sender in self._records.nodes:  # it may block before it greets those that have just attached
+            for receiver, node in self._nodes.items():
+                if node.reads_gossip:
+                    self._repeat_records([sender], receiver)
+
+    def _repeat_records(self, authors: Iterable[NodeId], receiver: NodeId) -> None:
+        for author in authors:
+            if author != receiver and author in self._records.nodes:
+                self._forward(receiver, self._nodes[receiver], self._records.gossip_of(author))
 
     def _forward(self, destination: NodeId, target: AttachedNode, parts: list[Any]) -> bool:
         if len(self._sends) >= self.limits.max_sends:
@@ -312,6 +333,7 @@ class Relay:
         self._rosters.node_detached(node_id, self._now_s)
         self._wake()
         self._listeners.forget(node_id)
+        self._records.forget(node_id)
         self._events.append(Detached(node_id, reason))
 
     def _listen(self, sender: NodeId, frame: f.Listen) -> None:
@@ -320,6 +342,11 @@ class Relay:
         else:
             self._listeners.drop(sender, frame.dropped)
             excess = self._listeners.add(sender, frame.nodes)
+        self._nodes[sender].reads_gossip = True
+        if frame.whole:  # it follows each ATTACH
+            self._repeat_records(self._records.nodes, sender)
+        else:  # these records may have changed since then, and their authors may be blocked by now
+            self._repeat_records(dict.fromkeys(frame.nodes), sender)
         if excess:
             self.counters.dropped["listens"] += excess
             self._events.append(

@@ -38,6 +38,8 @@ class AttachedNode:
     """When something was last sent to it."""
     stale: bool = False
     """Whether it may have missed a roster update."""
+    reads_gossip: bool = False
+    """Whether it has sent LISTEN, which a quiet member never does."""
     missing: dict[NodeId, None] = field(default_factory=dict)
     """Destinations of its messages that were not attached, which it has yet to be notified of."""
 

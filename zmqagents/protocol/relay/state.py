@@ -22,6 +22,8 @@ class RelayLimits:
     """Gossip subscriptions of all nodes: some 40 MiB. Enough for 512 nodes that all listen to each other."""
     max_sends: int = 65_536
     """Messages waiting for ``take``; further ones that peers cause are dropped."""
+    max_record_bytes: int = 0
+    """The nodes' records in all, which are kept for newcomers; further ones are not. With 0, no gossip is decoded."""
 
 
 @dataclass(slots=True)

@@ -65,9 +65,10 @@ class SharingLog:
                 _warned.add(own.cluster)
                 logger.warning(
                     "Two runtimes of this process host %r in cluster %r, so they share its agents: a message of one"
-                    " may be handled in the other, with that one's data. For a runtime per request or session, give"
-                    " each its own cluster, as in cluster=uuid.uuid4().hex. If they are meant to share, give each a"
-                    " different instance_id",
+                    " may be handled in the other, with that one's data. For a runtime per request or session, use"
+                    " zmqagents.drop_in.SingleThreadedAgentRuntime without cluster=, which shares nothing, or change to"
+                    " one runtime with a key for each user: see docs/migrating-from-autogen.md#web-apps. If they are"
+                    " meant to share, give each a different instance_id",
                     min(shared),
                     own.cluster,
                 )

@@ -8,6 +8,8 @@ from autogen_core import JSON_DATA_CONTENT_TYPE, PROTOBUF_DATA_CONTENT_TYPE
 
 JSON = JSON_DATA_CONTENT_TYPE
 TAGGED_JSON = "application/vnd.zmqagents.tagged+json"
+UNCHECKED_JSON = f"{TAGGED_JSON};unchecked"
+"""Occurs only in records, for a class whose fields may contradict their annotations. See ``lenient.py``."""
 MSGPACK = "application/msgpack"
 CBOR = "application/cbor"
 PROTOBUF = PROTOBUF_DATA_CONTENT_TYPE

@@ -6,7 +6,7 @@ of one host form a cluster, and meet no others. Beyond loopback, all of them nee
 AutoGen's host routes each event, so its programs publish as soon as another worker has subscribed. Here the publisher
 routes. A worker therefore synchronizes with its peers after it has changed its subscriptions, and before it publishes
 if it was blocked for so long that they may have stopped waiting for it. ``ZmqAgentRuntime`` does neither, because
-each costs a round trip to the whole cluster.
+each costs a round trip to the whole cluster. The host tells a new worker the subscriptions of those that are blocked.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-import socket
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
@@ -26,16 +25,14 @@ from opentelemetry.trace import TracerProvider
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._secrets import quoted
 from zmqagents.config import make_config
-from zmqagents.endpoints import Endpoint, ip_or_none, is_loopback, parse_endpoint
+from zmqagents.drop_in.grpc_addresses import endpoints_to_bind, endpoints_to_dial
+from zmqagents.endpoints import is_loopback
 from zmqagents.errors import ConfigError
 from zmqagents.forwarder import Forwarder, ForwarderSettings
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of, validation
-
-__all__ = ["GrpcWorkerAgentRuntime", "GrpcWorkerAgentRuntimeHost"]
+from zmqagents.runtime.api.serialization import PayloadRegistry
 
 logger = logging.getLogger("zmqagents")
-
-_LOOPBACK = "127.0.0.1"
 
 
 class GrpcWorkerAgentRuntime(ZmqAgentRuntime):
@@ -44,8 +41,11 @@ class GrpcWorkerAgentRuntime(ZmqAgentRuntime):
     A subscription is in force in all workers once its call returns, or ``start`` if it was added earlier. A worker
     whose event loop is blocked delays those calls by up to four seconds in all.
 
+    As in AutoGen, a dataclass that is sent to another such worker may contradict its annotations, unless it is stored.
+
     Args:
-        host_address: ``HOST:PORT`` of a ``GrpcWorkerAgentRuntimeHost``, or of ``zmqagents-forwarder``.
+        host_address: ``HOST:PORT`` of a ``GrpcWorkerAgentRuntimeHost``, or of ``zmqagents-forwarder``. It may follow
+            ``dns:``, and a list may follow ``ipv4:`` or ``ipv6:``. The worker attaches to every host of a list.
         tracer_provider: Receives the spans.
         extra_grpc_config: Ignored. The setting ``max_message_bytes`` limits the size of messages.
         payload_serialization_format: Only validated, since the class of a message decides its format.
@@ -67,11 +67,13 @@ class GrpcWorkerAgentRuntime(ZmqAgentRuntime):
         del extra_grpc_config
         if payload_serialization_format not in (JSON_DATA_CONTENT_TYPE, PROTOBUF_DATA_CONTENT_TYPE):
             raise ValueError(f"Unsupported payload serialization format: {payload_serialization_format}")
-        host = _parse_address("host_address", host_address)
-        if _is_wildcard(host):  # programs give their host and their workers one address
-            host = Endpoint(_LOOPBACK, host.port)
+        self._host_address = host_address
+        self._hosts = [str(host) for host in endpoints_to_dial(host_address) if host.port != 0]
         settings.setdefault("discovery", "none")
-        super().__init__(broker_url=str(host), tracer_provider=tracer_provider, **settings)
+        super().__init__(broker_url=",".join(self._hosts) or None, tracer_provider=tracer_provider, **settings)
+
+    def _make_payloads(self) -> PayloadRegistry:
+        return PayloadRegistry(on_change=self._registry_changed, is_lenient=True)
 
     def start(self) -> Coroutine[Any, Any, None]:
         """Join the host's other workers. If the host doesn't respond, warn, and keep trying in the background.
@@ -80,8 +82,14 @@ class GrpcWorkerAgentRuntime(ZmqAgentRuntime):
             A coroutine, as in AutoGen 0.7. In a running event loop, it need not be awaited, as in early AutoGen 0.4.
 
         Raises:
+            ConfigError: The host's port is 0.
             RuntimeError: The runtime is already started.
         """
+        if not self._hosts:  # AutoGen, too, creates such a worker, and fails to connect
+            raise ConfigError(
+                f"host_address={quoted(self._host_address)}: a worker can't connect to port 0. Give the host and its"
+                " workers the same port, such as 'localhost:50051'"
+            )
         try:
             asyncio.get_running_loop()
         except RuntimeError:  # for run_until_complete or run_coroutine_threadsafe
@@ -141,7 +149,8 @@ class GrpcWorkerAgentRuntimeHost:
     without it.
 
     Args:
-        address: ``HOST:PORT`` to listen on. ``0.0.0.0`` and ``[::]`` stand for all addresses of this machine.
+        address: ``HOST:PORT`` to listen on. ``0.0.0.0`` and ``[::]`` stand for all addresses of this machine, and
+            port 0 for a free one, which is logged.
         extra_grpc_config: Ignored.
 
     Raises:
@@ -152,7 +161,7 @@ class GrpcWorkerAgentRuntimeHost:
         del extra_grpc_config
         self._address = address
         self._forwarder: Forwarder | None = None
-        endpoints = _endpoints_to_bind(address)
+        endpoints = endpoints_to_bind(address)
         config = make_config({})
         is_exposed = config.cluster_key is None and not all(is_loopback(endpoint.host) for endpoint in endpoints)
         if is_exposed and not config.insecure_lan:
@@ -183,12 +192,14 @@ class GrpcWorkerAgentRuntimeHost:
         if self._forwarder is not None:
             raise RuntimeError("Host runtime is already started.")
         try:
-            self._forwarder = Forwarder(self._settings)
+            self._forwarder = Forwarder(self._settings, keeps_records=True)
         except ConfigError as error:  # its text is for the forwarder's command line
             raise ConfigError(
                 f"the host can't listen at address={quoted(self._address)}: {error.__cause__}. Write an address of this"
                 " machine, with a free port"
             ) from None
+        if self._forwarder.endpoints != self._settings.bind:
+            logger.info("the host listens at %s", ", ".join(self._forwarder.endpoints))
 
     async def stop(self, grace: float | None = 5) -> None:
         """Stop listening, once the workers have acknowledged that, or after ``grace`` seconds, but two at most.
@@ -219,39 +230,3 @@ class GrpcWorkerAgentRuntimeHost:
         if self._forwarder is None:
             raise RuntimeError("Host runtime is not started.")
         return self._forwarder
-
-
-def _parse_address(argument: str, address: str) -> Endpoint:
-    """Parse gRPC's ``HOST:PORT``. Raises ConfigError, naming the argument."""
-    try:
-        endpoint = parse_endpoint("tcp://" + str(address).strip().removeprefix("dns:///"))
-    except ConfigError:
-        raise ConfigError(
-            f"{argument}={quoted(address)}: write HOST:PORT, such as 'localhost:50051', with a port from 1 to 65535"
-        ) from None
-    if endpoint.host.lower() == "localhost":  # not ::1 as well, where a worker would report that no host responds
-        return Endpoint(_LOOPBACK, endpoint.port)
-    return endpoint
-
-
-def _is_wildcard(endpoint: Endpoint) -> bool:
-    address = ip_or_none(endpoint.host)
-    return address is not None and address.is_unspecified
-
-
-def _endpoints_to_bind(address: str) -> list[Endpoint]:
-    """Return the numeric endpoints of a host's address. Raises ConfigError."""
-    endpoint = _parse_address("address", address)
-    if _is_wildcard(endpoint) and not socket.has_dualstack_ipv6():  # gRPC, too, accepts [::] without IPv6
-        return [Endpoint("0.0.0.0", endpoint.port)]  # noqa: S104
-    if ip_or_none(endpoint.host) is not None:
-        return [endpoint]
-    try:
-        answers = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
-    except OSError as error:
-        raise ConfigError(
-            f"address={quoted(address)} does not resolve: {error}. Write '0.0.0.0:{endpoint.port}' to listen on all"
-            " addresses of this machine"
-        ) from None
-    hosts = dict.fromkeys(str(answer[4][0]) for answer in answers)
-    return [Endpoint(host, endpoint.port) for host in hosts]

@@ -1,0 +1,90 @@
+"""Turns gRPC's addresses into endpoints. Their syntax is that of ``doc/naming.md`` in gRPC's repository.
+
+gRPC's server takes no scheme. Here the host takes what a worker does, since programs give both the same address.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+
+from zmqagents._secrets import quoted
+from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
+from zmqagents.errors import ConfigError
+
+_LOOPBACK = "127.0.0.1"
+
+# A path has a colon, so 'dns:50051' is a machine that is called "dns".
+_URI = re.compile(r"(?P<scheme>dns|ipv4|ipv6):(?://(?P<authority>[^/]*))?/?(?P<path>.*:.*)?")
+_WITHOUT_TCP = re.compile(r"(unix|unix-abstract|vsock|xds):(?!\d+$)")
+
+
+def endpoints_to_dial(address: str) -> list[Endpoint]:
+    """Return the endpoints of a worker's ``host_address``, whose ports may be 0. Raises ConfigError."""
+    endpoints = []
+    for endpoint in _parse("host_address", address):
+        if _is_wildcard(endpoint):  # programs give their host and their workers one address
+            endpoints.append(Endpoint(_LOOPBACK, endpoint.port))
+        else:
+            endpoints.append(endpoint)
+    return endpoints
+
+
+def endpoints_to_bind(address: str) -> list[Endpoint]:
+    """Return the numeric endpoints of a host's ``address``, whose ports may be 0. Raises ConfigError."""
+    endpoints = [numeric for endpoint in _parse("address", address) for numeric in _resolve(endpoint, address)]
+    return list(dict.fromkeys(endpoints))
+
+
+def _parse(argument: str, address: str) -> list[Endpoint]:
+    text = str(address).strip()
+    given = f"{argument}={quoted(address)}"
+    if _WITHOUT_TCP.match(text):
+        raise ConfigError(f"{given}: write HOST:PORT, such as 'localhost:50051'. Only TCP and DNS are supported")
+    targets = [text]
+    uri = _URI.fullmatch(text)
+    if uri is not None and uri["path"]:
+        if uri["authority"]:
+            raise ConfigError(f"{given}: write HOST:PORT without a DNS server, since the system's resolver is used")
+        targets = [uri["path"]]
+        if uri["scheme"] != "dns":
+            targets = uri["path"].removesuffix(",").split(",")
+    try:
+        return [_parse_target(target) for target in targets]
+    except ConfigError:
+        raise ConfigError(
+            f"{given}: write HOST:PORT, such as 'localhost:50051', with a port up to 65535. It may follow 'dns:', and"
+            " a list of them may follow 'ipv4:' or 'ipv6:'"
+        ) from None
+
+
+def _parse_target(target: str) -> Endpoint:
+    name, _, port_text = target.rpartition(":")
+    if port_text == "0":  # which `parse_endpoint` refuses
+        host = parse_endpoint(f"tcp://{name}:1").host
+        port = 0
+    else:
+        host, port = parse_endpoint(f"tcp://{target}")
+    if host.lower() == "localhost":  # not ::1 as well, where a worker would report that no host responds
+        host = _LOOPBACK
+    return Endpoint(host, port)
+
+
+def _is_wildcard(endpoint: Endpoint) -> bool:
+    address = ip_or_none(endpoint.host)
+    return address is not None and address.is_unspecified
+
+
+def _resolve(endpoint: Endpoint, address: str) -> list[Endpoint]:
+    if _is_wildcard(endpoint) and not socket.has_dualstack_ipv6():  # gRPC, too, accepts [::] without IPv6
+        return [Endpoint("0.0.0.0", endpoint.port)]  # noqa: S104
+    if ip_or_none(endpoint.host) is not None:
+        return [endpoint]
+    try:
+        answers = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
+    except OSError as error:
+        raise ConfigError(
+            f"address={quoted(address)} does not resolve: {error}. Write '0.0.0.0:{endpoint.port}' to listen on all"
+            " addresses of this machine"
+        ) from None
+    return [Endpoint(str(answer[4][0]), endpoint.port) for answer in answers]
