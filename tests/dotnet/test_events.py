@@ -12,6 +12,7 @@ from tests.support.clusters import Cluster, endpoint_of, eventually, instance_of
 from tests.support.effort import soak
 from tests.support.lines import new_line
 from tests.support.messages import Number
+from zmqagents import UnsupportedError
 
 pytestmark = [*MARKS, pytest.mark.parametrize("runtime", [RUNTIMES[0], *soak(*RUNTIMES[1:])])]
 
@@ -76,3 +77,14 @@ async def test_events_go_to_the_next_host_when_theirs_is_killed(cluster: Cluster
     while got[-1] != 9:
         got.append((await second.report("event"))["value"]["number"])
     assert got in (list(range(1, 10)), list(range(10))), "the first may be sent again"
+
+
+async def test_listings_show_its_subscriptions_and_refuse_its_agents(cluster: Cluster, start_actor: StartActor) -> None:
+    python = await cluster.host()
+    await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="sharp")
+    await within(python.wait_for_agents("sharp", 1))
+    [peer] = python.peers()
+    rows = [(row.kind, row.topic_type, row.agent_type, row.node_id) for row in await python.subscriptions()]
+    assert ("type", "news", "sharp", peer.node_id) in rows
+    with pytest.raises(UnsupportedError, match="can't list the active agents: sharp is hosted in C#"):
+        await python.active_agents("sharp")

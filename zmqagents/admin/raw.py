@@ -16,7 +16,6 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from zmqagents._text import check_text
-from zmqagents.runtime.api.client import agent_id
 from zmqagents.runtime.api.serialization import NULL_NAME, VALUE_NAMES, content_types
 
 JSON = content_types.JSON
@@ -25,7 +24,7 @@ DEFAULT = "default"  # AutoGen's default for an agent's key and a topic's source
 
 def parse_agent(text: str) -> AgentId:
     """Parse ``type/key``, or ``type`` with AutoGen's default key. Raises ValueError if AutoGen refuses the id."""
-    return agent_id(text if "/" in text else f"{text}/{DEFAULT}")
+    return AgentId.from_str(text if "/" in text else f"{text}/{DEFAULT}")
 
 
 def parse_topic(text: str) -> TopicId:

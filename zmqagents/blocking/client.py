@@ -22,6 +22,7 @@ from zmqagents.conversations.client.conversation import Conversation
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.runtime.api.client import DeadLetter, Reminder, ZmqAgentRuntime
 from zmqagents.runtime.api.jobs import SubmitOptions, takes_submit_options
+from zmqagents.runtime.api.monitoring import SubscriptionInfo
 from zmqagents.runtime.api.users import User
 
 T = TypeVar("T")
@@ -291,6 +292,25 @@ class BlockingClient:
             TimeoutError: There are fewer after ``timeout_s``.
         """
         self._run(lambda runtime: runtime.wait_for_agents(agent_type, count, timeout_s))
+
+    def subscriptions(self) -> list[SubscriptionInfo]:
+        """Return the cluster's subscriptions, as ``ZmqAgentRuntime.subscriptions`` does."""
+        return self._run(lambda runtime: runtime.subscriptions())
+
+    def active_agents(self, agent_type: str | AgentType, /, *, timeout_s: float = 10.0) -> list[AgentId]:
+        """Return the agents of a type that are in the memory of any process, as ``ZmqAgentRuntime.active_agents`` does.
+
+        Args:
+            agent_type: The agent type.
+            timeout_s: How long to wait for its hosts.
+
+        Raises:
+            UnsupportedError: A host runs C#, or a release before 0.13.0.
+            CallTimeoutError: A host doesn't respond.
+            PeerLost: A host was lost meanwhile.
+            UndeliverableException: A host has left meanwhile.
+        """
+        return self._run(lambda runtime: runtime.active_agents(agent_type, timeout_s=timeout_s))
 
     def close(self) -> None:
         """Deliver published events and leave the cluster. Unfinished and later calls raise RuntimeError."""

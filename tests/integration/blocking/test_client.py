@@ -149,6 +149,12 @@ async def test_reminders_are_set_listed_and_cancelled(connect):
     await to_thread(work)
 
 
+async def test_first_use_of_a_client_can_list_subscriptions_or_active_agents(connect, host):
+    await host.agent_metadata(CLERK)
+    assert await to_thread(connect().active_agents, "clerk") == [CLERK]
+    assert await to_thread(connect().subscriptions) == await host.subscriptions() != []
+
+
 async def test_job_is_resumed_and_cancelled_with_its_children(connect, host):
     async def parent(agent):
         await agent.runtime.submit("never", ACTOR, job_id="child", in_s=3_600)

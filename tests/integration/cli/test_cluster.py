@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autogen_core import AgentId, MessageContext, rpc
+from autogen_core import AgentId, MessageContext, TypeSubscription, rpc
 
 from tests.support import actors
 from tests.support.agents import Counter, Echo
@@ -80,7 +80,16 @@ async def test_peers_of_an_empty_cluster_is_an_empty_list_and_no_failure() -> No
     plain, document = await asyncio.gather(run(*sent), run(*sent, "--json"))
     assert (plain.status, plain.stdout) == (document.status, "") == (0, "")
     assert "zmqagents doctor" in plain.stderr
-    assert document.document["peers"] == []
+    assert document.document["peers"] == document.document["subscriptions"] == []
+
+
+async def test_peers_as_json_has_the_subscriptions(cluster: Cluster) -> None:
+    host = await cluster.host()
+    await host.add_subscription(TypeSubscription("news", "reader", id="first"))
+    document = (await run("peers", *at(cluster, endpoint_of(host)), "--json", *LOOK)).document
+    process = {"instance_id": "node-1", "node_id": document["peers"][0]["node_id"]}
+    row = {"id": "first", "kind": "type", "topic_type": "news", "agent_type": "reader"}
+    assert document["subscriptions"] == [row | process]
 
 
 async def test_peers_is_admitted_only_with_a_key_file(cluster: Cluster, tmp_path: Path) -> None:

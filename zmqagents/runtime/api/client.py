@@ -7,7 +7,6 @@ from zmqagents.runtime.cluster.process import require_native_threads, this_proce
 from zmqagents.runtime.context import call_timeout
 from zmqagents.runtime.durable.reminders import Reminder
 from zmqagents.runtime.events.dead_letters import DeadLetter
-from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.operations.requests import UNREACHABLE
 from zmqagents.runtime.runtime import ZmqAgentRuntime, create_distributed_runtime, internals_of
 
@@ -20,7 +19,6 @@ __all__ = [
     "Stream",
     "TypeSchemas",
     "ZmqAgentRuntime",
-    "agent_id",
     "call_timeout",
     "create_distributed_runtime",
     "internals_of",

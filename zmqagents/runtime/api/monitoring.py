@@ -1,5 +1,6 @@
 """The members of a cluster, and their statistics."""
 
+from zmqagents.runtime.cluster.listings import SubscriptionInfo
 from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.telemetry.stats import CANCELLED, Figures, Run, Stats, StatsRow, merged, percentile_s
@@ -13,6 +14,7 @@ __all__ = [
     "Run",
     "Stats",
     "StatsRow",
+    "SubscriptionInfo",
     "is_library_file",
     "merged",
     "percentile_s",
