@@ -69,6 +69,11 @@ class Standby(PostgresqlServer):
         copy = [f"{self._programs}/pg_basebackup", "-d", primary._url, "-D", f"{self.folder}/data", "-RN", "-c", "fast"]
         subprocess.run([*self._prefix, *copy], check=True, cwd=self.folder)
 
+    def command(self):
+        # A promotion that arrives while the standby redials a stopped primary waits out this interval. Its default
+        # of 5 s is as long as a request waits for a server.
+        return [*super().command(), "-c", "wal_retrieve_retry_interval=100ms"]
+
 
 class PgBouncer(PostgresqlServer):
     """In transaction mode, with fewer connections than a test has clients."""
