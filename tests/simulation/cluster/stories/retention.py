@@ -9,7 +9,7 @@ from autogen_core import AgentId, TopicId
 from tests.simulation.cluster.agents import Item
 from tests.simulation.cluster.days import DAY_S, LAST_DAY
 from tests.simulation.cluster.stories.user import RETRY
-from tests.simulation.cluster.stories.workflows import accompany, expect_success, submit_order
+from tests.simulation.cluster.stories.workflows import accompanied, expect_success, submit_order
 from zmqagents import JobFailedError
 
 EVENT_TRIES = 5
@@ -68,15 +68,14 @@ async def month(user):
     order = Item(story.id, story.work_s, moves=[*story.moves, "days", "step"])
     retention_s = world.calendar.retentions_s[order.id] = 29 * DAY_S
     job = await submit_order(user, order, retention_s=retention_s)
-    company = accompany(user, job, order)
-    await user.until_day(0.9)
-    await user.until_day(1.9)
-    for worker in list(world.fleet.workers) if story.flaky else ():
-        world.fleet.kill(worker, 1)
-    if story.variant == "receipts":
-        await asyncio.sleep(RECEIPT_PURGE_S)
-    await user.until_day(2.1)
-    await company
+    async with accompanied(user, job, order):
+        await user.until_day(0.9)
+        await user.until_day(1.9)
+        for worker in list(world.fleet.workers) if story.flaky else ():
+            world.fleet.kill(worker, 1)
+        if story.variant == "receipts":
+            await asyncio.sleep(RECEIPT_PURGE_S)
+        await user.until_day(2.1)
     await user.until_day(29.9)
     await expect_success(user, job, order)
     await user.until_day(LAST_DAY)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 from autogen_core import AgentId
@@ -25,9 +25,8 @@ async def saga(user):
     is_family = story.variant == "family" and story.cancel_s is not None
     order = Item(story.id, story.work_s, story.flaky, [*story.moves, *["hang"] * is_family])
     job = await submit_order(user, order)
-    company = accompany(user, job, order)
-    is_cancelled = await cancel_in_time(user, job, children=is_family)
-    await company
+    async with accompanied(user, job, order):
+        is_cancelled = await cancel_in_time(user, job, children=is_family)
     if is_cancelled:
         user.oracle.expect_no_effect(job.agent, job.id)
         user.oracle.at_end(partial(_check_released, user, job))
@@ -42,15 +41,14 @@ async def repair(user):
     middle = (len(story.moves) + 1) // 2
     order = Item(story.id, story.work_s, story.flaky, [*story.moves[:middle], "broken", *story.moves[middle:]])
     job = await submit_order(user, order)
-    company = accompany(user, job, order)
-    try:
-        user.oracle.check(False, "broken job succeeds", f"{job.id}: {await user.persevere(job.result)}")
-    except (BrokenError, RemoteCallError) as error:
-        user.oracle.check("BrokenError" in repr(error), "job fails for another reason", f"{job.id}: {error!r}")
-    user.oracle.resumable.add(job.id)
-    user.note("resumes its job")
-    await user.through_next_client(lambda runtime: runtime.job(job.agent, job.id).resume())
-    await company
+    async with accompanied(user, job, order):
+        try:
+            user.oracle.check(False, "broken job succeeds", f"{job.id}: {await user.persevere(job.result)}")
+        except (BrokenError, RemoteCallError) as error:
+            user.oracle.check("BrokenError" in repr(error), "job fails for another reason", f"{job.id}: {error!r}")
+        user.oracle.resumable.add(job.id)
+        user.note("resumes its job")
+        await user.through_next_client(lambda runtime: runtime.job(job.agent, job.id).resume())
     await expect_success(user, job, order)
 
 
@@ -63,11 +61,20 @@ def _named_moves(order):
     return [(move, f"{move}{number}") for number, move in enumerate(order.moves)]
 
 
-def accompany(user, job, order):
-    """Start sending the job's signals and reading its parts. Return a future for the end of both."""
+@asynccontextmanager
+async def accompanied(user, job, order):
+    """Send the job's signals and read its parts beside the block, and then wait for the end of both."""
     signalling = asyncio.ensure_future(_send_signals(user, job, order))
     is_read = "parts" in order.moves and user.story.kind != "repair"  # whose failure would end the stream
-    return asyncio.gather(signalling, _read_parts(user, job, order)) if is_read else signalling
+    company = asyncio.gather(signalling, _read_parts(user, job, order)) if is_read else signalling
+    try:
+        yield
+    except Exception:  # as when a failover has lost the job: both would wait in vain, and their errors reach nobody
+        company.cancel()
+        with suppress(asyncio.CancelledError):
+            await company
+        raise
+    await company
 
 
 async def _read_parts(user, job, order):
