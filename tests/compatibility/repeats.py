@@ -5,7 +5,6 @@ The second start is a deploy, which adds fields with defaults. Its jobs then get
 
 import asyncio
 import json
-import socket
 import sys
 from collections import Counter
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ from google.protobuf.struct_pb2 import Struct
 from pydantic import BaseModel
 
 from tests.support.clusters import eventually
+from tests.support.ports import free_port
 from tests.unit.runtime.durable.steps.scripts import reach
 from zmqagents import ZmqAgentRuntime, step, wait_for_signal
 from zmqagents.conversations import Conversation, FunctionAdapter, ask, host
@@ -123,8 +123,7 @@ async def repeat(worker, caller):
 
 
 async def main(store, cluster, _start):
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     settings = {"cluster": cluster, "discovery": "none", "listen": "loopback"}
     worker = ZmqAgentRuntime(**settings, port=port, state=store, drain_timeout_s=0.1)
     await Account.register(worker, "account", Account)

@@ -3,8 +3,9 @@
 import pytest
 
 from tests.support.clusters import eventually, new_name
-from tests.support.drop_in import Reader, free_port
+from tests.support.drop_in import Reader
 from tests.support.internals import lifecycle_of
+from tests.support.ports import free_port
 from zmqagents.drop_in import GrpcWorkerAgentRuntime, GrpcWorkerAgentRuntimeHost
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

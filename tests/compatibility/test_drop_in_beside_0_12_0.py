@@ -4,7 +4,8 @@ import pytest
 from autogen_core import AgentId, DefaultTopicId
 
 from tests.support.clusters import eventually, new_name
-from tests.support.drop_in import News, Question, Reader, free_port
+from tests.support.drop_in import News, Question, Reader
+from tests.support.ports import free_port
 from zmqagents import SerializationError
 from zmqagents.drop_in import GrpcWorkerAgentRuntime, GrpcWorkerAgentRuntimeHost
 from zmqagents.runtime.serialization.lenient import write_unchecked

@@ -13,7 +13,6 @@ import os
 import random
 import re
 import signal
-import socket
 import subprocess
 import urllib.error
 import urllib.request
@@ -23,6 +22,7 @@ from typing import TypeVar
 
 from tests.deploy.files import DOCKERFILES, POD_NAME, SECRETS, Container, Probe, redis_command
 from tests.deploy.images import made
+from tests.support.ports import free_port
 from tests.support.processes import DEADLINE_S, Program
 from tests.support.requirements import require_tool
 
@@ -97,9 +97,7 @@ class Site:
     def port(self, number: int) -> int:
         """The free port that stands for this one, on all addresses."""
         while number not in self._ports:
-            with socket.socket() as probe:
-                probe.bind(("0.0.0.0", 0))
-                free: int = probe.getsockname()[1]
+            free = free_port("")
             if free not in self._ports.values():
                 self._ports[number] = free
         return self._ports[number]

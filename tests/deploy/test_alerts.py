@@ -17,12 +17,12 @@ from autogen_core import AgentId, TopicId
 from tests.deploy.clerks import Order, Refund
 from tests.deploy.files import DEPLOY
 from tests.deploy.prometheus import RULES, Prometheus
-from tests.integration.discovery.test_seeds import free_port
 from tests.support.clusters import eventually, new_cluster, within
 from tests.support.commands import command
 from tests.support.databases import RedisServer, running
 from tests.support.effort import soak
 from tests.support.internals import lifecycle_of
+from tests.support.ports import free_port
 from tests.support.processes import programs
 from tests.support.timeouts import DEADLINE_S, NEVER_S
 from zmqagents import BackpressureError

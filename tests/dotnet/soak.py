@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import random
 import signal
-import socket
 import sys
 import tempfile
 import time
@@ -28,6 +27,7 @@ from tests.support.agents import agent
 from tests.support.clusters import new_name, within
 from tests.support.lines import Line, new_line
 from tests.support.messages import Number, Text
+from tests.support.ports import free_port
 from tests.support.processes import Launch, Program, programs
 from zmqagents import ZmqAgentRuntime
 
@@ -99,7 +99,7 @@ class Host:
             seeds = f"tcp://127.0.0.1:{self.line.port}"
             self.process = await soak.start_actor(cluster=soak.name, seeds=seeds, type="sharp", instance_id=name)
         else:
-            self.line.target = port = _free_port()
+            self.line.target = port = free_port()
             self.process = await soak.launch(
                 "reporting_each",
                 cluster=soak.name,
@@ -213,13 +213,6 @@ class Soak:
                     elif report["what"] == "event":
                         value: dict[str, Any] = report["value"]
                         self.findings.heard.add((value["agent"].partition("/")[0], value["source"], value["number"]))
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 @contextlib.asynccontextmanager

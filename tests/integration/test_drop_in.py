@@ -18,8 +18,9 @@ from autogen_core import (
 )
 
 from tests.support.clusters import eventually, new_name, node_of
-from tests.support.drop_in import News, Question, Reader, free_port
+from tests.support.drop_in import News, Question, Reader
 from tests.support.internals import lifecycle_of
+from tests.support.ports import free_port
 from tests.support.processes import programs
 from zmqagents import ConfigError, SerializationError, ZmqAgentRuntime
 from zmqagents.drop_in import GrpcWorkerAgentRuntime, GrpcWorkerAgentRuntimeHost

@@ -1,6 +1,5 @@
-"""Agents and addresses for the tests of ``zmqagents.drop_in``."""
+"""Agents for the tests of ``zmqagents.drop_in``."""
 
-import socket
 from dataclasses import dataclass
 
 from autogen_core import MessageContext, RoutedAgent, default_subscription, event, rpc
@@ -29,10 +28,3 @@ class Reader(RoutedAgent):
     @rpc
     async def on_question(self, message: Question, ctx: MessageContext) -> Question:
         return Question(f"{self.id.type}: {message.text}")
-
-
-def free_port():
-    """A port that the system has just given out. AutoGen's host has no way to report one that it has chosen."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]

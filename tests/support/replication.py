@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 import psycopg
 import redis
 
-from tests.integration.discovery.test_seeds import free_port
 from tests.support.databases import PostgresqlServer, RedisServer, Server
+from tests.support.ports import free_port
 from tests.support.requirements import require_tool
 from zmqagents.state.postgresql_schema import TABLES
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -14,17 +13,10 @@ from tests.support.agents import Echo, agent
 from tests.support.clusters import Cluster, endpoint_of, eventually, joined_peers, new_cluster, within
 from tests.support.forwarders import new_lab
 from tests.support.messages import Text
+from tests.support.ports import free_port
 from tests.support.timeouts import NEVER_S
 
 pytestmark = pytest.mark.integration
-
-
-def free_port() -> int:
-    """A port that was free a moment ago."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-    return port
 
 
 async def test_two_processes_of_which_one_knows_the_other_call_each_other_both_ways(cluster: Cluster) -> None:

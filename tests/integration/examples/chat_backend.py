@@ -14,9 +14,9 @@ import httpx
 import psutil
 import uvicorn
 
-from examples.chat_backend.__main__ import free_port
 from examples.chat_backend.provider import Provider
 from tests.support.clusters import endpoint_of, eventually
+from tests.support.ports import free_port
 from tests.support.processes import FORKED, ROOT
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.state import open_store

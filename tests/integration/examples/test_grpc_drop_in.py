@@ -7,8 +7,8 @@ import pytest
 
 from tests.integration.examples.example_runner import DEADLINE_S, ROOT
 from tests.support.clusters import new_name
-from tests.support.drop_in import free_port
 from tests.support.forwarders import clean_environment
+from tests.support.ports import free_port
 from tests.support.processes import FORKED
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

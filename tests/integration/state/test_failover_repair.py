@@ -10,9 +10,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.integration.discovery.test_seeds import free_port
 from tests.integration.state.stored import live_row, opened, values
 from tests.support.clusters import eventually, within
+from tests.support.ports import free_port
 from tests.support.replication import lost_writes
 from zmqagents import ZmqAgentRuntime, concurrency, step, wait_for_job
 from zmqagents.state import ABSENT, Change, StoredRecord, Transaction, Write, recovery

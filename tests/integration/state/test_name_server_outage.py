@@ -13,6 +13,7 @@ from tests.integration.state.test_store_failover import insert
 from tests.support.clusters import eventually, within
 from tests.support.databases import PostgresqlServer, RedisServer, running
 from tests.support.effort import soak
+from tests.support.ports import free_port
 from tests.support.replication import ClusterNode, Sentinel, Standby, TcpRedis, sql
 from zmqagents.state import addresses
 from zmqagents.state.addresses import resolve_addresses
@@ -98,9 +99,7 @@ OLD, NEW = "127.0.0.1", "127.0.0.2"
 @pytest.fixture
 def port():
     """Is free at both addresses."""
-    with socket.socket() as unused:
-        unused.bind(("", 0))
-        return unused.getsockname()[1]
+    return free_port("")
 
 
 def listening(server, *options):

@@ -1,7 +1,6 @@
 """``doctor`` warns of a psycopg whose reads can hang, but only where it uses TLS."""
 
 import shutil
-import socket
 
 import psycopg
 import pytest
@@ -10,6 +9,7 @@ from tests.support import commands
 from tests.support.certificates import self_signed
 from tests.support.clusters import endpoint_of
 from tests.support.databases import PostgresqlServer, running
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -19,8 +19,7 @@ class TlsServer(PostgresqlServer):
 
     def __init__(self):
         super().__init__()
-        with socket.create_server(("127.0.0.1", 0)) as unused:
-            self.port = unused.getsockname()[1]
+        self.port = free_port()
         self._url += f"&port={self.port}"
         self._files = self_signed(self.folder)
         for path in self._files:

@@ -13,10 +13,10 @@ from contextlib import asynccontextmanager
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.integration.discovery.test_seeds import free_port
 from tests.integration.state.stored import live_row, opened, values
 from tests.support.clusters import eventually, within
 from tests.support.databases import running
+from tests.support.ports import free_port
 from tests.support.replication import TcpRedis, lost_writes, sql
 from tests.support.requirements import require_tool
 from zmqagents import ZmqAgentRuntime, wait_for_signal

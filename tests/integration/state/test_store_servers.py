@@ -16,9 +16,9 @@ import pytest
 import redis
 
 from tests.contract.transports import eventually
-from tests.integration.discovery.test_seeds import free_port
 from tests.integration.state.stored import hosting, live_row, opened, values
 from tests.support.databases import PostgresqlServer, RedisServer, running
+from tests.support.ports import free_port
 from tests.support.replication import PgBouncer, Sentinel, TcpRedis, sql
 from zmqagents.errors import ConfigError, StateError, StoreError
 from zmqagents.state import Change

@@ -7,11 +7,11 @@ import shutil
 import psutil
 import pytest
 
-from tests.integration.discovery.test_seeds import free_port
 from tests.integration.state.stored import hosting, live_row, opened, values
 from tests.support.certificates import self_signed
 from tests.support.clusters import eventually
 from tests.support.databases import PostgresqlServer, RedisServer, running
+from tests.support.ports import free_port
 from tests.support.replication import USER, ClusterNode, Sentinel, TcpRedis
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.errors import StoreError

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from tests.integration.discovery.test_seeds import free_port
 from tests.support.agents import Echo, agent
 from tests.support.clusters import Cluster, within
 from tests.support.lines import new_line
 from tests.support.messages import Text
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.integration
 

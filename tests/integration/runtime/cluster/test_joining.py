@@ -15,6 +15,7 @@ from tests.support.agents import Echo, agent
 from tests.support.clusters import Cluster, endpoint_of, eventually, new_name, node_of, within
 from tests.support.internals import lifecycle_of
 from tests.support.messages import Text
+from tests.support.ports import free_port
 from tests.support.processes import Launch
 from tests.support.timeouts import DEADLINE_S
 
@@ -176,13 +177,14 @@ async def test_peers_lists_each_member_its_types_and_how_it_was_discovered(clust
 
 
 async def test_process_that_was_busy_while_joining_is_not_active_before_it_knows_the_others(
-    cluster: Cluster, launch: Launch, unused_tcp_port: int
+    cluster: Cluster, launch: Launch
 ) -> None:
-    settings = {"cluster": cluster.name, "discovery": "none", "listen": "loopback", "port": unused_tcp_port}
+    port = free_port()
+    settings = {"cluster": cluster.name, "discovery": "none", "listen": "loopback", "port": port}
     other = await launch("member", **settings, instance_id="other", agents=["where"])
     await other.report("started")
     other.signal(signal.SIGSTOP)  # so that it has not answered yet
-    newcomer = cluster.make(seeds=[f"tcp://127.0.0.1:{unused_tcp_port}"], join_timeout_s=1.5)
+    newcomer = cluster.make(seeds=[f"tcp://127.0.0.1:{port}"], join_timeout_s=1.5)
     starting = asyncio.ensure_future(newcomer.start())
     await eventually(lambda: lifecycle_of(newcomer).running and node_of(newcomer)._dialling.seeds.has_unidentified())
     other.signal(signal.SIGCONT)

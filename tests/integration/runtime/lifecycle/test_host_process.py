@@ -5,7 +5,6 @@ import contextlib
 import json
 import os
 import signal
-import socket
 import stat
 import subprocess
 import sys
@@ -15,6 +14,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.support.clusters import eventually, within
+from tests.support.ports import free_port
 from tests.support.processes import ROOT
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.state import open_store
@@ -41,8 +41,7 @@ async def test_terminating_a_child_ends_the_child_and_not_the_worker(cluster, la
 
 
 async def test_forked_child_inherits_only_the_sockets_and_locks_of_the_application(cluster, launch, tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        metrics = f"127.0.0.1:{free.getsockname()[1]}"
+    metrics = f"127.0.0.1:{free_port()}"
     caller, worker = await pooled(cluster, launch, state=f"sqlite://{tmp_path}/a.db", metrics=metrics)
     own_port = await within(caller.send_message("linger", POOLED))
     reported = await worker.report("child")
