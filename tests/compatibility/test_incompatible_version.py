@@ -7,6 +7,7 @@ from autogen_core.exceptions import UndeliverableException
 from tests.compatibility.releases import PRERELEASE, checkout
 from tests.support.actors import ask, start
 from tests.support.clusters import endpoint_of, eventually, within
+from tests.support.internals import lifecycle_of
 from tests.support.messages import Number
 
 pytestmark = pytest.mark.integration
@@ -20,6 +21,7 @@ async def test_calls_fail_and_name_the_incompatible_version(cluster, launch, tmp
     await old.log("incompatible versions")
     await eventually(lambda: "incompatible versions" in caplog.text)
     dialling = await cluster.host(discovery_timeout_s=0.1, join_timeout_s=0.1, seeds=[await ask(old, "endpoint")])
+    await eventually(lambda: "incompatible versions" in lifecycle_of(dialling).running.cluster.explain("tally"))
 
     for caller in (dialled, dialling):
         with pytest.raises(UndeliverableException, match=r"incompatible versions.*upgrade the older side"):

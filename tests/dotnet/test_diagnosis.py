@@ -6,7 +6,7 @@ from autogen_core.exceptions import UndeliverableException
 from tests.dotnet.ledgers import new_site
 from tests.dotnet.programs import MARKS
 from tests.support.agents import Echo, Text, agent
-from tests.support.clusters import eventually, within
+from tests.support.clusters import eventually, joined_peers, within
 from tests.support.commands import run
 from tests.support.ledgers import Act, ledger
 from tests.support.timeouts import NEVER_S
@@ -74,7 +74,7 @@ async def test_durable_agent_is_said_to_need_a_sidecar_until_it_has_one(tmp_path
     async with new_site(tmp_path_factory, tmp_path) as site:
         caller = await site.start_caller(discovery_timeout_s=0.1)
         await site.sharp()
-        await eventually(lambda: any(peer.hosted for peer in caller.peers()))
+        await eventually(lambda: joined_peers(caller) == 1)
         unserved = f"{DURABLE}, but no sidecar serves it: {COMMAND}"
         assert await findings(site.cluster) == [("fail", unserved)]
         assert (await command(site.cluster, "inspect", "ledger/ann")).document["location"] == unserved

@@ -16,7 +16,7 @@ from autogen_core.exceptions import UndeliverableException
 from tests.dotnet.ledgers import Site, becomes, new_site
 from tests.dotnet.programs import MARKS
 from tests.support import commands
-from tests.support.clusters import eventually, within
+from tests.support.clusters import eventually, joined_peers, within
 from tests.support.forwarders import get
 from tests.support.ledgers import Act, ledger
 from tests.support.timeouts import DEADLINE_S
@@ -205,6 +205,7 @@ async def test_sidecar_serves_the_other_types_if_it_must_refuse_one(site: Site) 
 async def test_everything_names_the_command_while_there_is_no_sidecar(site: Site) -> None:
     await site.start_caller(discovery_timeout_s=0.1)
     sharp = await site.sharp()
+    await eventually(lambda: joined_peers(site.caller) == 1)
     await sharp.tell("send")
     await sharp.tell("submit", id="job-1")
     with pytest.raises(UndeliverableException, match=COMMAND):
@@ -231,6 +232,7 @@ async def test_call_with_an_id_to_a_durable_agent_gets_no_warning(site: Site) ->
 async def test_plain_agent_logs_that_it_drops_a_durable_event(site: Site) -> None:
     await site.start_caller()
     sharp = await site.sharp("routed")
+    await site.caller.wait_for_agents("ledger", timeout_s=DEADLINE_S)
     await site.caller.publish_message(Act("fail"), TopicId("acts", "ann"))
     await sharp.log("ledger/ann")
     assert "DurableAgent" not in sharp.stderr

@@ -8,7 +8,7 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, event, type_subscription
 
 from tests.dotnet.programs import MARKS, RUNTIMES, StartActor
-from tests.support.clusters import Cluster, endpoint_of, eventually, instance_of, within
+from tests.support.clusters import Cluster, activated, endpoint_of, eventually, within
 from tests.support.effort import soak
 from tests.support.lines import new_line
 from tests.support.messages import Number
@@ -38,8 +38,9 @@ async def test_events_of_each_reach_the_agents_of_both_in_order(cluster: Cluster
     reports = await actor.all_reports("event", COUNT)
     assert [report["value"]["number"] for report in reports] == list(range(COUNT))
     assert {report["value"]["agent"] for report in reports} == {"sharp/a"}
-    await eventually(lambda: len(instance_of(python, "reader/a").got) == COUNT)
-    assert instance_of(python, "reader/a").got == list(range(COUNT))
+    reader = await activated(python, "reader/a")
+    await eventually(lambda: len(reader.got) == COUNT)
+    assert reader.got == list(range(COUNT))
 
     for number in range(COUNT):
         await within(python.publish_message(Number(number), TopicId("news", "b")))
@@ -58,8 +59,9 @@ async def test_events_survive_cuts_of_the_connection(cluster: Cluster, start_act
             await asyncio.sleep(0.1)  # the cuts come while events are on their way
             line.cut()
         await publishing
-        await eventually(lambda: len(instance_of(python, "reader/a").got) == 10 * COUNT)
-    assert instance_of(python, "reader/a").got == list(range(10 * COUNT))
+        reader = await activated(python, "reader/a")
+        await eventually(lambda: len(reader.got) == 10 * COUNT)
+    assert reader.got == list(range(10 * COUNT))
 
 
 async def test_events_go_to_the_next_host_when_theirs_is_killed(cluster: Cluster, start_actor: StartActor) -> None:

@@ -12,16 +12,15 @@ from tests.dotnet.programs import MARKS, StartActor
 from tests.support.agents import Counter, Echo, agent
 from tests.support.clusters import (
     Cluster,
+    activated,
     endpoint_of,
     eventually,
-    instance_of,
     joined_peers,
     new_name,
     node_of,
     within,
 )
 from tests.support.forwarders import Lab, new_lab
-from tests.support.internals import registry_of
 from tests.support.messages import Number, Text
 from zmqagents import ZmqAgentRuntime
 from zmqagents.errors import PeerLost
@@ -64,8 +63,8 @@ async def test_misrouted_messages_reach_their_agent_elsewhere(cluster: Cluster, 
 
     assert await within(python.send_message(Number(1), agent("sharp", "called"))) == Number(1)
     await python.publish_message(Number(2), TopicId("news", "told"))
-    await eventually(lambda: "sharp/told" in registry_of(python).catalog.instances)
-    await eventually(lambda: instance_of(python, "sharp/told").total == 2)
+    told = await activated(python, "sharp/told")
+    await eventually(lambda: told.total == 2)
 
 
 async def test_process_with_the_key_is_admitted(cluster: Cluster, start_actor: StartActor) -> None:

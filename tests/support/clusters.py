@@ -78,6 +78,12 @@ def instance_of(runtime: ZmqAgentRuntime, key: str) -> Any:
     return registry_of(runtime).catalog.instances[key]
 
 
+async def activated(runtime: ZmqAgentRuntime, key: str) -> Any:
+    """The agent ``type/key``, once a message that may still be on its way has activated it in that runtime."""
+    await eventually(lambda: key in registry_of(runtime).catalog.instances)
+    return instance_of(runtime, key)
+
+
 @contextlib.asynccontextmanager
 async def other_program() -> AsyncIterator[str]:
     """The endpoint of a service that waits for a line to end, as web servers do."""

@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from tests.integration.programs.served import Clerk, Hold
-from tests.support.clusters import eventually, instance_of, within
+from tests.support.clusters import activated, eventually, instance_of, within
 from tests.support.mistakes import BLOCKED_HOST
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, script
 from zmqagents import BlockingClient, CallTimeoutError, ConfigError, JobCancelledError, JobError, step
@@ -247,7 +247,8 @@ async def test_forked_processes_connect_separately_and_deliver_their_events_at_e
     _, log = await within(script.communicate())
     assert (script.returncode, b"Traceback" in log) == (0, False), log.decode()
     assert instance_of(host, "clerk/calls").total == 6
-    await eventually(lambda: instance_of(host, "clerk/events").total == 1_200)
+    clerk = await activated(host, "clerk/events")
+    await eventually(lambda: clerk.total == 1_200)
 
 
 INTERRUPTED = """

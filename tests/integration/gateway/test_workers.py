@@ -24,7 +24,15 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import zmqagents.gateway.worker as gateway_worker
 from tests.support.agents import Counter, Echo, Patient, agent
-from tests.support.clusters import DEADLINE_S, Cluster, eventually, instance_of, joined_peers, node_of, within
+from tests.support.clusters import (
+    DEADLINE_S,
+    Cluster,
+    activated,
+    eventually,
+    joined_peers,
+    node_of,
+    within,
+)
 from tests.support.gateways import GatewayOfTest
 from tests.support.messages import Number, Text
 from tests.support.processes import Launch
@@ -255,7 +263,8 @@ async def test_events_published_before_the_gateway_is_stopped_are_handled(
     for _ in range(1_000):
         await worker.publish_message(Number(1), NEWS)
     await gateway.stop()
-    await eventually(lambda: instance_of(process, f"counter/{NEWS.source}").total == 1_000)
+    counter = await activated(process, f"counter/{NEWS.source}")
+    await eventually(lambda: counter.total == 1_000)
 
 
 async def test_worker_leaves_even_if_its_last_events_use_the_whole_drain_time(

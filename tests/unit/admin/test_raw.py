@@ -15,8 +15,7 @@ from autogen_core import (
 )
 
 from tests.support.agents import Counter, Echo, agent
-from tests.support.clusters import eventually, instance_of, node_of, within
-from tests.support.internals import registry_of
+from tests.support.clusters import activated, eventually, node_of, within
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.admin.raw import describe_response, json_message, parse_agent, parse_topic
 from zmqagents.errors import SerializationError
@@ -113,8 +112,8 @@ async def test_event_without_a_class_reaches_the_listed_recipients(wired: WiredC
     await eventually(lambda: len(node_of(caller).directory.agent_types("numbers")) == 2)
     assert await caller.recipients(topic) == [AgentId("counter", "some")]
     await caller.publish_message(json_message("Number", '{"value": 4}'), topic)
-    await eventually(lambda: "counter/some" in registry_of(host).catalog.instances)
-    await eventually(lambda: instance_of(host, "counter/some").total == 4)
+    counter = await activated(host, "counter/some")
+    await eventually(lambda: counter.total == 4)
 
 
 async def test_peers_report_hosted_types_content_types_and_versions(wired: WiredCluster) -> None:

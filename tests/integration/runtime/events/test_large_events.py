@@ -9,7 +9,7 @@ from autogen_core import TopicId, TypeSubscription
 from msgspec.structs import replace
 
 from tests.support.agents import Counter, Patient, agent
-from tests.support.clusters import eventually, instance_of, node_of, within
+from tests.support.clusters import activated, eventually, instance_of, node_of, within
 from tests.support.messages import Number, Text
 from zmqagents import BackpressureError
 from zmqagents.protocol.wire.records import SMALL_EVENTS
@@ -42,7 +42,8 @@ async def test_small_events_pass_large_ones_except_those_for_their_own_agent(clu
     waiting = asyncio.gather(*(publisher.publish_message(Text("x" * size), SLOW) for size in (2 << 20, 1)))
     for _ in range(3_000):  # more than the link's window
         await publisher.publish_message(Number(1), QUICK)
-    await eventually(lambda: instance_of(host, "counter/default").total == 3_000)
+    counter = await activated(host, "counter/default")
+    await eventually(lambda: counter.total == 3_000)
     assert sizes == []
     patient.go_on.set()
     await within(waiting)
