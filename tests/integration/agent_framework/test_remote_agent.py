@@ -375,6 +375,7 @@ async def test_misuse_gives_errors_that_say_what_to_do(cluster: Cluster) -> None
         await host(there, agent("Research_Agent", "-"))
     with pytest.raises(ValueError, match="an agent with a name"):
         await host(there, Agent(ScriptedClient("-")))
+    await within(here.wait_for_agents("Research_Agent"))
     with pytest.raises(LookupError, match="'Research Agent' and 'Research_Agent' both map to"):
         await within(RemoteAgent(here, "Research_Agent").run("-"))
     with pytest.raises(UndeliverableException, match="nobody"):
