@@ -40,6 +40,8 @@ def as_type(answer: Any, expected: Any) -> Any:
             return [Message("user", [answer])]
         if hasattr(expected, "from_strings"):  # the orchestrations' AgentRequestInfoResponse; no text approves
             return expected.from_strings([answer] if answer else [])
+        if getattr(expected, "__name__", "") == "MagenticPlanReviewResponse":  # by name, since its package is optional
+            return expected.revise([answer] if answer else [])
     with suppress(PydanticUserError):
         return TypeAdapter(expected).validate_python(answer)
     return try_coerce_to_type(answer, expected)

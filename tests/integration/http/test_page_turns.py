@@ -496,3 +496,19 @@ async def test_keys_of_an_input_method_neither_stop_nor_send_nor_cancel(worker, 
     await compose("Title")
     await expect(button(page, "Save")).to_be_visible()
     assert set(methods) == {"GET"}
+
+
+async def test_review_of_a_workflow_shows_its_plan_and_takes_feedback_or_an_approval(worker, visit):
+    teams = pytest.importorskip("tests.integration.agent_framework.asking_teams", reason="needs Python 3.11")
+    await host(worker, teams.factory(teams.magentic), name="cashier")
+    page = await visit()
+    await say(page, "Plan my trip")
+    await expect(page.locator(".request strong").last).to_have_text("the palace")
+    await page.get_by_label("Feedback").fill(teams.FEEDBACK)
+    await expect(button(page, "Approve")).to_be_disabled()
+    await page.get_by_label("Feedback").press("Enter")
+    await expect(page.locator(".request strong").last).to_have_text("the hostel")
+    await button(page, "Approve").click()
+    await expect(page.locator(".message.user")).to_have_text(["Plan my trip", teams.FEEDBACK, "Approved"])
+    await expect(page.locator("article").last.locator(".message.agent").last).to_have_text("Book the hostel")
+    await expect(page.locator(".request")).to_have_count(0)

@@ -5,7 +5,7 @@ import { composer } from "./composer.js";
 import { partsOf } from "./conversation.js";
 import { html } from "./lit-html.js";
 import { markdown } from "./markdown.js";
-import { deadline, requestCard } from "./requests.js";
+import { deadline, isReview, requestCard } from "./requests.js";
 import { asLine, asText, code, copyButton, iconButton, keyed, keyedList, memo, preview, sentence } from "./view.js";
 
 const THOUGHT_CHARS = 200; // of the end of a model's reasoning, in which its latest sentence is sought
@@ -123,6 +123,10 @@ const speakerOf = ({ source }, name) => (!source || source.startsWith("#") ? `${
 function answersView(input, asked) {
   return Object.entries(input.answers).map(([id, answer]) => {
     const request = asked.findLast(candidate => candidate.id === id);
+    if (isReview(request)) {
+      return html`<div class="message agent">${markdown(request.text)}</div>
+        <p class="message user">${answer === "" ? "Approved" : asLine(answer)}</p>`;
+    }
     const text = request?.kind === "approval" ? verdict(answer, input.decisions?.[id]) : asLine(answer);
     return html`<small class="answered">${request?.text || request?.tool}</small><p class="message user">${text}</p>`;
   });

@@ -2,14 +2,20 @@
 
 import { parse, path, read, request, session } from "./api.js";
 import { html } from "./lit-html.js";
+import { markdown } from "./markdown.js";
 import { asLine, asText, code, keyed, redraw, reject, sentence } from "./view.js";
 
-const TITLES = { approval: "Approval", question: "Question", signal: "Signal" };
+const TITLES = { approval: "Approval", question: "Question", review: "Review", signal: "Signal" };
+
+/** Whether a question takes a text as feedback, and an empty one as approval. */
+export const isReview = asked => asked?.kind === "question" && asked.arguments?.["zmqagents.review"] === true;
+
+const formOf = asked => (isReview(asked) ? "review" : asked.kind);
 
 /** A form for one request. `answer` gets the value as the API takes it. */
-export function requestCard(key, asked, answer, heading = TITLES[asked.kind]) {
+export function requestCard(key, asked, answer, heading = TITLES[formOf(asked)]) {
   const hasArguments = asked.arguments !== null && asked.arguments !== undefined;
-  const { view, read } = FORMS[asked.kind](asked, hasArguments);
+  const { view, read } = FORMS[formOf(asked)](asked, hasArguments);
 
   function submit(event) {
     event.preventDefault();
@@ -26,12 +32,20 @@ export function requestCard(key, asked, answer, heading = TITLES[asked.kind]) {
   return keyed(key, html`<form class="request" @submit=${submit}>
     <small>${heading}${asked.tool ? html` · <code>${asked.tool}</code>` : null}</small>
     ${asked.message ? html`<blockquote><small>${asked.user ?? "The user"} wrote</small><p tabindex="0">${asked.message}</p></blockquote>` : null}
-    <p>${asked.text || (asked.tool ? `May ${asked.tool} run?` : "The agent waits for an answer.")}</p>
-    ${hasArguments ? code(asked.arguments) : null}
+    ${subject(asked, hasArguments)}
     ${asked.failed_decision ? failedDecision(asked.failed_decision, answer) : null}
     ${asked.failed_decision?.binding ? null : view}
     ${deadline(asked)}
   </form>`);
+}
+
+function subject(asked, hasArguments) {
+  if (isReview(asked)) {
+    return html`<div class="message agent">${markdown(asked.text)}</div>
+      <details><summary>Details</summary>${code(asked.arguments)}</details>`;
+  }
+  return html`<p>${asked.text || (asked.tool ? `May ${asked.tool} run?` : "The agent waits for an answer.")}</p>
+    ${hasArguments ? code(asked.arguments) : null}`;
 }
 
 export function deadline({ expires }) {
@@ -53,7 +67,7 @@ const ignoreEnter = event => event.key === "Enter" && event.preventDefault();
 
 const verdicts = html`<button class="primary" value="yes">Approve</button><button value="no">Decline</button>`;
 
-/** By the request's kind. `read` takes the fields and the value of the button, and throws if a field has invalid JSON. */
+/** By `formOf`. `read` takes the fields and the value of the button, and throws if a field has invalid JSON. */
 const FORMS = {
   approval: (asked, hasArguments) => ({
     view: html`
@@ -72,6 +86,16 @@ const FORMS = {
       <button class="primary">Answer</button>
     </div>`,
     read: fields => (fields.json.checked ? parse(fields.reply.value) : fields.reply.value),
+  }),
+  // Enter presses the first button, which needs a text. Approve is off while it would discard one.
+  review: () => ({
+    view: html`<div class="row">
+      <input name="reply" aria-label="Feedback" placeholder="What should change?" required autocomplete="off"
+        @input=${({ target }) => (target.form.elements.approve.disabled = target.value !== "")}>
+      <button>Send feedback</button>
+      <button class="primary" name="approve" formnovalidate>Approve</button>
+    </div>`,
+    read: fields => fields.reply.value,
   }),
   // It takes no reason: the job gets the value as it is, and an object that declines would be truthy.
   signal: asked => ({
