@@ -307,7 +307,7 @@ class MemoryTransport:
         self.hub.leave(self)
         return Bound(*(self.hub.listen(self, addresses, port, "port") if addresses else () for port in self._ports))
 
-    def open_path(self, path: int, endpoint: str) -> None:
+    def open_path(self, path: int, endpoint: str, *, is_forwarder: bool = False) -> None:
         """Dial ``endpoint``; ValueError if ``path`` is in use. What can't be dialled is reported as stray."""
         events = self._events
         if events is None:

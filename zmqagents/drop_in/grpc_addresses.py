@@ -1,6 +1,7 @@
 """Turns gRPC's addresses into endpoints. Their syntax is that of ``doc/naming.md`` in gRPC's repository.
 
-gRPC's server takes no scheme. Here the host takes what a worker does, since programs give both the same address.
+gRPC's server takes no scheme. Here the host takes what a worker does, since programs give both the same address. Both
+also take our own ``sealed://HOST:PORT``.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import re
 import socket
 
 from zmqagents._secrets import quoted
-from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
+from zmqagents.endpoints import SEALED, TCP, Endpoint, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
 
 _LOOPBACK = "127.0.0.1"
@@ -17,6 +18,11 @@ _LOOPBACK = "127.0.0.1"
 # A path has a colon, so 'dns:50051' is a machine that is called "dns".
 _URI = re.compile(r"(?P<scheme>dns|ipv4|ipv6):(?://(?P<authority>[^/]*))?/?(?P<path>.*:.*)?")
 _WITHOUT_TCP = re.compile(r"(unix|unix-abstract|vsock|xds):(?!\d+$)")
+
+
+def scheme_of(address: str) -> str:
+    """Return SEALED if the address names a sealed forwarder, and else TCP."""
+    return SEALED if str(address).strip().lower().startswith(SEALED) else TCP
 
 
 def endpoints_to_dial(address: str) -> list[Endpoint]:
@@ -43,7 +49,9 @@ def _parse(argument: str, address: str) -> list[Endpoint]:
         raise ConfigError(f"{given}: write HOST:PORT, such as 'localhost:50051'. Only TCP and DNS are supported")
     targets = [text]
     uri = _URI.fullmatch(text)
-    if uri is not None and uri["path"]:
+    if scheme_of(text) == SEALED:
+        targets = [text[len(SEALED) :]]
+    elif uri is not None and uri["path"]:
         if uri["authority"]:
             raise ConfigError(f"{given}: write HOST:PORT without a DNS server, since the system's resolver is used")
         targets = [uri["path"]]

@@ -1,7 +1,7 @@
 """The two classes of ``autogen_ext.runtimes.grpc``, for programs that change only that import. They use no gRPC.
 
 The host is a forwarder, and a worker is a runtime that attaches to it and uses no mDNS. So, as in AutoGen, the workers
-of one host form a cluster, and meet no others. Beyond loopback, all of them need the cluster key in their environment.
+of one host form a cluster, and meet no others. Beyond loopback, all of them need a key in their environment.
 
 AutoGen's host routes each event, so its programs publish as soon as another worker has subscribed. Here the publisher
 routes. A worker therefore synchronizes with its peers after it has changed its subscriptions, and before it publishes
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from dataclasses import replace
@@ -24,15 +25,21 @@ from opentelemetry.trace import TracerProvider
 
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._secrets import quoted
-from zmqagents.config import make_config
-from zmqagents.drop_in.grpc_addresses import endpoints_to_bind, endpoints_to_dial
-from zmqagents.endpoints import is_loopback
+from zmqagents.config import RuntimeConfig, keys_from_environment, make_config
+from zmqagents.drop_in.grpc_addresses import endpoints_to_bind, endpoints_to_dial, scheme_of
+from zmqagents.endpoints import SEALED, is_loopback
 from zmqagents.errors import ConfigError
 from zmqagents.forwarder import Forwarder, ForwarderSettings
+from zmqagents.keys import forwarder_key, is_forwarder_key
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of, validation
 from zmqagents.runtime.api.serialization import PayloadRegistry
 
 logger = logging.getLogger("zmqagents")
+
+_HOST_KEY_ADVICE = (
+    "set ZMQAGENTS_CLUSTER_KEY: in the workers to the output of `zmqagents keygen`, and here to that of"
+    " `zmqagents keygen --forwarder`. The workers then write sealed://HOST:PORT"
+)
 
 
 class GrpcWorkerAgentRuntime(ZmqAgentRuntime):
@@ -46,6 +53,7 @@ class GrpcWorkerAgentRuntime(ZmqAgentRuntime):
     Args:
         host_address: ``HOST:PORT`` of a ``GrpcWorkerAgentRuntimeHost``, or of ``zmqagents-forwarder``. It may follow
             ``dns:``, and a list may follow ``ipv4:`` or ``ipv6:``. The worker attaches to every host of a list.
+            Write ``sealed://HOST:PORT`` if the host has a forwarder key.
         tracer_provider: Receives the spans.
         extra_grpc_config: Ignored. The setting ``max_message_bytes`` limits the size of messages.
         payload_serialization_format: Only validated, since the class of a message decides its format.
@@ -68,7 +76,8 @@ class GrpcWorkerAgentRuntime(ZmqAgentRuntime):
         if payload_serialization_format not in (JSON_DATA_CONTENT_TYPE, PROTOBUF_DATA_CONTENT_TYPE):
             raise ValueError(f"Unsupported payload serialization format: {payload_serialization_format}")
         self._host_address = host_address
-        self._hosts = [str(host) for host in endpoints_to_dial(host_address) if host.port != 0]
+        scheme = scheme_of(host_address)
+        self._hosts = [host.with_scheme(scheme) for host in endpoints_to_dial(host_address) if host.port != 0]
         settings.setdefault("discovery", "none")
         super().__init__(broker_url=",".join(self._hosts) or None, tracer_provider=tracer_provider, **settings)
 
@@ -145,16 +154,16 @@ class _OptionalCoroutine(Coroutine[Any, Any, None]):
 class GrpcWorkerAgentRuntimeHost:
     """A forwarder that takes the arguments of AutoGen's gRPC host.
 
-    It reads the cluster's name and key from the environment. Workers that are connected directly keep working
-    without it.
+    It reads the cluster's name and its key from the environment. With a forwarder key there, it can't read or change
+    messages, and workers write ``sealed://``. Workers that are connected directly keep working without it.
 
     Args:
         address: ``HOST:PORT`` to listen on. ``0.0.0.0`` and ``[::]`` stand for all addresses of this machine, and
-            port 0 for a free one, which is logged.
+            port 0 for a free one, which is logged. After ``sealed://``, a cluster key is turned into a forwarder key.
         extra_grpc_config: Ignored.
 
     Raises:
-        ConfigError: The address is invalid, or is beyond loopback although there is no cluster key.
+        ConfigError: The address is invalid, or is beyond loopback although there is no key.
     """
 
     def __init__(self, address: str, extra_grpc_config: Sequence[tuple[str, Any]] | None = None) -> None:
@@ -162,13 +171,12 @@ class GrpcWorkerAgentRuntimeHost:
         self._address = address
         self._forwarder: Forwarder | None = None
         endpoints = endpoints_to_bind(address)
-        config = make_config({})
-        is_exposed = config.cluster_key is None and not all(is_loopback(endpoint.host) for endpoint in endpoints)
+        config, keys = _host_settings(address)
+        is_exposed = not keys and not all(is_loopback(endpoint.host) for endpoint in endpoints)
         if is_exposed and not config.insecure_lan:
             raise ConfigError(
-                f"address={quoted(address)} needs a cluster key, because anyone who can connect could call every agent."
-                " Set ZMQAGENTS_CLUSTER_KEY for the host and all workers (`zmqagents keygen` prints a key), or write"
-                f" 'localhost:{endpoints[0].port}' if they all run on this machine"
+                f"address={quoted(address)} needs a key, because anyone who can connect could call every agent. Write"
+                f" 'localhost:{endpoints[0].port}' if all workers run on this machine. Otherwise, {_HOST_KEY_ADVICE}"
             )
         if is_exposed:
             text = "INSECURE: ZMQAGENTS_INSECURE_LAN is set, and whoever can connect to %s can call every agent"
@@ -176,8 +184,8 @@ class GrpcWorkerAgentRuntimeHost:
         self._settings = ForwarderSettings(
             bind=tuple(map(str, endpoints)),
             cluster=config.cluster,
-            cluster_key=config.cluster_key,
-            other_cluster_key=config.other_cluster_key,
+            cluster_key=keys.get("cluster_key"),
+            other_cluster_key=keys.get("other_cluster_key"),
             insecure_lan=config.insecure_lan,
             zmtp_heartbeat_s=config.zmtp_heartbeat_s,
         )
@@ -230,3 +238,18 @@ class GrpcWorkerAgentRuntimeHost:
         if self._forwarder is None:
             raise RuntimeError("Host runtime is not started.")
         return self._forwarder
+
+
+def _host_settings(address: str) -> tuple[RuntimeConfig, dict[str, str]]:
+    """Read a host's settings from the environment, and its keys by setting. Raises ConfigError."""
+    keys = keys_from_environment(os.environ)
+    if any(map(is_forwarder_key, keys.values())):
+        # A member's settings refuse such a key, and without one, they refuse these two.
+        return make_config({"cluster_key": None, "broker_url": None, "listen": "loopback"}), keys
+    config = make_config({})
+    if scheme_of(address) != SEALED:
+        return config, keys
+    if not keys:
+        raise ConfigError(f"address={quoted(address)} needs a key: {_HOST_KEY_ADVICE}")
+    # The host shares its environment with workers, and its address too.
+    return config, {setting: forwarder_key(key, config.cluster) for setting, key in keys.items()}
