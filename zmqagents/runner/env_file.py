@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 
 from zmqagents.errors import ConfigError
@@ -20,6 +21,11 @@ def load_env_file(path: Path) -> list[str]:
             load_dotenv(stream=file)
     except OSError as error:
         raise ConfigError(f"--env-file {path}: {error.strerror}") from None
+    except UnicodeEncodeError:  # from `os.environ`; given the raw bytes instead, it would return a garbled text
+        raise ConfigError(
+            f"--env-file {path}: the locale's encoding, {sys.getfilesystemencoding()}, lacks some of its characters:"
+            " set PYTHONUTF8=1 in your shell, or use a UTF-8 locale"
+        ) from None
     except ValueError:  # as for UTF-16, which is what PowerShell's `>` writes; its message would quote secrets
         raise ConfigError(f"--env-file {path}: it is not UTF-8 text") from None
     ignored = sorted(name for name in os.environ.keys() - inherited if name.startswith(_RESERVED))

@@ -284,7 +284,8 @@ def _file_system(folder: Path) -> str:
     """Return the type of the file system, as mount(8) calls it; empty if it isn't known."""
     device = folder.stat().st_dev
     with suppress(OSError):  # only Linux has the file
-        for line in Path("/proc/self/mountinfo").read_text().splitlines():
+        mounts = Path("/proc/self/mountinfo").read_text(encoding="ascii", errors="replace")  # paths have any encoding
+        for line in mounts.splitlines():
             fields = line.split()
             if sys.platform == "linux" and fields[2] == f"{os.major(device)}:{os.minor(device)}":
                 return fields[fields.index("-") + 1]

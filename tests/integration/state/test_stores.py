@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import os
 import sqlite3
 import subprocess
 import sys
@@ -336,6 +337,15 @@ async def test_file_on_a_network_is_refused(tmp_path: Path, monkeypatch: pytest.
     kind = sqlite_file._file_system(tmp_path)
     monkeypatch.setattr(sqlite_file, "_NETWORK_FILE_SYSTEMS", {kind})
     assert f"SQLite can't share a file over {kind}; name one on a disk of this host" in await failure(tmp_path / "a.db")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists its mounts")
+def test_mount_point_may_have_a_name_in_any_encoding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    device = tmp_path.stat().st_dev
+    mounts = tmp_path / "mountinfo"
+    mounts.write_bytes(b"1 0 %d:%d / /media/B\xfcro rw - nfs4 nas:/ rw\n" % (os.major(device), os.minor(device)))
+    monkeypatch.setattr(sqlite_file, "Path", lambda _: mounts)
+    assert sqlite_file._file_system(tmp_path) == "nfs4"
 
 
 VISITOR = """

@@ -1,4 +1,4 @@
-"""Messages on the standard input."""
+"""Messages in an argument or on the standard input."""
 
 from __future__ import annotations
 
@@ -31,3 +31,8 @@ def test_largest_message_is_read_in_any_encoding(monkeypatch, encoding):
     text = '"' + "x" * (LIMIT_BYTES - 2) + '"'
     monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=io.BytesIO(text.encode(encoding))))
     assert messages.read_message("-", "Ask").payload == text.encode()
+
+
+def test_utf8_argument_is_read_in_an_ascii_locale():
+    content = '"Grüße"'.encode()
+    assert messages.read_message(content.decode("ascii", "surrogateescape"), "Ask").payload == content
