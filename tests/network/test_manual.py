@@ -109,13 +109,16 @@ def test_worker_with_a_key_answers_a_machine_that_has_a_copy(tmp_path: Path) -> 
 
 
 def test_forwarder_connects_the_quick_start_across_two_routers(tmp_path: Path) -> None:
-    forwarder, worker, coordinator = commands(NETWORKING, "NAT and forwarders")
+    derive, forwarder, worker, coordinator = commands(NETWORKING, "NAT and forwarders")
     key = make_key()
     with machines(nat(), tmp_path, "out1", "left1", "right1") as (outside, left, right):
-        for machine in (outside, left, right):
+        for machine in (left, right):
             machine.save_programs()
             (machine.folder / "cluster.key").touch(0o600)
             (machine.folder / "cluster.key").write_text(key)
+        (tmp_path / outside.net.address("out1")).symlink_to(outside.folder)  # for scp
+        left.output_of(derive)
+        assert [file.name for file in outside.folder.iterdir()] == ["forwarder.key"]
         outside.serve(forwarder)
         left.serve(worker)
         assert ANSWER in right.output_of(coordinator)
