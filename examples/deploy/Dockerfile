@@ -5,16 +5,16 @@ WORKDIR /src
 # YOURS: replace these two lines with `COPY vendor .`, and ".[" below with "$(ls zmqagents-*.whl)[".
 COPY pyproject.toml setup.cfg README.md LICENSE ./
 COPY zmqagents zmqagents
-# YOURS: your framework's extra, and your other packages. Only the overlay in forwarders/ needs redis.
+# YOURS: your framework's extra, and your other packages. Only the overlay in forwarders/ needs redis and sealed.
 RUN python -m venv /opt/zmqagents \
     && /opt/zmqagents/bin/pip install --no-cache-dir \
-        ".[http,postgresql,prometheus,redis,pydantic-ai]" "pydantic-ai-slim[openai]"
+        ".[http,postgresql,prometheus,redis,sealed,pydantic-ai]" "pydantic-ai-slim[openai]"
 
 FROM python:3.13-slim
 # The base image has no bytecode, and a read-only container would compile the standard library at every start.
-# A Compose volume inherits the owner of the folder for secrets.
+# A Compose volume inherits the owner of its folder for secrets.
 RUN python -m compileall -q -x '/(site-packages|tests?)/' /usr/local/lib/python3.13 \
-    && install -d -o 10001 -g 10001 -m 700 /run/zmqagents
+    && install -d -o 10001 -g 10001 -m 700 /run/zmqagents /run/forwarder
 COPY --from=build /opt/zmqagents /opt/zmqagents
 WORKDIR /app
 # YOURS: your code, such as `COPY *.py ./`. Whatever you copy, .dockerignore must admit too.

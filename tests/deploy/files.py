@@ -24,7 +24,7 @@ MANIFESTS = sorted(file for file in DEPLOY.glob("*/*.yaml") if file.name != "kus
 DOCKERFILES = {"zmqagents-example": DEPLOY / "Dockerfile", "zmqagents-forwarder": OVERLAY / "Dockerfile"}
 VARIANTS = "compose", "compose-forwarders", "kubernetes", "kubernetes-forwarders"
 
-SECRETS = "/run/zmqagents"
+SECRETS, FORWARDER_SECRETS = "/run/zmqagents", "/run/forwarder"
 POD_NAME, NAMESPACE = "name-of-the-pod", "shop"
 
 _PORT = re.compile(r":(\d+)(?=$|[,/'])")
@@ -80,6 +80,8 @@ class Container:
     """The temporary file systems."""
     secrets: str
     """Where they are mounted."""
+    secrets_source: str
+    """The name of their volume or Secret."""
     probes: tuple[Probe, ...]
     """Readiness first."""
     ports: Mapping[str, int]
@@ -103,7 +105,7 @@ class Container:
     def dialled(self) -> list[tuple[str, int]]:
         """Host and port of the forwarders and seeds."""
         texts = (self.environment.get("BROKER_URL", ""), self.environment.get("ZMQAGENTS_SEEDS", ""))
-        return [(host, int(port)) for text in texts for host, port in re.findall(r"tcp://([^:,]+):(\d+)", text)]
+        return [(host, int(port)) for text in texts for host, port in re.findall(r"://([^:,]+):(\d+)", text)]
 
 
 def ports_in(words: Sequence[str]) -> set[int]:
@@ -185,7 +187,7 @@ def _key(item: Mapping[str, Any]) -> tuple[str, str]:
 def _of_service(name: str, variant: str, service: Mapping[str, Any]) -> Container:
     built = image(service["image"])
     [(volume, secrets, mode)] = [one.split(":") for one in service["volumes"]]
-    assert (volume, mode) == ("secrets", "ro")
+    assert mode == "ro"
     return Container(
         name=name,
         variant=variant,
@@ -194,6 +196,7 @@ def _of_service(name: str, variant: str, service: Mapping[str, Any]) -> Containe
         environment=built.variables() | service["environment"],
         writable=tuple(service.get("tmpfs", ())),
         secrets=secrets,
+        secrets_source=volume,
         probes=(Probe(command=tuple(service["healthcheck"]["test"][1:])),),
         ports={},
         grace_s=float(service.get("stop_grace_period", "10s").removesuffix("s")),
@@ -212,7 +215,7 @@ def _of_pod(name: str, variant: str, pod: Mapping[str, Any]) -> Container:
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     gets = [container[kind]["httpGet"] for kind in ("readinessProbe", "livenessProbe")]
     mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
-    [secrets] = [mounts[volume["name"]] for volume in pod["volumes"] if "secret" in volume]
+    [secrets] = [volume for volume in pod["volumes"] if "secret" in volume]
     pre_stop_s = float(container["lifecycle"]["preStop"]["exec"]["command"][1]) if "lifecycle" in container else 0
     return Container(
         name=name,
@@ -221,7 +224,8 @@ def _of_pod(name: str, variant: str, pod: Mapping[str, Any]) -> Container:
         command=built.command(arguments),
         environment=environment,
         writable=tuple(mounts[volume["name"]] for volume in pod["volumes"] if "emptyDir" in volume),
-        secrets=secrets,
+        secrets=mounts[secrets["name"]],
+        secrets_source=secrets["secret"]["secretName"],
         probes=tuple(Probe(path=get["path"], port=ports[get["port"]]) for get in gets),
         ports=ports,
         grace_s=pod["terminationGracePeriodSeconds"] - pre_stop_s,

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from tests.deploy.files import DOCKERFILES, POD_NAME, SECRETS, Container, Probe, redis_command
+from tests.deploy.files import DOCKERFILES, FORWARDER_SECRETS, POD_NAME, SECRETS, Container, Probe, redis_command
 from tests.deploy.images import made
 from tests.support.ports import free_port
 from tests.support.processes import DEADLINE_S, Program
@@ -87,6 +87,8 @@ class Site:
         self.place = made()
         self.secrets = folder / "secrets"
         self.secrets.mkdir()
+        self.forwarder_secrets = folder / "forwarder-secrets"
+        self.forwarder_secrets.mkdir()
         self.store_url = ""
         """If set, it replaces the containers' own."""
         self._folder = folder
@@ -122,12 +124,13 @@ class Site:
 
         return await asyncio.to_thread(fetch)
 
-    def make_secrets(self, *arguments: str) -> str:
+    def make_secrets(self, *arguments: str, stdin: str = "") -> str:
         """Run that program of the example's image, and return its output."""
         return subprocess.run(
             [self.place.commands / "python", "make_secrets.py", *arguments],
             cwd=self.place.folders[DOCKERFILES["zmqagents-example"]],
             env={"PATH": str(self.place.commands)},
+            input=stdin,
             stdout=subprocess.PIPE,
             text=True,
             check=True,
@@ -198,8 +201,9 @@ class Site:
     def fitted(self, text: str, address: str) -> str:
         """The text with addresses, ports and paths of this machine."""
         text = text.replace(SECRETS, str(self.secrets))
+        text = text.replace(FORWARDER_SECRETS, str(self.forwarder_secrets))
         text = re.sub(r"\b(?:0\.0\.0\.0|127\.0\.0\.1):(\d+)", lambda m: f"{address}:{self.port(int(m[1]))}", text)
-        return re.sub(r"(tcp|redis)://([a-z][\w-]*):(\d+)", self._looked_up, text)
+        return re.sub(r"(tcp|sealed|redis)://([a-z][\w-]*):(\d+)", self._looked_up, text)
 
     def _looked_up(self, found: re.Match[str]) -> str:
         return ",".join(f"{found[1]}://{address}:{self.port(int(found[3]))}" for address in self.names[found[2]])

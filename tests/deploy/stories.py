@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 from tests.deploy.files import NAMESPACE, ROOT, Container, Probe, containers, services
 from tests.deploy.pods import Pod, Site
@@ -18,9 +20,19 @@ def provide_secrets(site: Site, variant: str) -> None:
         _python, _program, *arguments = services(variant)["secrets"]["command"]
         site.make_secrets(*(site.fitted(word, "") for word in arguments))
         return
-    for name, value in json.loads(site.make_secrets("--manifest"))["stringData"].items():
-        (site.secrets / name).write_text(value)
-        (site.secrets / name).chmod(0o400)
+    files = json.loads(site.make_secrets("--manifest"))["stringData"]
+    _mount(files, site.secrets)
+    if variant.endswith("forwarders"):
+        stored = {"data": {name: base64.b64encode(value.encode()).decode() for name, value in files.items()}}
+        derived = json.loads(site.make_secrets("--forwarder-manifest", stdin=json.dumps(stored)))
+        assert derived["metadata"]["name"] == containers(variant)["forwarder"].secrets_source
+        _mount(derived["stringData"], site.forwarder_secrets)
+
+
+def _mount(files: dict[str, str], folder: Path) -> None:
+    for name, value in files.items():
+        (folder / name).write_text(value)
+        (folder / name).chmod(0o400)
 
 
 async def start(site: Site, container: Container) -> list[Pod]:

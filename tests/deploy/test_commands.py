@@ -12,6 +12,7 @@ from tests.deploy.pods import Site, new_site
 from tests.deploy.stories import provide_secrets, serve_a_customer
 from tests.support.databases import PostgresqlServer
 from tests.support.effort import soak
+from zmqagents.keys import forwarder_key, make_key
 
 pytestmark = pytest.mark.integration
 
@@ -42,3 +43,18 @@ async def test_next_start_of_compose_keeps_the_secrets_that_exist(site: Site) ->
     provide_secrets(site, "compose")
     assert (site.secrets / "tokens").read_text() == "mine"
     assert stat.S_IMODE((site.secrets / "cluster.key").stat().st_mode) == 0o600
+
+
+async def test_next_start_of_compose_gives_forwarders_the_keys_of_a_rotation(site: Site) -> None:
+    keys = make_key(), make_key()
+    (site.secrets / "cluster.key").write_text("\n".join(keys))
+    (site.forwarder_secrets / "forwarder.key").write_text("outdated")
+    provide_secrets(site, "compose-forwarders")
+    [file] = site.forwarder_secrets.iterdir()
+    assert file.read_text().split() == [forwarder_key(key, "shop") for key in keys]
+
+
+async def test_secret_of_the_forwarders_has_only_their_key(site: Site) -> None:
+    provide_secrets(site, "kubernetes-forwarders")
+    [file] = site.forwarder_secrets.iterdir()
+    assert file.read_text().split() == [forwarder_key((site.secrets / "cluster.key").read_text().strip(), "shop")]

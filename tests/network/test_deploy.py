@@ -90,7 +90,8 @@ class NetworkSite(Site):
 
     def prefix(self, container: Container, address: str) -> list[str]:
         """On the pod's host, confined."""
-        confined = ["unshare", "--mount", "sh", "-c", CONFINE, "sh", str(self.secrets), container.secrets]
+        secrets = self.forwarder_secrets if container.is_forwarder else self.secrets
+        confined = ["unshare", "--mount", "sh", "-c", CONFINE, "sh", str(secrets), container.secrets]
         return [*self.inside(address), *confined, str(self._names)]
 
     async def get(self, address: str, probe: Probe) -> tuple[int, str]:
@@ -126,7 +127,7 @@ async def test_manifests_work_unmodified(site: NetworkSite, variant: str) -> Non
 
 async def test_pod_of_the_lab_can_write_nothing_to_its_root_file_system(site: NetworkSite) -> None:
     container = containers("kubernetes-forwarders")["forwarder"]
-    (site.secrets / "cluster.key").touch()
+    (site.forwarder_secrets / "forwarder.key").touch()
     [address] = site.give("forwarder", 1)
     writing = ("python", "-c", "open('/written', 'w')")
     process = await site.run(container, writing, address, "forwarder-0")

@@ -16,7 +16,9 @@ class DeployError(Exception):
     """The test can't go on; includes the failed command's output."""
 
 
-def run(*command: str | Path, folder: Path | None = None, variables: Mapping[str, str] | None = None) -> str:
+def run(
+    *command: str | Path, folder: Path | None = None, variables: Mapping[str, str] | None = None, stdin: str = ""
+) -> str:
     """Return the command's output. Raises DeployError."""
     words = [*map(str, command)]
     try:
@@ -24,7 +26,7 @@ def run(*command: str | Path, folder: Path | None = None, variables: Mapping[str
             words,
             cwd=folder,
             env={**os.environ, **(variables or {})},
-            stdin=subprocess.DEVNULL,
+            input=stdin,
             capture_output=True,
             text=True,
             check=False,

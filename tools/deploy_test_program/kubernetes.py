@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 from tools.deploy_test_program.commands import DeployError, run
@@ -80,6 +81,8 @@ class Kubernetes(Site):
         secret = run("docker", "run", "--rm", self._build.image, "python", "make_secrets.py", "--manifest")
         (overlay / "secret.json").write_text(secret)
         self._kubectl("create", "--filename", str(overlay / "secret.json"))
+        if self._build.forwarder_image:
+            self._create_forwarder_secret(overlay / "forwarder-secret.json")
         self._kubectl("apply", "--kustomize", str(overlay))
         self._settle()
 
@@ -141,6 +144,13 @@ class Kubernetes(Site):
         warnings = self._kubectl("get", "events", "--field-selector", "type=Warning")
         lines = self._kubectl("logs", "--selector", "app", "--prefix", "--tail=-1", "--ignore-errors")
         return self._kubectl("get", "pods") + warnings + lines
+
+    def _create_forwarder_secret(self, file: Path) -> None:
+        """Derive it from the members' Secret, as the guide does."""
+        members_secret = self._kubectl("get", "secret", "zmqagents", "--output", "json")
+        container = "docker", "run", "--rm", "--interactive", self._build.image
+        file.write_text(run(*container, "python", "make_secrets.py", "--forwarder-manifest", stdin=members_secret))
+        self._kubectl("apply", "--filename", str(file))
 
     def _kustomization(self) -> dict[str, Any]:
         """Return an overlay that changes only the images, and serves the day's agents too."""

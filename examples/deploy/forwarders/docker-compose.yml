@@ -9,8 +9,8 @@ x-forwarder: &forwarder
   security_opt: ["no-new-privileges:true"]
   environment:
     ZMQAGENTS_CLUSTER: shop
-    ZMQAGENTS_CLUSTER_KEY_FILE: /run/zmqagents/cluster.key
-  volumes: ["secrets:/run/zmqagents:ro"]
+    ZMQAGENTS_CLUSTER_KEY_FILE: /run/forwarder/forwarder.key
+  volumes: ["forwarder-key:/run/forwarder:ro"]  # never `secrets`, which has the cluster key
   restart: unless-stopped
   healthcheck:
     test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8080/healthz', timeout=2)"]
@@ -26,7 +26,7 @@ x-forwarder: &forwarder
       condition: service_completed_successfully
 
 x-settings: &settings
-  BROKER_URL: tcp://forwarder-1:50051,tcp://forwarder-2:50051
+  BROKER_URL: sealed://forwarder-1:50051,sealed://forwarder-2:50051
   ZMQAGENTS_SEEDS: ""
   ZMQAGENTS_STATE: redis://database:6379
 
@@ -55,5 +55,11 @@ services:
     healthcheck:
       test: [CMD, redis-cli, ping]
 
+  # It also derives the forwarders' key, with which they can relay messages, but not read them.
+  secrets:
+    command: [python, make_secrets.py, --folder, /run/zmqagents, --forwarder-folder, /run/forwarder]
+    volumes: ["secrets:/run/zmqagents", "forwarder-key:/run/forwarder"]
+
 volumes:
+  forwarder-key:
   redis:

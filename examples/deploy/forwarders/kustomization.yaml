@@ -1,4 +1,6 @@
 # The chat of ../kubernetes, with forwarders in place of seeds, and Redis in place of PostgreSQL.
+#   kubectl get secret zmqagents -o json |
+#     docker run --rm -i zmqagents-example:1 python make_secrets.py --forwarder-manifest | kubectl apply -f -
 #   kubectl apply -k forwarders
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
@@ -17,7 +19,7 @@ configMapGenerator:
   - name: settings
     behavior: merge
     literals:
-      - BROKER_URL=tcp://forwarder:50051
+      - BROKER_URL=sealed://forwarder:50051
       - ZMQAGENTS_SEEDS=
       - ZMQAGENTS_STATE=redis://redis:6379
 
