@@ -9,7 +9,7 @@ from .base import LOCALHOST, Adapter, Address, Side
 from .zmqagents_runtime import ZmqCaller, ZmqServer
 
 # Also a local address, but the processes listen only at LOCALHOST, so dialling this one is refused.
-_NOBODYS = "127.0.0.9"
+NOBODYS = "127.0.0.9"
 
 
 class ForwarderHost(Side):
@@ -20,7 +20,7 @@ class ForwarderHost(Side):
         self._forwarder = Forwarder(ForwarderSettings(bind=(f"tcp://{LOCALHOST}:0",), cluster=address["cluster"]))
         await self._forwarder.start()
         [endpoint] = self._forwarder.endpoints
-        return {**address, "settings": {"broker_url": endpoint, "discovery": "none", "advertise": _NOBODYS}}
+        return {**address, "settings": {"broker_url": endpoint, "discovery": "none", "advertise": NOBODYS}}
 
     async def stop(self) -> None:
         """See Side."""
