@@ -24,6 +24,7 @@ pytestmark = pytest.mark.network
 ROOT = Path(__file__).parents[2]
 NETLAB = str(ROOT / "tools" / "netlab")
 LOCK = Path("/tmp/zmqagents-netlab-tests.lock")
+USED = "cut", "one-nat", "nat"
 
 # Dials a port where nobody listens: refused if packets arrive both ways, and otherwise nothing is heard.
 DIAL = """
@@ -53,12 +54,12 @@ def alone() -> Iterator[None]:
     require_network_namespaces()
     with LOCK.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if mine("cut") or mine("one-nat"):
+        if any(map(mine, USED)):
             pytest.skip("a lab of somebody's own is there")
         try:
             yield
         finally:
-            for name in ("cut", "one-nat"):
+            for name in USED:
                 netlab("down", name)
 
 
@@ -90,9 +91,10 @@ def test_lab_is_created_cut_healed_and_removed() -> None:
     assert "tools/netlab up cut" in netlab("exec", "cut", "a", "true").stderr
 
 
-def test_commands_of_the_guide_work_as_printed() -> None:
+@pytest.mark.parametrize(("block", "topology"), [(1, "one-nat"), (2, "nat")])
+def test_commands_of_the_guide_work_as_printed(block: int, topology: str) -> None:
     section = (ROOT / "tools" / "README.md").read_text().partition("## Networks on one machine\n")[2]
-    commands = section.split("```sh\n")[1].split("```")[0]
+    commands = section.split("```sh\n")[block].split("```")[0]
     paths = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     shell = ["bash", "-e", "-c", commands]
     done = subprocess.run(
@@ -106,8 +108,8 @@ def test_commands_of_the_guide_work_as_printed() -> None:
     )
     assert done.returncode == 0, done.stderr
     assert "coordinator: HELLO FROM ANOTHER PROCESS" in done.stdout
-    assert "removed zmqa-lab-one-nat" in done.stdout
-    assert mine("one-nat") == []
+    assert f"removed zmqa-lab-{topology}" in done.stdout
+    assert mine(topology) == []
 
 
 def test_run_removes_the_lab_and_passes_the_status_on() -> None:

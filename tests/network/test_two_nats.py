@@ -23,7 +23,7 @@ from tests.support.processes import Launch, Program
 from tests.support.single_file import BUILD_S
 from tests.support.timeouts import DEADLINE_S
 from tools.netlab_program.topologies import nat
-from zmqagents.keys import make_key
+from zmqagents.keys import forwarder_key, make_key
 
 pytestmark = pytest.mark.network
 
@@ -41,19 +41,21 @@ class Site:
     command: tuple[str, ...]
     unpacked: str
     """Where the single file unpacks itself; a killed one leaves that there."""
+    scheme: str
     key: str = field(default_factory=make_key)
     forwarders: dict[str, ForwarderProgram] = field(default_factory=dict)
 
     async def forwarder(self, host: str) -> None:
         """Start the one of that host; always at the same address."""
+        key = forwarder_key(self.key, self.lab.name) if self.scheme == "sealed" else self.key
         self.forwarders[self.endpoint(host)] = await self.lab.program(
             command=(*self.net.inside(host), *self.command),
-            environment={**clean_environment(), "ZMQAGENTS_CLUSTER_KEY": self.key, "TMPDIR": self.unpacked},
-            bind=self.endpoint(host),
+            environment={**clean_environment(), "ZMQAGENTS_CLUSTER_KEY": key, "TMPDIR": self.unpacked},
+            bind=f"tcp://{self.net.address(host)}:{PORT}",
         )
 
     def endpoint(self, host: str) -> str:
-        return f"tcp://{self.net.address(host)}:{PORT}"
+        return f"{self.scheme}://{self.net.address(host)}:{PORT}"
 
     async def actor(self, host: str, **settings: Any) -> Program:
         """One of that name on that host."""
@@ -72,11 +74,11 @@ class Site:
 
 
 @contextlib.asynccontextmanager
-async def new_site(launch: Launch, command: tuple[str, ...] = MODULE) -> AsyncIterator[Site]:
+async def new_site(launch: Launch, command: tuple[str, ...] = MODULE, scheme: str = "sealed") -> AsyncIterator[Site]:
     """With both forwarders."""
     with lab(nat()) as net, tempfile.TemporaryDirectory() as unpacked:
         async with new_lab() as forwarders:
-            site = Site(net, launch, forwarders, command, unpacked)
+            site = Site(net, launch, forwarders, command, unpacked, scheme)
             await asyncio.gather(*map(site.forwarder, OUTSIDE))
             yield site
 
@@ -95,11 +97,12 @@ def command(request: pytest.FixtureRequest) -> tuple[str, ...]:
     return MODULE if request.param == "package" else (str(request.getfixturevalue("single_file")),)
 
 
+@pytest.mark.parametrize("scheme", ["sealed", "tcp"])
 @pytest.mark.timeout(BUILD_S + DEADLINE_S)
 async def test_calls_and_events_are_not_lost_when_each_forwarder_is_killed_in_turn(
-    launch: Launch, command: tuple[str, ...]
+    launch: Launch, command: tuple[str, ...], scheme: str
 ) -> None:
-    async with new_site(launch, command) as site:
+    async with new_site(launch, command, scheme) as site:
         actors = {host: await site.actor(host, **agents_of(host)) for host in ("left1", "right1")}
         async with Traffic(actors).flowing():
             used = await until_path(actors["left1"], "forwarded")
