@@ -304,13 +304,14 @@ namespace ZmqAgents.Nodes
             var connection = dial.Connection;
             if (connection.IsOver(_node.Now))
             {
-                if (connection.Complaint != null)
+                if (connection.Rejection != Rejection.None)
                 {
                     double wait = Waits[Math.Min(dial.Failures, Waits.Length - 1)];
                     dial.Failures++;
                     if (wait > 1)
                     {
-                        string text = $"{connection.Endpoint} {connection.Complaint}. It is dialled again in {wait} s";
+                        string why = Rejections.OfMember(connection.Rejection, _node.Settings.Keys.Length > 0);
+                        string text = $"{connection.Endpoint} {why}. It is dialled again in {wait} s";
                         _node.Report("key " + connection.Endpoint, text);
                     }
                     Close(dial);

@@ -13,6 +13,7 @@ namespace ZmqAgents.Nodes
     {
         private const int MaxForwarders = 16;
         private const int MaxRoster = 8192;
+        private const int MaxStrangers = 256; // each costs memory and a HELLO, on a forwarder's word alone
         private const int MeetAll = 64, MeetSome = 8;
         private const double AskAgain = 2, AskLater = 10;
         private const double PingAfter = 1.5, SilentAfter = 4;
@@ -25,7 +26,7 @@ namespace ZmqAgents.Nodes
         private readonly Dictionary<Connection, Forwarder> _all = new Dictionary<Connection, Forwarder>();
         private readonly HashSet<NodeId> _shunned = new HashSet<NodeId>();
         private readonly HashSet<string> _dialled = new HashSet<string>();
-        private int _failures;
+        private readonly Dictionary<string, Attempts> _attempts = new Dictionary<string, Attempts>();
         private double _began;
         private double _meetAt;
 
@@ -120,7 +121,7 @@ namespace ZmqAgents.Nodes
             var gone = new HashSet<NodeId>(frame.Gone);
             if (frame.Whole)
             {
-                forwarder.Page.UnionWith(frame.Attached);
+                forwarder.Page.UnionWith(frame.Attached.Take(MaxRoster - forwarder.Page.Count));
                 if (!frame.Last)
                 {
                     return;
@@ -129,7 +130,7 @@ namespace ZmqAgents.Nodes
                 forwarder.Roster = forwarder.Page;
                 forwarder.Page = new HashSet<NodeId>();
                 forwarder.IsAttached = true;
-                _failures = 0;
+                forwarder.Attempts.Failures = 0;
                 forwarder.AskAt = double.PositiveInfinity;
             }
             else if (forwarder.IsAttached)
@@ -157,7 +158,7 @@ namespace ZmqAgents.Nodes
             bool isForgotten = code == WireCode.IllegalNow && forwarder.IsAttached;
             _node.Report("forwarder " + forwarder.Connection.Endpoint,
                 $"the forwarder {forwarder.Connection.Endpoint} does not relay for this process: "
-                    + (frame.Text.Length > 0 ? frame.Text : "it ends"));
+                    + ReasonOf(frame, forwarder.Connection));
             if (frame.Code == 0 && forwarder.IsAttached)
             {
                 Say(forwarder, new Bye()); // it waits for this, which would add to the outage of its restart
@@ -167,12 +168,30 @@ namespace ZmqAgents.Nodes
             forwarder.AskAt = isRefused ? double.PositiveInfinity : isForgotten ? _node.Now : _node.Now + AskLater;
         }
 
+        private static string ReasonOf(Bye frame, Connection by)
+        {
+            if (!by.IsSealed && frame.Text.Length > 0)
+            {
+                return frame.Text;
+            }
+            switch ((WireCode)frame.Code) // a sealed forwarder's own words would read like this library's advice
+            {
+                case WireCode.Full: return "it has reached its limit of attached nodes (--max-peers)";
+                case WireCode.IllegalNow: return "it doesn't know this process, which reattaches by itself";
+                case WireCode.VersionMismatch: return "its version of zmqagents is incompatible";
+                case WireCode.WrongCluster: return "it serves another cluster";
+                default: return "it ends";
+            }
+        }
+
         /// <summary>Greets the attached nodes that are not members yet.</summary>
         private void Meet(Forwarder forwarder)
         {
             _meetAt = _node.Now + MeetEvery;
             var strangers = forwarder.Roster.Where(id => _node.Peers.Find(id) == null && !_shunned.Contains(id));
-            foreach (var id in strangers.Take(forwarder.Roster.Count < MeetAll ? MeetAll : MeetSome).ToList())
+            int count = forwarder.Roster.Count < MeetAll ? MeetAll : MeetSome;
+            int room = MaxStrangers + _node.Table.Count - _node.Peers.Count;
+            foreach (var id in strangers.Take(Math.Min(count, room)).ToList())
             {
                 _node.Peers.Get(id);
             }
@@ -209,8 +228,11 @@ namespace ZmqAgents.Nodes
             var found = new List<string>();
             foreach (string endpoint in _node.Settings.Forwarders.Where(one => !_dialled.Contains(one)).ToList())
             {
-                var addresses = await Seeds.Resolve(endpoint).ConfigureAwait(false);
-                found.AddRange(addresses.Select(address => endpoint + " " + address));
+                var addresses = await Seeds.Resolve(Schemes.AsTcp(endpoint)).ConfigureAwait(false);
+                foreach (string address in addresses)
+                {
+                    found.Add(endpoint + " " + (Schemes.IsSealed(endpoint) ? Schemes.AsSealed(address) : address));
+                }
             }
             _node.Post(() =>
             {
@@ -225,9 +247,38 @@ namespace ZmqAgents.Nodes
 
         private void Dial(string name, string endpoint)
         {
-            var connection = _node.Sockets.Dial(endpoint, _failures, _node.Now);
-            _all.Add(connection, new Forwarder { Name = name, Connection = connection });
             _dialled.Add(name);
+            if (_all.Keys.Any(other => other.Endpoint == endpoint))
+            {
+                return; // only another address of the name has failed; a second connection would take our routing id
+            }
+            Attempts attempts;
+            if (!_attempts.TryGetValue(endpoint, out attempts))
+            {
+                attempts = new Attempts();
+                _attempts.Add(endpoint, attempts);
+            }
+            var connection = _node.Sockets.Dial(endpoint, attempts.Key, _node.Now);
+            _all.Add(connection, new Forwarder { Name = name, Connection = connection, Attempts = attempts });
+        }
+
+        /// <summary>Turns to the next key after a rejected handshake, and returns how long to wait.</summary>
+        private double Rejected(Forwarder forwarder)
+        {
+            var connection = forwarder.Connection;
+            var attempts = forwarder.Attempts;
+            int keys = _node.Settings.Keys.Length;
+            int triesPerRound = Math.Max(keys, 1);
+            attempts.Key = (attempts.Key + 1) % triesPerRound;
+            attempts.Failures++;
+            if (attempts.Failures % triesPerRound != 0)
+            {
+                return 0; // during a rotation, the forwarder may listen with the other key
+            }
+            string why = Rejections.OfForwarder(connection.Rejection, hasKey: keys > 0, isSealed: connection.IsSealed);
+            _node.Report("key " + connection.Endpoint, $"the forwarder {connection.Endpoint} {why}");
+            int earlierRounds = attempts.Failures / triesPerRound - 1;
+            return Math.Min(LookEvery * Math.Pow(2, earlierRounds), RetryMost);
         }
 
         private void Look(Forwarder forwarder)
@@ -235,16 +286,10 @@ namespace ZmqAgents.Nodes
             var connection = forwarder.Connection;
             if (connection.IsOver(_node.Now))
             {
-                if (connection.Complaint != null)
-                {
-                    string text = $"the forwarder {connection.Endpoint} {connection.Complaint}";
-                    _node.Report("key " + connection.Endpoint, text);
-                }
+                double wait = connection.Rejection == Rejection.None ? 0 : Rejected(forwarder);
                 Detach(forwarder);
                 _all.Remove(connection);
                 _node.Sockets.Close(connection);
-                double wait = connection.Complaint == null ? 0
-                    : Math.Min(LookEvery * Math.Pow(2, _failures++), RetryMost);
                 _node.Timers.Set(_node.Now + wait, () => _dialled.Remove(forwarder.Name));
             }
             else if (forwarder.IsAttached && forwarder.HeardAt + SilentAfter < _node.Now)
@@ -266,10 +311,19 @@ namespace ZmqAgents.Nodes
             }
         }
 
+        /// <summary>The handshakes with one endpoint. It outlives their connections.</summary>
+        private sealed class Attempts
+        {
+            /// <summary>The index of the key that was accepted last, or is tried next.</summary>
+            public int Key;
+            public int Failures;
+        }
+
         private sealed class Forwarder
         {
             public string Name;
             public Connection Connection;
+            public Attempts Attempts;
             public NodeId Id;
             public bool IsAttached;
             public HashSet<NodeId> Roster = new HashSet<NodeId>();

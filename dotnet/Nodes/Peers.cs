@@ -25,6 +25,8 @@ namespace ZmqAgents.Nodes
 
         public IEnumerable<Peer> All => _peers.Values;
 
+        public int Count => _peers.Count;
+
         /// <summary>Whether all frames to peers that have a path are acknowledged.</summary>
         public bool IsQuiet =>
             _peers.Values.All(peer => (peer.Link.IsQuiet && peer.Done.Count == 0) || !peer.HasPath);

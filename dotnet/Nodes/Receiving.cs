@@ -10,15 +10,25 @@ namespace ZmqAgents.Nodes
     internal sealed class Receiving
     {
         private readonly Node _node;
+        private readonly Unsealing _unsealing;
 
         public Receiving(Node node)
         {
             _node = node;
+            _unsealing = new Unsealing(node);
         }
 
         /// <summary>Handles a message from one of our connections, or from the ROUTER with that routing id.</summary>
         public void Message(Connection by, NodeId from, List<ArraySegment<byte>> parts)
         {
+            if (by != null && by.IsSealed)
+            {
+                parts = _unsealing.Take(by, parts);
+                if (parts == null)
+                {
+                    return;
+                }
+            }
             Envelope envelope = null;
             try
             {

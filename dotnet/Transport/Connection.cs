@@ -16,11 +16,13 @@ namespace ZmqAgents.Transport
         private double _dialledAt;
         private bool _hasFailed;
 
-        public Connection(Socket socket, Socket monitor, string endpoint, double now)
+        public Connection(Socket socket, Socket monitor, string endpoint, long number, double now)
         {
             Socket = socket;
             _monitor = monitor;
             Endpoint = endpoint;
+            Number = number;
+            IsSealed = Schemes.IsSealed(endpoint);
             _dialledAt = now;
             DownSince = now;
         }
@@ -30,6 +32,12 @@ namespace ZmqAgents.Transport
         public Socket Monitor => _monitor;
 
         public string Endpoint { get; }
+
+        /// <summary>Tells it from the node's other connections. Seals name it as their path.</summary>
+        public long Number { get; }
+
+        /// <summary>Whether it leads to a sealed forwarder. Nothing on the wire can change that.</summary>
+        public bool IsSealed { get; }
 
         /// <summary>Whether the handshake is done, and nothing has ended the connection since.</summary>
         public bool IsUp { get; private set; }
@@ -43,14 +51,14 @@ namespace ZmqAgents.Transport
         /// <summary>Whether the endpoint refuses connections.</summary>
         public bool IsRefused { get; private set; }
 
-        /// <summary>Why the other side rejected the handshake; null if it did not.</summary>
-        public string Complaint { get; private set; }
+        /// <summary>How the other side has rejected the handshake.</summary>
+        public Rejection Rejection { get; private set; }
 
         /// <summary>Whether it must be closed and dialled again.</summary>
         public bool IsOver(double now) => _hasFailed || now > _endedAt + GivesUpAfter;
 
         /// <summary>Reads a monitor event, and returns whether <see cref="IsUp"/> has changed.</summary>
-        public bool Read(double now, bool hasKey)
+        public bool Read(double now)
         {
             bool wasUp = IsUp;
             var parts = _monitor.Receive(0);
@@ -74,7 +82,7 @@ namespace ZmqAgents.Transport
                 case Zmq.HandshakeSucceeded:
                     IsUp = WasUp = true;
                     IsRefused = false;
-                    Complaint = null;
+                    Rejection = Rejection.None;
                     break;
                 case Zmq.Closed:
                     IsRefused = now < _dialledAt + 0.5;
@@ -88,7 +96,7 @@ namespace ZmqAgents.Transport
                 case Zmq.HandshakeFailedProtocol:
                 case Zmq.HandshakeFailedAuth:
                     _hasFailed = true;
-                    Complaint = Explain(code, value, hasKey);
+                    Rejection = Rejections.Of(code, value);
                     break;
             }
             return wasUp != IsUp;
@@ -99,20 +107,6 @@ namespace ZmqAgents.Transport
             Zmq.zmq_socket_monitor(Socket.Handle, null, 0);
             _monitor.Close();
             Socket.Close();
-        }
-
-        /// <summary>Explains a failed handshake to the user.</summary>
-        public static string Explain(int code, int value, bool hasKey)
-        {
-            const int Mismatch = 0x11000002;
-            const string Same = "; give both the same cluster key (ZMQAGENTS_CLUSTER_KEY) and cluster";
-            if (code == Zmq.HandshakeFailedProtocol && value == Mismatch)
-            {
-                return hasKey ? "has no cluster key, and this process has one" + Same
-                    : "has a cluster key, and this process has none" + Same;
-            }
-            return hasKey ? "has another cluster key, or none, or is another program" + Same
-                : "has a cluster key and this process has none, or is another program" + Same;
         }
     }
 }
