@@ -7,7 +7,7 @@ import pytest
 from tests.network.namespaces import lab
 from tests.support.clusters import new_name
 from tools.netlab_program.topologies import flat, nat
-from zmqagents.keys import make_key
+from zmqagents.keys import forwarder_key, make_key
 
 pytestmark = pytest.mark.network
 
@@ -15,27 +15,30 @@ PORT = 50_051
 
 
 @pytest.mark.parametrize(
-    ("topology", "host_machine", "wildcard", "machines"),
+    ("topology", "host_machine", "wildcard", "machines", "scheme"),
     [
-        pytest.param(flat(("a", "b", "c")), "a", "[::]", ("a", "b", "c"), id="lan"),
-        pytest.param(nat(), "out1", "0.0.0.0", ("left1", "right1"), id="two nats"),
+        pytest.param(flat(("a", "b", "c")), "a", "[::]", ("a", "b", "c"), "", id="lan"),
+        pytest.param(nat(), "out1", "0.0.0.0", ("left1", "right1"), "", id="two nats"),
+        pytest.param(nat(), "out1", "0.0.0.0", ("left1", "right1"), "sealed://", id="two nats, sealed"),
     ],
 )
-async def test_first_event_and_all_calls_arrive(launch, topology, host_machine, wildcard, machines):
-    environment = {"ZMQAGENTS_CLUSTER": new_name(), "ZMQAGENTS_CLUSTER_KEY": make_key()}
+async def test_first_event_and_all_calls_arrive(launch, topology, host_machine, wildcard, machines, scheme):
+    cluster, cluster_key = new_name(), make_key()
+    host_key = forwarder_key(cluster_key, cluster) if scheme else cluster_key
     with lab(topology) as net:
 
-        async def start(machine, address, **settings):
+        async def start(machine, address, key, **settings):
+            environment = {"ZMQAGENTS_CLUSTER": cluster, "ZMQAGENTS_CLUSTER_KEY": key}
             prefix = net.inside(machine)
             program = await launch("drop_in", prefix=prefix, address=address, environment=environment, **settings)
             await program.report("ready")
             return program
 
-        await start(host_machine, f"{wildcard}:{PORT}")
+        await start(host_machine, f"{wildcard}:{PORT}", host_key)
         workers = {}
         for machine in machines:
             host = "localhost" if machine == host_machine else net.address(host_machine)
-            workers[machine] = await start(machine, f"{host}:{PORT}", name=machine)
+            workers[machine] = await start(machine, f"{scheme}{host}:{PORT}", cluster_key, name=machine)
 
         await workers[machines[0]].ask("publish", text="tea")
         for worker in workers.values():
