@@ -16,6 +16,7 @@ from autogen_agentchat.messages import MessageFactory
 from autogen_agentchat.teams import BaseGroupChat
 from autogen_agentchat.teams._group_chat._base_group_chat_manager import BaseGroupChatManager
 from autogen_agentchat.teams._group_chat._chat_agent_container import ChatAgentContainer
+from autogen_agentchat.teams._group_chat._events import SerializableException
 from autogen_agentchat.teams._group_chat._graph._digraph_group_chat import GraphFlowManager
 from autogen_agentchat.teams._group_chat._selector_group_chat import SelectorGroupChatManager
 from autogen_agentchat.teams._group_chat._sequential_routed_agent import FIFOLock, SequentialRoutedAgent
@@ -31,6 +32,7 @@ __all__ = [
     "GraphFlowManager",
     "SelectorGroupChatManager",
     "SequentialRoutedAgent",
+    "SerializableException",
     "TaskRunnerTool",
     "mcp_actor_class",
 ]
@@ -43,7 +45,8 @@ require_names(
         BaseGroupChat: "_embedded_runtime _group_chat_manager_name _group_chat_manager_topic_type _init _initialized"
         " _is_running _participant_names _participant_topic_types _participants _runtime _team_id"
         " _termination_condition load_state",
-        BaseGroupChatManager: "_active_speakers _message_thread _output_message_queue reset",
+        BaseGroupChatManager: "_active_speakers _message_thread _output_message_queue"
+        " _signal_termination_with_error reset",
         ChatAgentContainer: "_agent",
         CodeExecutorAgent: "execute_code_block",
         ExternalTermination: "_setted _terminated",

@@ -18,6 +18,7 @@ from zmqagents.state.urls import url_of
 APPROVER = "developer"  # the name under which the page decides requests
 DATA_DIRECTORY = ".zmqagents"
 DRAIN_S = 0.2  # a job that is cut off continues on the next worker
+EXIT_DRAIN_S = 60.0  # after a tool's sys.exit(), as under `zmqagents run`; an edit still ends the worker quickly
 
 _HARMLESS = {VARIABLES["traces"]}
 _OVERRIDDEN = {*VARIABLES.values(), "ZMQAGENTS_CLUSTER_KEY_FILE"} - _HARMLESS

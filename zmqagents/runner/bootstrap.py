@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib
 import os
 import socket
@@ -17,6 +16,7 @@ import msgspec
 from zmqagents._platform.children import hold_lifeline, kill_own_group
 from zmqagents.runner.control import MAX_ERROR_CHARS, START, STOP, VARIABLE, Launch, Report, encode
 from zmqagents.runner.env_file import load_env_file
+from zmqagents.runner.event_loop import WorkerLoop
 from zmqagents.runner.footprint import FootprintRecorder, preload
 from zmqagents.runner.loading import describe_error, load
 
@@ -81,7 +81,17 @@ def main() -> int:
         setup, factory = load(application.setup), load(application.factory)
         from zmqagents.runner.worker import serve  # noqa: PLC0415 - imports AutoGen
 
-        asyncio.run(serve(setup, factory, runner.launch, runner.send, runner.stop_requested, recorder))
+        loop = WorkerLoop()
+        serving = serve(
+            setup,
+            factory,
+            launch=runner.launch,
+            send=runner.send,
+            stop_requested=runner.stop_requested,
+            loop=loop,
+            recorder=recorder,
+        )
+        loop.run(serving)
     except BaseException as error:  # noqa: BLE001 - the application may raise anything, or call sys.exit
         if recorder is not None:
             recorder.finish(None)

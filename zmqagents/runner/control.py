@@ -37,6 +37,8 @@ class AppSpec(msgspec.Struct, frozen=True):
     """Whether to keep checking that the store is writable, which takes a write each time."""
     env_file: str | None = None
     """The file of variables that a worker of ``zmqagents dev`` loads before it imports anything else."""
+    exit_drain_s: float | None = None
+    """How long handlers have to finish after a task's ``sys.exit()``, if not for ``drain_timeout_s``."""
 
 
 class Launch(msgspec.Struct, frozen=True):

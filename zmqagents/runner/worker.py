@@ -13,6 +13,7 @@ import inspect
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from typing import Any
 
 from zmqagents._logging import get_logger, log_to_stderr
@@ -20,7 +21,8 @@ from zmqagents._platform.memory import freeze_imports, has_default_collector
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError, StoreError
-from zmqagents.runner.control import HEARTBEAT_S, Inventory, Launch, Report
+from zmqagents.runner.control import HEARTBEAT_S, AppSpec, Inventory, Launch, Report
+from zmqagents.runner.event_loop import WorkerLoop
 from zmqagents.runner.footprint import FootprintRecorder
 from zmqagents.runner.loading import enter_setup
 from zmqagents.runner.tracebacks import fold_logged_tracebacks
@@ -31,14 +33,20 @@ logger = get_logger()
 CHECK_S = 5.0  # between readiness checks while all is well
 # The objects of a batch of jobs are freed before a collection visits them. More would let garbage cycles pile up.
 YOUNG_OBJECTS = 5_000
+_SETUP_CANCELLED = (
+    "the worker stops, because something has cancelled the task of setup(). An MCP client that is open there does so"
+    " when its server fails: connect in each turn instead, in an options= that yields"
+)
 
 
 async def serve(
     setup: Callable[..., Any],
     factory: Callable[..., Any],
+    *,
     launch: Launch,
     send: Callable[[Report], None],
     stop_requested: Future[None],
+    loop: WorkerLoop,
     recorder: FootprintRecorder | None = None,
 ) -> None:
     """Create the runtime, set it up, and run it until the runner, a signal or the application stops it."""
@@ -61,7 +69,7 @@ async def serve(
             freeze_imports()
         if has_default_collector():
             gc.set_threshold(YOUNG_OBJECTS)
-        await _Worker(runtime, send, monitored=launch.application.monitored).run(stop_requested)
+        await _Worker(runtime, send=send, application=launch.application, loop=loop).run(stop_requested)
 
 
 def _inventory_of(runtime: ZmqAgentRuntime) -> Inventory:
@@ -82,12 +90,16 @@ class _Worker:
     Heartbeats come from the agents' event loop, so they cease when it is stuck.
     """
 
-    def __init__(self, runtime: ZmqAgentRuntime, send: Callable[[Report], None], *, monitored: bool) -> None:
+    def __init__(
+        self, runtime: ZmqAgentRuntime, *, send: Callable[[Report], None], application: AppSpec, loop: WorkerLoop
+    ) -> None:
         self._runtime = runtime
         self._lifecycle = runtime._lifecycle  # noqa: SLF001 - not part of the public interface
         self._store = runtime._registry.store  # noqa: SLF001
         self._send = send
-        self._monitored = monitored
+        self._application = application
+        self._loop = loop
+        self._stop = asyncio.Event()
         self._report = Report()
         self._store_has_failed = False
 
@@ -95,12 +107,13 @@ class _Worker:
         await (self._lifecycle.wait_until_joined() if self._lifecycle.started else self._runtime.start())
         if not self._lifecycle.hosted_types:
             logger.warning("the setup function has registered no agents")
-        stop = asyncio.Event()
+        stop = self._stop
+        sentinel = self._lifecycle.require_running().tasks.sentinel
         heartbeats = create_task(self._send_heartbeats())
         tasks = [create_task(self._check_readiness()), create_task(self._lifecycle.wait_until_stopped(()))]
         for reason in (*tasks, asyncio.wrap_future(stop_requested)):
             reason.add_done_callback(lambda _: stop.set())
-        with signals_handled(EXIT_SIGNALS, lambda _: stop.set()):
+        with signals_handled(EXIT_SIGNALS, lambda _: stop.set()), self._loop.deferring_exits(self._stop_after_exit):
             try:
                 await stop.wait()
                 for task in tasks:
@@ -108,10 +121,9 @@ class _Worker:
                     with suppress(asyncio.CancelledError):
                         await task
             except asyncio.CancelledError:
-                logger.error(  # noqa: TRY400 - the connection's own error follows in the clean-up of setup()
-                    "the worker stops, because something has cancelled the task of setup(). An MCP client that is open"
-                    " there does so when its server fails: connect in each turn instead, in an options= that yields"
-                )
+                # A task group in setup() passes an exit on as a cancellation, and the loop's end cancels every task.
+                if not (self._loop.has_deferred_exit or sentinel.cancelled()):
+                    logger.error(_SETUP_CANCELLED)  # noqa: TRY400 - the connection's error follows in the clean-up
                 raise
             finally:
                 self._update(Report("stopping"))
@@ -119,6 +131,12 @@ class _Worker:
                     await self._runtime.stop()
                 heartbeats.cancel()  # the runner ends a clean-up that hangs
                 await self._runtime.close()
+
+    def _stop_after_exit(self) -> None:
+        drain_s = self._application.exit_drain_s
+        if drain_s is not None and not self._stop.is_set():
+            self._lifecycle.config = replace(self._lifecycle.config, drain_timeout_s=drain_s)
+        self._stop.set()
 
     def _update(self, report: Report) -> None:
         self._report = report
@@ -142,7 +160,7 @@ class _Worker:
 
         The error goes to the log only: the probes need no authentication.
         """
-        if self._store is None or not self._monitored:  # the start has checked it
+        if self._store is None or not self._application.monitored:  # the start has checked it
             return True
         try:
             await self._store.check_writable()

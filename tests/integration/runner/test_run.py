@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import ctypes
-import json
 import os
 import re
 import signal
@@ -18,79 +17,18 @@ import redis
 from autogen_core import AgentId
 
 from tests.integration.programs.served import Freeze, Hold
+from tests.integration.runner.runners import APP
 from tests.support.clusters import eventually, within
 from tests.support.databases import RedisServer, running
 from tests.support.effort import soak
-from tests.support.forwarders import clean_environment, get
+from tests.support.forwarders import clean_environment
 from zmqagents import PeerLost
 
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[3]
 CLERK = AgentId("clerk", "a")
-APP = "from tests.integration.programs.served import heavy_runtime, setup\n"
 BROKEN = "import missing_dependency\n"
-
-
-class Runner:
-    def __init__(self, folder, arguments, environment, **options):
-        self._log = folder / "runner.log"
-        command = [sys.executable, "-m", "zmqagents", "run", "--health", "127.0.0.1:0", *arguments]
-        with self._log.open("w") as log:
-            self.process = subprocess.Popen(
-                command, env=environment, stderr=log, start_new_session=True, **{"cwd": folder, **options}
-            )
-
-    @property
-    def log(self):
-        return self._log.read_text()
-
-    async def logs(self, text, times=1):
-        await eventually(lambda: self.log.count(text) >= times or self.process.poll() is not None)
-        assert self.log.count(text) >= times
-
-    async def probe(self, path="/readyz"):
-        await self.logs("/healthz")
-        status, body = await get(re.search(r"http://(\S+)/healthz", self.log)[1], path)
-        return status, json.loads(body)["workers"]
-
-    async def until(self, status, path="/readyz"):
-        async def poll():
-            while (response := await self.probe(path))[0] != status:  # noqa: ASYNC110 - another process
-                await asyncio.sleep(0.1)
-            return response[1]
-
-        return await within(poll())
-
-    async def ready(self):
-        return {worker["pid"] for worker in await self.until(200)}
-
-    async def exit_status(self):
-        await eventually(lambda: self.process.poll() is not None)
-        return self.process.returncode
-
-
-@pytest.fixture
-async def caller(cluster):
-    return await cluster.host()
-
-
-@pytest.fixture
-def run(cluster, caller, tmp_path):
-    started = []
-
-    def start(*options, app=APP, reference="app:setup", popen=None, **variables):
-        (tmp_path / "app.py").write_text(app)
-        own = {"PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(tmp_path), **variables}
-        target = ["--cluster", cluster.name, "--discovery", "none", "--seed", cluster.endpoints()[0]]
-        started.append(Runner(tmp_path, [reference, *target, *options], clean_environment() | own, **popen or {}))
-        return started[-1]
-
-    yield start
-    for runner in started:
-        runner.process.kill()
-        runner.process.wait()
-        sys.stderr.write(runner.log)
 
 
 async def busy(caller, message):

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.integration.runner.test_run import caller, run  # noqa: F401 - fixtures
 from tests.support.mcp_shop import mcp_shop
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -24,7 +23,7 @@ async def setup(runtime):
 """
 
 
-async def test_worker_that_an_mcp_outage_ends_logs_the_cause_and_the_recipe(run):  # noqa: F811
+async def test_worker_that_an_mcp_outage_ends_logs_the_cause_and_the_recipe(run):
     async with mcp_shop() as shop:
         runner = run(app=APP, MCP_URL=shop.url)
         await runner.ready()

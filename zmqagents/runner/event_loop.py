@@ -1,0 +1,111 @@
+"""Runs a worker's event loop as ``asyncio.run`` does, but lets the worker drain after a task's ``sys.exit()``.
+
+asyncio leaves its loop when any task raises SystemExit. The runtime guards its own tasks, but frameworks run tools in
+theirs, and so does ``asyncio.gather`` in a handler. The exit is also stored in its task. So if the loop resumes, the
+exit reaches whoever awaits that task: it fails one message, and the others can finish.
+
+*Rejected:* turning a tool's exit into an ordinary error. A program's ``except SystemExit`` would no longer catch it,
+and a tool that is meant to end a program with its own loop would no longer do so.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from types import TracebackType
+from typing import Any, NamedTuple
+
+from zmqagents._logging import get_logger
+
+logger = get_logger()
+
+if sys.version_info >= (3, 11):
+    from asyncio import Runner
+else:
+
+    class Runner:
+        """The two halves of Python 3.10's ``asyncio.run``, under the name that later versions give them."""
+
+        def __enter__(self) -> Runner:  # noqa: PYI034 - typing.Self needs Python 3.11
+            self._loop = asyncio.new_event_loop()
+            asyncio.set_event_loop(self._loop)
+            return self
+
+        def run(self, work: Coroutine[Any, Any, None]) -> None:
+            """Run the loop until ``work`` has ended."""
+            self._loop.run_until_complete(work)
+
+        def __exit__(self, *_: object) -> None:
+            loop = self._loop
+            try:
+                asyncio.runners._cancel_all_tasks(loop)  # type: ignore[attr-defined]  # noqa: SLF001 - 3.10 is frozen
+                loop.run_until_complete(loop.shutdown_asyncgens())
+                loop.run_until_complete(loop.shutdown_default_executor())
+            finally:
+                asyncio.set_event_loop(None)
+                loop.close()
+
+
+class _Deferral(NamedTuple):
+    """One ``deferring_exits`` block."""
+
+    main_task: asyncio.Task[Any]
+    on_exit: Callable[[], None]
+
+
+class WorkerLoop:
+    """The event loop of a worker process."""
+
+    def __init__(self) -> None:
+        self._deferral: _Deferral | None = None
+        self._exit: SystemExit | None = None
+        self._exit_traceback: TracebackType | None = None
+        """The traceback of the exit, before each task that awaits it has added its frames."""
+
+    @property
+    def has_deferred_exit(self) -> bool:
+        """Whether a task has exited, and the loop has resumed."""
+        return self._exit is not None
+
+    @contextmanager
+    def deferring_exits(self, on_exit: Callable[[], None]) -> Iterator[None]:
+        """Resume the loop after exits during a block of the main task, and call ``on_exit`` after the first.
+
+        Outside such a block, an exit ends the loop: a set-up or a clean-up might wait for the exited task for ever.
+        """
+        main_task: Any = asyncio.current_task()
+        self._deferral = _Deferral(main_task=main_task, on_exit=on_exit)
+        try:
+            yield
+        finally:
+            self._deferral = None
+
+    def run(self, main: Coroutine[Any, Any, None]) -> None:
+        """Run ``main`` to its end, and clean up. Raises its error, or else the first exit that was deferred."""
+        with Runner() as runner:
+            try:
+                runner.run(main)
+            except SystemExit as error:
+                if self._deferral is None:
+                    raise
+                self._exit = error
+                self._exit_traceback = error.__traceback__
+            else:
+                return
+            logger.error("the worker drains and restarts, because a task has raised %r", self._exit)
+            self._resume(self._deferral)
+        raise self._exit.with_traceback(self._exit_traceback)
+
+    def _resume(self, deferral: _Deferral) -> None:
+        """Run the loop until the main task has ended."""
+        loop = deferral.main_task.get_loop()
+        loop.call_soon(deferral.on_exit)
+        while not deferral.main_task.done():
+            try:
+                loop.run_until_complete(deferral.main_task)
+            except SystemExit:  # another exit, or the same one in a task that has awaited it
+                if self._deferral is None:
+                    raise
+        deferral.main_task.result()
