@@ -4,6 +4,8 @@ asyncio leaves its loop when any task raises SystemExit. The runtime guards its 
 theirs, and so does ``asyncio.gather`` in a handler. The exit is also stored in its task. So if the loop resumes, the
 exit reaches whoever awaits that task: it fails one message, and the others can finish.
 
+Any other end of the loop while its main task runs, as with ``loop.stop()``, is a crash.
+
 *Rejected:* turning a tool's exit into an ordinary error. A program's ``except SystemExit`` would no longer catch it,
 and a tool that is meant to end a program with its own loop would no longer do so.
 """
@@ -60,6 +62,7 @@ class WorkerLoop:
 
     def __init__(self) -> None:
         self._deferral: _Deferral | None = None
+        self._on_crash: Callable[[], None] | None = None
         self._exit: SystemExit | None = None
         self._exit_traceback: TracebackType | None = None
         """The traceback of the exit, before each task that awaits it has added its frames."""
@@ -82,21 +85,39 @@ class WorkerLoop:
         finally:
             self._deferral = None
 
+    @contextmanager
+    def reporting_crash(self, on_crash: Callable[[], None]) -> Iterator[None]:
+        """Call ``on_crash`` if the loop ends during a block of the main task, before the tasks are cancelled."""
+        self._on_crash = on_crash
+        try:
+            yield
+        finally:
+            self._on_crash = None
+
     def run(self, main: Coroutine[Any, Any, None]) -> None:
         """Run ``main`` to its end, and clean up. Raises its error, or else the first exit that was deferred."""
         with Runner() as runner:
             try:
-                runner.run(main)
-            except SystemExit as error:
-                if self._deferral is None:
-                    raise
-                self._exit = error
-                self._exit_traceback = error.__traceback__
-            else:
-                return
-            logger.error("the worker drains and restarts, because a task has raised %r", self._exit)
-            self._resume(self._deferral)
-        raise self._exit.with_traceback(self._exit_traceback)
+                self._run_past_exits(runner, main)
+            finally:
+                if self._on_crash is not None:
+                    self._on_crash()
+        if self._exit is not None:
+            raise self._exit.with_traceback(self._exit_traceback)
+
+    def _run_past_exits(self, runner: Runner, main: Coroutine[Any, Any, None]) -> None:
+        try:
+            runner.run(main)
+        except SystemExit as error:
+            if self._deferral is None:
+                raise
+            self._exit = error
+            self._exit_traceback = error.__traceback__
+        else:
+            return
+        # Outside the except clause, or the exit would become the context of each error during the drain.
+        logger.error("the worker drains and restarts, because a task has raised %r", self._exit)
+        self._resume(self._deferral)
 
     def _resume(self, deferral: _Deferral) -> None:
         """Run the loop until the main task has ended."""

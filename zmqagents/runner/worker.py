@@ -55,7 +55,9 @@ async def serve(
         runtime = await runtime
     if not isinstance(runtime, ZmqAgentRuntime) or runtime.config.instance_id != launch.settings["instance_id"]:
         raise ConfigError(f"{launch.application.factory} must return create_distributed_runtime(**settings, ...)")
+    worker = _Worker(runtime, send=send, application=launch.application, loop=loop)
     async with AsyncExitStack() as stack:
+        stack.enter_context(loop.reporting_crash(worker.note_crash))  # a set-up that starts the runtime gets jobs too
         await enter_setup(stack, setup, runtime, launch.application.setup)
         # After the set-up, so that the application's own configuration wins.
         log_to_stderr(
@@ -69,7 +71,7 @@ async def serve(
             freeze_imports()
         if has_default_collector():
             gc.set_threshold(YOUNG_OBJECTS)
-        await _Worker(runtime, send=send, application=launch.application, loop=loop).run(stop_requested)
+        await worker.run(stop_requested)
 
 
 def _inventory_of(runtime: ZmqAgentRuntime) -> Inventory:
@@ -131,6 +133,11 @@ class _Worker:
                     await self._runtime.stop()
                 heartbeats.cancel()  # the runner ends a clean-up that hangs
                 await self._runtime.close()
+
+    def note_crash(self) -> None:
+        """Count the end of the event loop against the running work, unless a stop was requested before."""
+        if not self._stop.is_set():
+            self._lifecycle.note_crash()
 
     def _stop_after_exit(self) -> None:
         drain_s = self._application.exit_drain_s

@@ -208,6 +208,9 @@ class Crashed(JobEvent, frozen=True):
     """
 
     survivor: NodeId
+    """Empty if the lost process reports its own crash, as its event loop ends."""
+    has_raised: bool = False
+    """As in ``Interrupted``."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         # Count each lost process once, and never the survivor: the two sides of a network partition may report each
@@ -223,7 +226,10 @@ class Crashed(JobEvent, frozen=True):
         )
         decision = decide(message.work, Cause.CRASH, History(crashes=after.crashes, losses=after.losses))
         is_given_up = decision.action is Action.DEAD_LETTER
-        return Transition(_dead_lettered(after, decision.reason, now_ms) if is_given_up else after)
+        releasing = Releasing.RAISED if self.has_raised else Releasing.NOTHING
+        if is_given_up:
+            after = _dead_lettered(after, decision.reason, now_ms)
+        return Transition(after, releasing=releasing)
 
 
 class Failed(JobEvent, frozen=True):

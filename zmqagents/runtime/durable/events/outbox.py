@@ -193,6 +193,11 @@ class Outbox:
         self.left_behind.update(self._held)
         return [self.release(held) for held in self._held.values()]
 
+    def orphan_all(self) -> Sequence[asyncio.Task[None]]:
+        """Store all events after a crash, with this process still as their holder, and return the writing tasks."""
+        self.left_behind.update(self._held)
+        return [self._write_soon(held) for held in self._held.values()]
+
     def _write_soon(self, held: HeldEvent) -> asyncio.Task[None]:
         held.is_written = True
         if held.writing is None or held.writing.done():
