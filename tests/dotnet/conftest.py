@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 
 import pytest
 
@@ -35,9 +35,10 @@ async def start_service(cluster: Cluster, tmp_path_factory: pytest.TempPathFacto
     """Starts service/Program.cs, a host with ZmqAgents.Hosting, which joins the running nodes of ``cluster``."""
     async with actors(built(HERE / "service" / "Service.csproj", shared(tmp_path_factory))) as start:
 
-        async def start_in_cluster(**settings: object) -> Actor:
+        async def start_in_cluster(environment: Mapping[str, str] | None = None, **settings: object) -> Actor:
             section = {f"ZmqAgents__Seeds__{i}": endpoint for i, endpoint in enumerate(cluster.endpoints())}
             section["ZmqAgents__Cluster"] = cluster.name
-            return await start(environment=section | {"ZMQAGENTS_DISCOVERY": "none"}, **settings)
+            section["ZMQAGENTS_DISCOVERY"] = "none"
+            return await start(environment=section | dict(environment or {}), **settings)
 
         yield start_in_cluster

@@ -38,7 +38,7 @@ var runtime = host.Services.GetRequiredService<DistributedRuntime>();
 var health = host.Services.GetRequiredService<HealthCheckService>();
 Reports.Write("health before", await Health());
 await host.StartAsync();
-Reports.Write("started", runtime.Endpoints[0]);
+Reports.Write("started", runtime.Endpoints.FirstOrDefault());
 
 var streams = new Streams(runtime);
 _ = Task.Run(async () =>
