@@ -39,7 +39,7 @@ from zmqagents.runtime.api.agents import patch
 __all__ = [
     "PENDING_APPROVALS",
     "REJECTION",
-    "RUN_BUDGET",
+    "UNFINISHED_RUN",
     "AgentMiddlewarePipeline",
     "ChatMiddlewarePipeline",
     "MCPTool",
@@ -60,8 +60,8 @@ PENDING_APPROVALS = (
     "queued_approval_requests",
 )
 """The keys under which the framework and its ``ToolApprovalMiddleware`` note open requests in a session."""
-RUN_BUDGET = "_function_invocation_budget_state"
-"""The key under which a session counts the calls of an unfinished run."""
+UNFINISHED_RUN = ("_function_invocation_budget_state", "_pending_function_settlement")
+"""The keys under which a session counts an unfinished run's calls, and holds its messages for the next run to add."""
 
 _STREAM_HOOKS = (
     "stream_buffer_updates stream_result_gates_after stream_result_gates_before stream_result_transforms"

@@ -27,7 +27,7 @@ from agent_framework import (
 )
 
 from zmqagents.agent_framework import guardrails
-from zmqagents.agent_framework.compat import PENDING_APPROVALS, RUN_BUDGET, intercept, named_arguments
+from zmqagents.agent_framework.compat import PENDING_APPROVALS, UNFINISHED_RUN, intercept, named_arguments
 from zmqagents.conversations.closing import closing_text, missing_result
 from zmqagents.conversations.context import TurnContext, current_call_id
 from zmqagents.conversations.finished_calls import CallKey, lost_calls, results_of
@@ -83,7 +83,8 @@ class Progress:
             messages.append(Message("assistant", [closing]))
         state = self.session.state
         state.setdefault(self.key, {})["messages"] = messages
-        state.pop(RUN_BUDGET, None)
+        for name in UNFINISHED_RUN:  # the history has the run's messages now, and would get them twice
+            state.pop(name, None)
         for part in (value for value in state.values() if isinstance(value, dict)):  # middleware may choose its key
             for name in PENDING_APPROVALS:
                 part.pop(name, None)

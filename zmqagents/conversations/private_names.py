@@ -9,7 +9,7 @@ from importlib import metadata
 from typing import Any
 
 NEWEST_TESTED = {
-    "agent-framework-core": "1.26.0",
+    "agent-framework-core": "1.29.0",
     "autogen-agentchat": "0.7.5",
     "autogen-ext": "0.7.5",
     "langgraph": "1.3.6",

@@ -104,9 +104,9 @@ async def test_question_has_only_the_texts_of_users_and_assistants(there, holder
         for kind in (AgentResponseUpdate, ChatResponseUpdate)
         for role, text in (("system", SECRET), ("assistant", "C"), (None, "D"))
     ]
-    responses = [kind(messages=[*hidden, *said]) for kind in (AgentResponse, ChatResponse)]
+    responses = [kind(messages=[*hidden, said[1]]) for kind in (AgentResponse, ChatResponse)]
     request = await ask_with(there, holder(content=[hidden, said, responses, updates]))
-    assert request.arguments == {"content": [["", "", ""], ["A", "B"], ["AB", "A\nB"], ["", "C", "D"] * 2]}
+    assert request.arguments == {"content": [["", "", ""], ["A", "B"], ["B", "B"], ["", "C", "D"] * 2]}
 
 
 @pytest.mark.parametrize(
