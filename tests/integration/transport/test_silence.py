@@ -90,7 +90,7 @@ async def test_peer_is_not_watched_before_its_first_message(stack, endpoint):
     assert not is_closed(slow)
 
 
-@pytest.mark.parametrize(("heartbeat_ms", "ttl_ms"), [(750, "1500"), (5_000, "10000"), (1, "100")])
+@pytest.mark.parametrize(("heartbeat_ms", "ttl_ms"), [(750, "1500"), (5_000, "10000"), (1, "100"), (60_000, "120000")])
 def test_dealer_announces_the_ttl_of_its_pings(heartbeat_ms, ttl_ms):
     options = TransportOptions(zmtp_heartbeat_ms=heartbeat_ms, zmtp_timeout_ms=heartbeat_ms, linger_ms=0)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router, context.socket(zmq.DEALER) as dealer:

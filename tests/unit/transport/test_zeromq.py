@@ -94,6 +94,18 @@ def test_ttl_is_rounded_up_to_tenths_of_a_second_because_less_disables_it(
     assert dealer.get(zmq.HEARTBEAT_TTL) == ttl_ms
 
 
+@pytest.mark.parametrize("kind", [zmq.DEALER, zmq.SUB])
+@pytest.mark.parametrize(("heartbeat_ms", "ttl_ms"), [(32_750, 65_500), (32_751, 0), (1_000_000, 0)])
+def test_ttl_is_left_out_if_it_would_overflow_in_the_receiver(
+    make_socket: MakeSocket, kind: int, heartbeat_ms: int, ttl_ms: int
+) -> None:
+    options = TransportOptions(zmtp_heartbeat_ms=heartbeat_ms, zmtp_timeout_ms=heartbeat_ms)
+    for used in (options, options.for_overload()):
+        made = make_socket(kind)
+        prepare(made, NODE_ID, used)
+        assert (made.get(zmq.HEARTBEAT_IVL), made.get(zmq.HEARTBEAT_TTL)) == (heartbeat_ms, ttl_ms)
+
+
 def test_dealer_has_the_node_id_as_its_routing_id(make_socket: MakeSocket) -> None:
     assert make_socket(zmq.DEALER).get(zmq.ROUTING_ID) == NODE_ID
 
