@@ -81,7 +81,7 @@ class _GuardedCoroutine(Coroutine[Any, Any, Any]):
 
     def __bool__(self) -> bool:
         """Raise TypeError, except for a task's ``repr``, which tests its coroutine for truth since Python 3.12."""
-        if sys._getframe(1).f_globals.get("__name__") == "asyncio.base_tasks":  # noqa: SLF001
+        if sys._getframe(1).f_globals.get("__name__") == "asyncio.base_tasks":  # noqa: SLF001, TID251
             return True
         raise self._mistake()
 

@@ -1,8 +1,11 @@
-"""Runs blocking calls in threads of their own.
+"""Runs blocking calls in threads that the application does not share.
 
 The event loop's default executor belongs to the application. AutoGen runs synchronous tools there, so all of its
 threads may be busy for minutes, and nothing in this package may wait for it. That rules out ``asyncio.to_thread``,
 ``loop.getaddrinfo``, and passing a host name to ``open_connection`` or ``start_server``.
+
+A call that may wait for long, as for the network, gets a thread of its own. Work that needs CPU or memory goes to a
+bounded pool, so that a burst of photos is decoded a few at a time.
 """
 
 from __future__ import annotations
@@ -10,14 +13,27 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
 from functools import partial
 from threading import Thread
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 T = TypeVar("T")
 
 AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
+
+# One for each event loop, like the default executor: its threads end with the loop, and a forked child needs new ones.
+_pools: WeakKeyDictionary[asyncio.AbstractEventLoop, ThreadPoolExecutor] = WeakKeyDictionary()
+
+
+async def in_own_pool(function: Callable[..., T], *arguments: Any) -> T:
+    """Run a function as ``asyncio.to_thread`` does, but in the package's own pool, which has the default size."""
+    loop = asyncio.get_running_loop()
+    if loop not in _pools:
+        _pools[loop] = ThreadPoolExecutor(thread_name_prefix="zmqagents-work")
+    return await loop.run_in_executor(_pools[loop], copy_context().run, function, *arguments)
 
 
 async def in_daemon_thread(call: Callable[[], T], name: str, discard: Callable[[T], object] = lambda _: None) -> T:

@@ -6,7 +6,6 @@ a photo that takes seconds on the event loop, and multiplies its size.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import zlib
 from contextlib import AbstractContextManager
@@ -18,6 +17,7 @@ from typing import Any
 import PIL.Image
 from autogen_core import Image
 
+from zmqagents._platform.threads import in_own_pool
 from zmqagents._tasks import setting
 from zmqagents.conversations.messages import File
 
@@ -110,7 +110,7 @@ async def image_of(content: bytes) -> Image:
             pixels.load()
         return base64.b64encode(content).decode()
 
-    return EncodedImage(await asyncio.to_thread(encode))
+    return EncodedImage(await in_own_pool(encode))
 
 
 def file_of(image: Image) -> File:

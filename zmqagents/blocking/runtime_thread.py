@@ -142,7 +142,7 @@ def _wait_for(future: Future[Any]) -> None:
 
 
 async def _cancel_other_tasks() -> None:
-    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}  # noqa: TID251 - the loop is our own
     await cancel_and_wait(*tasks)
 
 

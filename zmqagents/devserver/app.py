@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
@@ -19,6 +18,7 @@ from starlette.responses import Response
 from starlette.routing import Mount, Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from zmqagents._platform.threads import in_own_pool
 from zmqagents.admin.inspection import InspectingRuntime
 from zmqagents.conversations import Conversation
 from zmqagents.conversations.client.handles import query
@@ -147,7 +147,7 @@ class DevApp:
             return self._dashboard
         if first_segment in A2A_SEGMENTS:
             with suppress(ImportError):  # the app reports it
-                await asyncio.to_thread(import_module, "zmqagents.http.a2a.routes")
+                await in_own_pool(import_module, "zmqagents.http.a2a.routes")
         await self._supervisor.wait_until_settled()
         if self._supervisor.phase == "failed":
             return self._refusing

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from watchfiles import awatch
 
+from zmqagents._platform.threads import in_own_pool
 from zmqagents.runner.control import Footprint, Stamp
 from zmqagents.runner.footprint import is_source, is_tool_directory, stamp_of
 
@@ -101,7 +102,7 @@ class Sources:
     async def look(self) -> None:
         """Report the edits since the last look, if there are any."""
         async with self._looking:
-            names, stamps = await asyncio.to_thread(self._scan)
+            names, stamps = await in_own_pool(self._scan)
             changed = {path for path in {*stamps, *self._stamps} if stamps.get(path) != self._stamps.get(path)}
             self._stamps = stamps
             self._uncompiled |= changed

@@ -179,7 +179,7 @@ class _Thread(threading.Thread):
             self._notify(ThreadedDiscovery.has_started, error)
         finally:
             await self._finder.stop()
-            rest = asyncio.all_tasks() - {self._main}
+            rest = asyncio.all_tasks() - {self._main}  # noqa: TID251 - the loop is our own
             await cancel_and_wait(*rest)
 
     def _notify(self, event: Callable[..., None], *arguments: object) -> None:

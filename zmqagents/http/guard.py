@@ -15,6 +15,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from zmqagents._platform.threads import in_own_pool
 from zmqagents.endpoints import ip_or_none
 from zmqagents.http.access import IS_REVOKED, REVOKED_EVENT, USER
 from zmqagents.http.ai_sdk.unread import without_unread_values
@@ -238,14 +239,14 @@ class RequestGuard:
         if len(body) <= INLINE_BYTES and not encoding:
             return prepare()
         async with shares.preparing(request.scope[USER]):
-            return await asyncio.to_thread(prepare)
+            return await in_own_pool(prepare)
 
 
 async def _reduce_chat(body: bytes, shares: UserShares, user_id: str | None) -> tuple[bytes, float]:
     """Return what the server reads of a chat request, and its cost. The skipped bytes count for the user's share."""
     async with shares.preparing(user_id):
-        reduced = await asyncio.to_thread(without_unread_values, body)
-        values_s = await asyncio.to_thread(measure, reduced)
+        reduced = await in_own_pool(without_unread_values, body)
+        values_s = await in_own_pool(measure, reduced)
     shares.charge(user_id, (len(body) - len(reduced)) * BYTE_COST_S)
     return reduced, values_s
 

@@ -17,10 +17,10 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
 
 from zmqagents._logging import get_logger
+from zmqagents._platform.threads import in_own_pool
 from zmqagents._secret_files import SecretFile, explain
 from zmqagents._secrets import masked
 from zmqagents.errors import ConfigError
@@ -101,7 +101,7 @@ class TokenFile:
     async def _user_of(self, digest: bytes) -> User | str | None:
         for _ in range(MAX_POLLS):
             if self._is_stale():
-                await run_in_threadpool(self._reload)
+                await in_own_pool(self._reload)
             user = self._latest.users.get(digest)
             if user == self._settled.users.get(digest):
                 return user

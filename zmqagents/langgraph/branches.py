@@ -58,7 +58,7 @@ class RunTree:
 
 def is_spawned_by_application() -> bool:
     """Return whether the current asyncio task or thread began in application code, as with ``asyncio.gather``."""
-    frame: FrameType | None = sys._getframe()  # noqa: SLF001
+    frame: FrameType | None = sys._getframe()  # noqa: SLF001, TID251
     entry = ""
     while frame is not None and not (module := f"{frame.f_globals.get('__name__')}.").startswith(_SCHEDULERS):
         entry = module

@@ -111,7 +111,7 @@ class FootprintRecorder:
         elif event == "sqlite3.connect":
             self._note(self._note_database, arguments[0])
         elif event in {"os.listdir", "os.scandir"} and self._is_starting:
-            caller = sys._getframe(1).f_globals.get("__name__")  # noqa: SLF001 - it is documented
+            caller = sys._getframe(1).f_globals.get("__name__")  # noqa: SLF001, TID251 - it is documented
             if not f"{caller}.".startswith(_IMPORTERS):
                 self._note(self._note_listing, os.curdir if arguments[0] is None else arguments[0])
 

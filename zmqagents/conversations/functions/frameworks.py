@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from importlib import import_module
 from typing import TypeAlias
 
+from zmqagents._platform.threads import in_own_pool
 from zmqagents.conversations.context import TurnContext
 
 Hook: TypeAlias = Callable[[TurnContext], AbstractAsyncContextManager[None] | None]
@@ -42,7 +42,7 @@ async def _hook_in(name: str) -> Hook:
     module = sys.modules.get(name)
     if module is None or name in _threaded:  # another call's thread may not have finished it
         _threaded.add(name)
-        module = await asyncio.to_thread(import_module, name)
+        module = await in_own_pool(import_module, name)
     hook: Hook = module.record_function
     return hook
 

@@ -78,7 +78,10 @@ class TurnNotifier(TurnPublisher):
     async def on_turn_ended(self, message: TurnEnded, ctx: MessageContext) -> None:  # noqa: ARG002
         """Call the function. One that isn't async runs in a thread, since it may well block on a mail server."""
         notify = self._notify
-        result = notify(message) if inspect.iscoroutinefunction(notify) else await asyncio.to_thread(notify, message)
+        if inspect.iscoroutinefunction(notify):
+            result: object = notify(message)
+        else:
+            result = await asyncio.to_thread(notify, message)  # noqa: TID251 - it is the application's code
         if inspect.isawaitable(result):
             await result
 
