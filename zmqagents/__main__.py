@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zmqagents.cli.main import app
+from zmqagents.cli.main import launch
 
 if __name__ == "__main__":
-    app(prog_name="zmqagents")
+    launch()

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 _DEFAULT_THRESHOLDS = {(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)}  # until 3.12, since 3.13, and incremental
+_BRIEF_YOUNG_OBJECTS = 200_000  # more than a command's imports leave; a long export still collects its garbage
 
 
 def has_default_collector() -> bool:
@@ -33,6 +34,16 @@ def freeze_imports() -> None:
         gc.collect()  # or the garbage of the imports would stay too
         gc.freeze()
         atexit.register(gc.unfreeze)  # so that the exit still finalizes the application's objects
+
+
+def expect_brief_life() -> None:
+    """Spare this process the collections during its imports and at its exit, unless the collector is configured.
+
+    Cycles are then not finalized at the exit, so only call this in a command that loads no application.
+    """
+    if has_default_collector():
+        gc.set_threshold(_BRIEF_YOUNG_OBJECTS)
+        atexit.register(gc.freeze)
 
 
 def release_free_memory() -> None:

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from zmqagents.cli.main import app
+from zmqagents.cli.main import launch
 
-app(prog_name="zmqagents")
+launch()

@@ -12,7 +12,7 @@ from pathlib import Path
 from typer.testing import CliRunner
 
 from tests.support.timeouts import DEADLINE_S
-from zmqagents.cli.main import app
+from zmqagents.cli.main import app, launch
 from zmqagents.keys import canonical_key, check_key
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -50,7 +50,7 @@ def test_command_is_installed_as_zmqagents() -> None:
     scripts = metadata["options.entry_points"]["console_scripts"].strip().splitlines()
     installed = dict(script.split(" = ") for script in scripts)
     module, attribute = installed["zmqagents"].split(":")
-    assert getattr(importlib.import_module(module), attribute) is app
+    assert getattr(importlib.import_module(module), attribute) is launch
 
 
 def test_command_without_arguments_lists_the_commands() -> None:
