@@ -79,7 +79,7 @@ REFACTORINGS = {
         "custom_args becomes positional": [
             replace(
                 "_tools.py",
-                r"function_call_content=function_call,\s+custom_args=custom_args,(\s+tool_map=tool_map,\s+invocation_s)",
+                r"function_call_content=function_call,\s+custom_args=custom_args,(\s+classified_without_approval=)",
                 r"function_call, custom_args,\1",
             )
         ],
