@@ -23,6 +23,7 @@ IDLE_HOSTS = "but can't take any of this one's load"
 TOO_MANY_HOSTS = "has more hosts than per_cluster"
 SHARED_SESSION = "which shows each the messages of the others"
 SHARED_WORKFLOW = "serves several conversations"
+UNSUPPORTED_RELEASE = "supports no mixed cluster"
 # No crash or partition causes these, so tools/chaos fails on them too.
 OF_DESIGN = (NOT_PERSISTED, IGNORED_EVENTS, IMMOVABLE, IDLE_HOSTS, TOO_MANY_HOSTS, SHARED_SESSION, COPIED_STORE)
 WARNINGS = (
@@ -35,6 +36,7 @@ WARNINGS = (
     REPLACED_STATE,
     UNANNOUNCED,
     SHARED_WORKFLOW,
+    UNSUPPORTED_RELEASE,
 )
 
 

@@ -49,8 +49,8 @@ FEATURES: frozenset[str] = frozenset().union(*ADDED_FEATURES.values())
 UNSUPPORTED = list(ADDED_FEATURES)[3:-4]  # all but the first three, this one, and the three before it
 
 UPGRADE_ADVICE = (
-    f"upgrade releases {UNSUPPORTED[0]} to {UNSUPPORTED[-1]} in stages, or stop them before a new process starts"
-    " (docs/compatibility.md)"
+    f"from any release between {UNSUPPORTED[0]} and {UNSUPPORTED[-1]}, upgrade in stages, or stop the old processes"
+    " first (docs/compatibility.md)"
 )
 
 

@@ -27,6 +27,8 @@ from zmqagents import (
     concurrency,
     interleave,
 )
+from zmqagents.protocol.connections.features import FEATURES
+from zmqagents.protocol.wire.records import LINEAGE
 
 
 @dataclass
@@ -223,7 +225,7 @@ async def test_call_back_through_other_processes_is_admitted(scene):
 
 async def test_call_back_through_a_process_without_lineages_is_admitted(scene, monkeypatch):
     await scene.host("a", per_agent=1, per_process=1)
-    monkeypatch.setattr("zmqagents.runtime.cluster.membership.LINEAGE", "another feature")
+    monkeypatch.setattr("zmqagents.runtime.cluster.membership.FEATURES", FEATURES - {LINEAGE})
     await scene.host("b")
     assert succeeded(await scene.finish(scene.call("a/1", "x", "b/1", "a/1")))
 
