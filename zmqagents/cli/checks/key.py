@@ -49,5 +49,5 @@ def check_exposure(config: RuntimeConfig) -> Finding | None:
     return warn(
         "exposure",
         f"insecure_lan is set and there is no key: whoever can connect to {addresses} can call every agent",
-        "generate a key with `zmqagents keygen` and give it to all processes",
+        "generate a key with `zmqagents keygen` and give it to all members",
     )
