@@ -107,6 +107,7 @@ class Application(Shell):
         self.unreachable: list[tuple[float, e.PeerUnreachable]] = []
         self.refusals: list[e.PeerRefused] = []
         self.strays: list[e.MessageRejected] = []
+        self.forwarders_lost: list[e.ForwarderLost] = []
         self.serving_ended: list[int] = []
         self.seen: list[Seen] = []
 
@@ -146,6 +147,8 @@ class Application(Shell):
             self.refusals.append(effect)
         elif isinstance(effect, e.MessageRejected):
             self.strays.append(effect)
+        elif isinstance(effect, e.ForwarderLost):
+            self.forwarders_lost.append(effect)
 
     def _serve(self, incoming: e.Incoming) -> None:
         peer, frame = incoming.peer, incoming.frame

@@ -42,6 +42,7 @@ class Fault(str, Enum):
     SKEW = "skew"  # clocks differ, and drift by up to 1 %
     ACCUSE = "accuse"  # one node declares another dead, for no reason
     FORWARDER = "forwarder"  # many can reach each other by two forwarders alone, of which one may be away
+    SEALS = "seals"  # no fault but a setting: the forwarders are sealed
     QUIET = "quiet"  # two quiet members are there, of which one may be away, busy or suspended
     CASCADES = "cascades"  # no fault but a workload: handlers publish events, and processes wait for all they caused
     NAT = "nat"  # some places can't be dialled, and others have no gossip port that anybody can reach
@@ -55,7 +56,7 @@ class Fault(str, Enum):
 STORE = frozenset({Fault.SLOW_STORE, Fault.STORE_AWAY, Fault.LOST_COMMIT})
 """With any of them, there is a state store."""
 TOPOLOGIES = frozenset({Fault.NAT, Fault.APART, Fault.SLOW_LINK})
-ALL = frozenset(Fault) - STORE - TOPOLOGIES - {Fault.FORWARDER, Fault.QUIET, Fault.CASCADES}
+ALL = frozenset(Fault) - STORE - TOPOLOGIES - {Fault.FORWARDER, Fault.SEALS, Fault.QUIET, Fault.CASCADES}
 GENTLE = frozenset(
     {
         Fault.DELAY,
@@ -84,6 +85,9 @@ PROFILES = {
     "relayed": GENTLE | {Fault.FORWARDER},
     "relayed-lives": LIVES | {Fault.FORWARDER},
     "relayed-all": ALL | {Fault.FORWARDER},
+    "sealed": GENTLE | {Fault.FORWARDER, Fault.SEALS},
+    "sealed-lives": LIVES | {Fault.FORWARDER, Fault.SEALS},
+    "sealed-all": ALL | {Fault.FORWARDER, Fault.SEALS},
     "quiet-all": ALL | {Fault.QUIET},
     "nat-all": ALL | {Fault.NAT},
     "apart-all": ALL | {Fault.APART},

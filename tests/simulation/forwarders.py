@@ -48,7 +48,7 @@ class Forwarder(Program):
             for node_id, parts in sends:
                 connection = self._accepted.get(node_id)
                 if connection is not None and connection.open:
-                    answer(connection, parts, sure=parts[0][4:20] == self.node_id)
+                    self._pass_on(node_id, connection, parts)
                 else:
                     self.relay.unsent(node_id)
                     self.relay.unreachable(node_id, self.network.now_s)
@@ -56,6 +56,9 @@ class Forwarder(Program):
         if self.relay.wake_s < self._armed_s:
             at_s = self._armed_s = self.relay.wake_s
             self.network.at(at_s, lambda: self.do(lambda: self._tick(at_s)))
+
+    def _pass_on(self, node_id: NodeId, connection: Connection, parts: list[Part]) -> None:
+        answer(connection, parts, sure=parts[0][4:20] == self.node_id)
 
     def _tick(self, at_s: float) -> None:
         if at_s == self._armed_s:
@@ -65,7 +68,7 @@ class Forwarder(Program):
 
 def restarted(forwarder: Forwarder) -> Forwarder:
     """The next incarnation of a forwarder, at the same place."""
-    return Forwarder(
+    return type(forwarder)(
         forwarder.network,
         f"{forwarder.place}+",
         place=forwarder.place,

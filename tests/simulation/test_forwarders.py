@@ -1,4 +1,4 @@
-"""Nodes that meet and talk through forwarders while paths come and go."""
+"""Nodes that meet and talk through forwarders while paths come and go, with and without seals."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 from tests.simulation.forwarders import Forwarder, restarted
 from tests.simulation.network import Network
 from tests.simulation.process import Call, Process, converged
+from tests.simulation.seals import Sealing
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.members.membership import MemberEvent
@@ -53,9 +54,20 @@ def answered(calls: list[Call]) -> bool:
     return all(isinstance(call.outcome, f.Reply) for call in calls)
 
 
+@pytest.fixture(params=["tcp", "sealed"])
+def make_network(request):
+    def make(seed=0):
+        network = Network(seed)
+        if request.param == "sealed":
+            network.sealing = Sealing(network)
+        return network
+
+    return make
+
+
 @pytest.fixture
-def network() -> Network:
-    return Network()
+def network(make_network) -> Network:
+    return make_network()
 
 
 @pytest.mark.parametrize("refuses", [False, True])
@@ -224,9 +236,9 @@ def test_process_that_leaves_is_gone_at_once_for_those_behind_a_forwarder(networ
     assert b.node_id not in a.node._state.peers
 
 
-def test_newcomer_gossiped_before_the_forwarder_announces_it_is_not_declared_dead() -> None:
+def test_newcomer_gossiped_before_the_forwarder_announces_it_is_not_declared_dead(make_network) -> None:
     for seed in range(20):
-        network = Network(seed)
+        network = make_network(seed)
         *there, new = behind_nat(network, "a", "b", "c", "d", refuses=True)
         forwarder = Forwarder(network, "f1")
         attach(network, there, forwarder)

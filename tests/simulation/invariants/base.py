@@ -42,6 +42,10 @@ class Run(Protocol):
     def alive(self) -> Sequence[Process]: ...
 
     @property
+    def max_strangers(self) -> int:
+        """How many nodes that a forwarder has made up a member may keep state for."""
+
+    @property
     def lives(self) -> Sequence[Process | QuietMember]:
         """Those of everybody, and of quiet members."""
 

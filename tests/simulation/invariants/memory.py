@@ -52,7 +52,7 @@ class BoundedTables(Bounded):
         agents = len(self.run.agents) + lives
         yield "tombstones", len(node.membership._tombstones), min(MAX_TOMBSTONES, lives)
         yield "members", members, lives
-        yield "peers", len(node._state.peers), lives
+        yield "peers", len(node._state.peers), lives + self.run.max_strangers
         yield "deadlines", len(node.pending._deadlines), 2 * len(node.pending) + MAX_STALE_DEADLINES + 1
         yield "cached topics", len(node.directory._topics), MAX_CACHED_TOPICS
         yield "cached homes", sum(map(len, node.directory._homes.values())), agents
