@@ -150,6 +150,15 @@ async def check_conversation(runtime):
     assert (await (await Conversation(runtime, "crier", "a").submit("tea")).result(60)).text == "TEA"
 
 
+async def check_sealed(_):
+    from zmqagents.transport.sealing import Seals
+
+    a, b = b"a" * 16, b"b" * 16
+    sender, receiver = (Seals(node, [bytes(32)], wall_us=lambda: 1, random_bytes=os.urandom) for node in (a, b))
+    parts = [b"head" + a + b"to" + b, bytes(300_000)]
+    assert receiver.open(sender.seal(1, parts)) == parts
+
+
 CHECKS = {
     "prometheus": check_prometheus,
     "otel": check_otel,
@@ -157,6 +166,7 @@ CHECKS = {
     "dev-server": check_dev_server,
     "http": check_http,
     "mcp": check_mcp,
+    "sealed": check_sealed,
 }
 
 

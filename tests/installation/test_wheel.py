@@ -9,7 +9,10 @@ from tests.support.cache import declared_requirements
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]  # the first run installs Pythons
 
-EXTRAS = ("agentchat", "dashboard", "dev-server", "http", "mcp", "otel", "postgresql", "prometheus", "redis", "uvloop")
+EXTRAS = (
+    "agentchat", "dashboard", "dev-server", "http", "mcp", "otel", "postgresql", "prometheus", "redis", "sealed",
+    "uvloop",
+)  # fmt: skip
 
 
 def python_with(version, resolution, extras):
