@@ -25,6 +25,10 @@ namespace ZmqAgents.Sealing
                 {
                     return false;
                 }
+                if (isClockSetBack) // the stamps of its other paths lie in the future too
+                {
+                    entry.Value = new Sender { Id = source, First = stamp };
+                }
                 _byLastUse.Remove(entry);
             }
             else

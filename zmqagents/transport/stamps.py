@@ -56,6 +56,9 @@ class _Sender(NamedTuple):
     last: dict[int, int]
     """The last stamp, by the sender's number for the path."""
 
+    def last_on(self, path: int) -> int:
+        return self.last.get(path, self.first)
+
 
 class ReceivedStamps:
     """The last stamps of the MAX_SENDERS nodes that were heard most recently."""
@@ -69,15 +72,13 @@ class ReceivedStamps:
     def admit(self, source: NodeId, path: int, stamp: int, *, now_us: int) -> bool:
         """Remember a stamp, and return whether it is new. A sender's first one must be that of an envelope."""
         sender = self._senders.get(source)
-        if sender is None:
-            self._senders[source] = _Sender(first=stamp, last={path: stamp})
-            if len(self._senders) > MAX_SENDERS:
-                self._senders.popitem(last=False)
-            return True
-        last = sender.last.get(path, sender.first)
-        were_clocks_set_back = last > now_us + MAX_AGE_US
-        if stamp <= last and not were_clocks_set_back:
+        # If the clocks were set back, all its stamps would lie in the future, on each path.
+        if sender is None or sender.last_on(path) > now_us + MAX_AGE_US:
+            sender = self._senders[source] = _Sender(first=stamp, last={})
+        elif stamp <= sender.last_on(path):
             return False
         sender.last[path] = stamp
         self._senders.move_to_end(source)
+        if len(self._senders) > MAX_SENDERS:
+            self._senders.popitem(last=False)
         return True
