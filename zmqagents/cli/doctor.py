@@ -14,7 +14,6 @@ from zmqagents.cli.checks import cluster as cluster_checks
 from zmqagents.cli.checks import host, key, network
 from zmqagents.cli.checks.findings import Finding, Severity, fail, ok
 from zmqagents.cli.checks.frameworks import check_framework, select_frameworks
-from zmqagents.cli.checks.seals import check_seals
 from zmqagents.cli.checks.seeds import check_seeds
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import FAILED
@@ -72,7 +71,6 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
         *findings,
         network.check_ports(config, adapters, view.peers),
         *await check_seeds(config, view.peers, view.serving_forwarders),
-        *check_seals(config, view.stale_seals),
         cluster_checks.check_cluster(config, view),
         cluster_checks.check_firewalls(view),
         cluster_checks.check_pairs(view),

@@ -159,6 +159,8 @@ class _Worker:
             problems = [] if await self._is_store_writable() else ["the store is not writable"]
             if self._runtime.config.forwarders() and not services.node.has_forwarder():
                 problems.append("no forwarder is reachable")
+            if services.node.is_alone_by_its_clock:
+                problems.append("its clock differs from that of the other processes")
             self._update(Report("running", tuple(problems), services.node.record.endpoints[0]))
             await asyncio.sleep(HEARTBEAT_S if problems else CHECK_S)
 

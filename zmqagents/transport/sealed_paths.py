@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from zmqagents._text import printable
+from zmqagents.errors import RemoteProtocolError
 from zmqagents.protocol.node import Node
-from zmqagents.protocol.wire.frames import Part
-from zmqagents.protocol.wire.ids import PathId
+from zmqagents.protocol.wire.codec import decode_envelope
+from zmqagents.protocol.wire.frames import Hello, Part
+from zmqagents.protocol.wire.ids import PathId, short
+from zmqagents.protocol.wire.records import decode_record
+from zmqagents.transport.stamps import StaleSealError
 
 if TYPE_CHECKING:  # it needs an extra
     from zmqagents.transport.sealing import Seals
@@ -37,6 +43,20 @@ class SealedPaths:
         if not self._seals.is_sealed(parts):
             node.receive_from_forwarder(path, parts, now_s)
             return
-        opened = self._seals.open(parts)
+        try:
+            opened = self._seals.open(parts)
+        except StaleSealError as error:
+            node.seal_was_stale(error.source)
+            raise
         if opened is not None:
             node.receive(path, opened, now_s)
+
+
+def sender_of(error: StaleSealError, node: Node) -> str:
+    """Name the sender of a stale seal, so that a person can find its machine. A stranger's name is in its HELLO."""
+    with suppress(RemoteProtocolError):  # it is gossip
+        frame = decode_envelope(error.opened).frames[0]
+        if isinstance(frame, Hello):
+            instance_id = decode_record(bytes(frame.payload)).instance_id
+            return printable(f"{instance_id} ({short(error.source)})")
+    return node.label(error.source)

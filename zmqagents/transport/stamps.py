@@ -8,6 +8,7 @@ or reorder them.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from zmqagents.errors import RemoteProtocolError, WireCode
@@ -22,8 +23,10 @@ CLOCK_ADVICE = f"synchronize the clocks: with sealed://, they must agree within 
 class StaleSealError(RemoteProtocolError):
     """A genuine seal whose stamp is too far from this node's clock."""
 
-    def __init__(self, source: NodeId, *, age_s: float) -> None:
+    def __init__(self, source: NodeId, *, age_s: float, opened: Sequence[bytes]) -> None:
         self.source = source
+        self.opened = opened
+        """The message, which may only be used to name its sender."""
         self.age_s = age_s
         """Negative if the stamp lies in the future."""
         super().__init__(WireCode.ILLEGAL_NOW, f"its clock is {describe_age(age_s)}; {CLOCK_ADVICE}")
@@ -43,11 +46,9 @@ def next_stamp(last: int, *, now_us: int) -> int:
     return now_us
 
 
-def check_age(source: NodeId, stamp: int, *, now_us: int) -> None:
-    """Raise StaleSealError if the stamp is too old, or too far ahead."""
-    age_us = now_us - stamp
-    if abs(age_us) > MAX_AGE_US:
-        raise StaleSealError(source, age_s=age_us / 1e6)
+def is_stale(stamp: int, *, now_us: int) -> bool:
+    """Return whether the stamp is too old, or too far ahead."""
+    return abs(now_us - stamp) > MAX_AGE_US
 
 
 class _Sender(NamedTuple):

@@ -1,5 +1,6 @@
 """Sealed forwarders on real sockets: what they can do, and what members and ``doctor`` say about each slip."""
 
+import asyncio
 import re
 import sys
 from contextlib import contextmanager
@@ -8,19 +9,22 @@ import pytest
 import zmq
 from zmq.utils import z85
 
+from tests.integration.runner.runners import APP, Runner
 from tests.support.agents import Echo, agent
 from tests.support.clusters import endpoint_of, eventually, new_cluster, node_of, strays_of, within
 from tests.support.commands import run
-from tests.support.forwarders import new_lab
+from tests.support.forwarders import clean_environment, new_lab
 from tests.support.messages import Text
 from tests.support.ports import free_port
+from tests.support.processes import ROOT
 from tests.support.scanners import digest, exchange, host_scanner, messages
+from tests.support.timeouts import NEVER_S
 from tests.support.unreachable import dead_end
 from zmqagents._platform import environment
 from zmqagents.drop_in import GrpcWorkerAgentRuntime, GrpcWorkerAgentRuntimeHost
 from zmqagents.forwarder import Forwarder
 from zmqagents.keys import curve_secret, forwarder_key, make_key
-from zmqagents.transport.zeromq.options import FORWARDER_KEY_ADVICE, KEY_ADVICE
+from zmqagents.transport.zeromq.options import FORWARDER_KEY_ADVICE, KEY_ADVICE, SEALED_ADVICE, TCP_ADVICE
 
 pytestmark = pytest.mark.integration
 
@@ -82,12 +86,14 @@ def clock_off_by(seconds):
     """Give the runtimes that start in this block a wrong clock."""
 
     class Wrong(environment.Environment):
+        off_s = seconds
+
         def wall_us(self):
-            return super().wall_us() + seconds * 1_000_000
+            return super().wall_us() + self.off_s * 1_000_000
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(environment, "current", Wrong())
-        yield
+        yield environment.current
 
 
 async def doctor(cluster, broker_url, *, wait_s=0, key=KEY):
@@ -153,8 +159,10 @@ async def test_wrong_scheme_is_not_downgraded_and_the_member_names_the_way_out(
     lab, member, caplog, its_key, scheme, members_key
 ):
     forwarder = await lab.forwarder(cluster_key=its_key)
-    await member(forwarder.endpoints[0].replace("tcp", scheme), key=members_key, join_timeout_s=0.1)
-    await eventually(lambda: FORWARDER_KEY_ADVICE in logged(caplog, "zmqagents"))
+    url = forwarder.endpoints[0].replace("tcp", scheme)
+    await member(url, key=members_key, join_timeout_s=0.1)
+    advice = re.escape({"tcp": TCP_ADVICE, "sealed": SEALED_ADVICE}[scheme])
+    await eventually(lambda: re.search(f"{url} .*{advice}", logged(caplog, "zmqagents")))
     if its_key and members_key:  # otherwise, only the side that notices first may be able to tell
         await eventually(lambda: FORWARDER_KEY_ADVICE in logged(caplog, "zmqagents.forwarder"))
     assert forwarder.relay.counters.attached == 0
@@ -179,8 +187,20 @@ async def test_clocks_that_differ_are_named_in_the_log_and_in_errors(lab, member
     with clock_off_by(off_s):
         await member(url, Echo, join_timeout_s=0.1)
     await eventually(lambda: "ahead" in caplog.text and "behind" in caplog.text)
-    with pytest.raises(TimeoutError, match=rf"its clock is [34]\d\d {said}.*must agree within 300 s"):
+    with pytest.raises(TimeoutError, match=rf"node-2 .* its clock is [34]\d\d {said}.* within 300 s"):
         await caller.wait_for_agents("echo", timeout_s=0.01)
+
+
+async def test_process_with_a_wrong_clock_holds_up_no_newcomer_and_joins_once_it_is_right(lab, member):
+    url = sealed(await lab.forwarder(cluster_key=FORWARDER_KEY))
+    with clock_off_by(600) as clock:
+        astray = await member(url)
+    worker = await member(url, Echo, join_timeout_s=NEVER_S)
+    assert await within(worker.send_message(Text("hello"), agent("echo"))) == Text("hello")
+    await eventually(lambda: node_of(astray).is_alone_by_its_clock)
+    clock.off_s = 0
+    await within(astray.wait_for_agents("echo"))
+    assert not node_of(astray).is_alone_by_its_clock
 
 
 async def test_clocks_may_differ_by_four_minutes(lab, member):
@@ -209,10 +229,10 @@ async def test_doctor_says_which_kind_each_forwarder_is(lab, cluster):
         f"{plain.endpoints[0]}: a forwarder with the cluster key, which can read and change messages (see {command})",
         f"{mistaken}: somebody listens there, but doesn't relay for this process",
     ]
-    assert findings["seals"]["status"] == "ok"
+    assert findings["forwarders"]["status"] == "warn"
     findings = await doctor(cluster, keyless.endpoints[0], key=None)
     assert findings["forwarders"]["seen"].endswith("a forwarder without a key")
-    assert "seals" not in findings
+    assert findings["forwarders"]["status"] == "ok"
 
 
 @pytest.mark.slow
@@ -220,9 +240,30 @@ async def test_doctor_names_a_clock_that_differs(lab, cluster, member):
     url = sealed(await lab.forwarder(cluster_key=FORWARDER_KEY))
     with clock_off_by(-3_600):
         await member(url)
-    finding = (await doctor(cluster, url, wait_s=1))["seals"]
+    finding = (await doctor(cluster, url, wait_s=1))["others' clocks"]
     assert finding["status"] == "fail"
-    assert re.search(r"the clock of \w+ is 3,6\d\d s behind this host's", finding["seen"])
+    assert re.search(r"the clock of node-1 \(\w+\) is 3,6\d\d s behind this host's", finding["seen"])
+
+
+@pytest.mark.slow
+async def test_worker_whose_clock_differs_from_all_others_is_not_ready(lab, cluster, member, tmp_path):
+    url = sealed(await lab.forwarder(cluster_key=FORWARDER_KEY))
+    with clock_off_by(-600):
+        await member(url)
+    (tmp_path / "app.py").write_text(APP)
+    options = ["--cluster", cluster.name, "--discovery", "none", "--listen", "loopback"]
+    variables = {"PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(tmp_path), "ZMQAGENTS_CLUSTER_KEY": KEY}
+    runner = Runner(tmp_path, ["app:setup", *options], {**clean_environment(), **variables, "BROKER_URL": url})
+
+    async def until_it_blames_its_clock():
+        while "its clock differs" not in str(await runner.until(503)):  # noqa: ASYNC110 - another process
+            await asyncio.sleep(0.1)
+
+    try:
+        await within(until_it_blames_its_clock())
+    finally:
+        runner.process.kill()
+        runner.process.wait()
 
 
 @pytest.mark.parametrize("hosts_key", [FORWARDER_KEY, KEY], ids=["forwarder key", "cluster key"])

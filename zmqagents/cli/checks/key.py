@@ -21,9 +21,8 @@ def check_cluster_key(target: Target) -> Finding:
         for setting, key in keys.items():
             check_key(key, setting)
     except ConfigError as error:
-        return fail(
-            CHECK, str(error), "generate one with `zmqagents keygen`, or name the file that has the cluster's key"
-        )
+        advice = "name the file that has the cluster's key; for a new cluster, generate one with `zmqagents keygen`"
+        return fail(CHECK, str(error), advice)
     if not keys:
         return ok(CHECK, "none: nothing is encrypted, and processes listen on loopback only")
     if "cluster_key" not in keys:

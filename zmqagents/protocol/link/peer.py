@@ -118,6 +118,8 @@ class Peer(Struct):
     """Whether it stays a member although we can't get a connection with it."""
     violation: str = ""
     """The mistake for which its link was closed, until that is up again."""
+    has_wrong_clock: bool = False
+    """Whether a seal of it was refused for its age before it was a member. Nothing waits for its record then."""
     bad_greeting: str = ""
     """What was wrong with its greeting, if that keeps the link down."""
 
@@ -162,7 +164,7 @@ class Peer(Struct):
     def awaited(self) -> bool:
         """Whether it can be or may yet be reached, and has yet to send its membership table."""
         has_connection = self.dialled is not None or self.accepted or self.forwarded is not None
-        return has_connection and not self.sync.is_done and not self.unreachable
+        return has_connection and not (self.sync.is_done or self.unreachable or self.has_wrong_clock)
 
     @property
     def met_by_forwarder(self) -> bool:
