@@ -13,27 +13,56 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
-from threading import Thread
+from threading import Lock, Thread
 from typing import Any, TypeVar
-from weakref import WeakKeyDictionary
+
+from zmqagents._platform.forking import after_fork
 
 T = TypeVar("T")
 
 AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
 
-# One for each event loop, like the default executor: its threads end with the loop, and a forked child needs new ones.
-_pools: WeakKeyDictionary[asyncio.AbstractEventLoop, ThreadPoolExecutor] = WeakKeyDictionary()
+
+class _BurstPool(Executor):
+    """A thread pool of the default size. Its threads end when it has no work, so that nobody has to close it."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all threads and work, of which a forked child has none."""
+        self._lock = Lock()
+        self._threads: ThreadPoolExecutor | None = None
+        self._unfinished = 0
+
+    def submit(self, function: Callable[..., T], /, *arguments: Any, **keywords: Any) -> Future[T]:
+        """Queue a call."""
+        with self._lock:
+            if self._threads is None:
+                self._threads = ThreadPoolExecutor(thread_name_prefix="zmqagents-work")
+            future = self._threads.submit(function, *arguments, **keywords)
+            self._unfinished += 1
+        future.add_done_callback(self._finished)
+        return future
+
+    def _finished(self, _: Future[Any]) -> None:
+        with self._lock:
+            self._unfinished -= 1
+            if not self._unfinished and self._threads is not None:
+                self._threads.shutdown(wait=False)
+                self._threads = None
+
+
+_pool = _BurstPool()
+after_fork(_pool.reset)
 
 
 async def in_own_pool(function: Callable[..., T], *arguments: Any) -> T:
-    """Run a function as ``asyncio.to_thread`` does, but in the package's own pool, which has the default size."""
-    loop = asyncio.get_running_loop()
-    if loop not in _pools:
-        _pools[loop] = ThreadPoolExecutor(thread_name_prefix="zmqagents-work")
-    return await loop.run_in_executor(_pools[loop], copy_context().run, function, *arguments)
+    """Run a function as ``asyncio.to_thread`` does, but in the package's own pool."""
+    return await asyncio.get_running_loop().run_in_executor(_pool, copy_context().run, function, *arguments)
 
 
 async def in_daemon_thread(call: Callable[[], T], name: str, discard: Callable[[T], object] = lambda _: None) -> T:

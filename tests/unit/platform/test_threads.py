@@ -1,7 +1,6 @@
 """The package's own work never waits for the default executor, which tools may fill."""
 
 import asyncio
-import gc
 import re
 import threading
 from contextvars import ContextVar
@@ -35,10 +34,9 @@ async def test_burst_gets_a_bounded_number_of_threads():
     assert len(set(await burst)) <= 32
 
 
-def test_threads_end_once_their_event_loop_is_gone():
-    thread = asyncio.run(in_own_pool(threading.current_thread))
+async def test_threads_end_when_there_is_no_work():
+    thread = await in_own_pool(threading.current_thread)
 
-    gc.collect()
     thread.join(DEADLINE_S)
 
     assert not thread.is_alive()
