@@ -327,7 +327,7 @@ class TestAddresses:
 
     @pytest.mark.parametrize("name", ["0.0.0.0", "[::]", "ipv4:127.0.0.1:50051,0.0.0.0", "192.0.2.1"])
     def test_host_beyond_loopback_needs_a_key(self, name, monkeypatch):
-        with pytest.raises(ConfigError, match=r"^address=.* Set ZMQAGENTS_CLUSTER_KEY .* 'localhost:50051'"):
+        with pytest.raises(ConfigError, match=r"^address=.* 'localhost:50051' .* set ZMQAGENTS_CLUSTER_KEY"):
             GrpcWorkerAgentRuntimeHost(f"{name}:50051")
         monkeypatch.setenv("ZMQAGENTS_CLUSTER_KEY", make_key())
         GrpcWorkerAgentRuntimeHost(f"{name}:50051")

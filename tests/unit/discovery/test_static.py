@@ -189,3 +189,16 @@ async def test_address_is_withdrawn_once_no_seed_has_it(running, seen, answer, g
     names.answers["pods"] = answer
     await names.again(3)
     assert withdrawn == gone
+
+
+async def test_sealed_forwarder_keeps_its_scheme_when_it_is_found_and_withdrawn(running):
+    names, withdrawn = Names(relay=["10.0.0.2"]), []
+    options = {"resolve_every_s": SOON_S, "resolver": names, "withdrawn": withdrawn.append, "may_be_sealed": True}
+    running.append(StaticDiscovery(["sealed://relay:7000", "tcp://10.0.0.2:7000"], **options))
+    found = []
+    await running[0].start(advertisement("c"), found.append)
+    await names.again()
+    names.answers["relay"] = []
+    await names.again(3)
+    assert [peer.endpoints for peer in found] == [("tcp://10.0.0.2:7000",), ("sealed://10.0.0.2:7000",)]
+    assert withdrawn == ["sealed://10.0.0.2:7000"]
