@@ -50,6 +50,24 @@ else:
                 loop.close()
 
 
+_Run = Callable[[Coroutine[Any, Any, None]], None]
+
+
+@contextmanager
+def _open_loop() -> Iterator[_Run]:
+    """Yield a function that runs the loop that ``asyncio.run`` would use, and then cancel that loop's tasks."""
+    if not getattr(asyncio, "_nest_patched", False):
+        with Runner() as runner:
+            yield runner.run
+        return
+    # nest_asyncio's `run` keeps to one loop, on which the application may have opened connections during its import.
+    loop = asyncio.get_event_loop()
+    try:
+        yield loop.run_until_complete
+    finally:
+        asyncio.runners._cancel_all_tasks(loop)  # type: ignore[attr-defined]  # noqa: SLF001
+
+
 class _Deferral(NamedTuple):
     """One ``deferring_exits`` block."""
 
@@ -96,18 +114,18 @@ class WorkerLoop:
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
         """Run ``main`` to its end, and clean up. Raises its error, or else the first exit that was deferred."""
-        with Runner() as runner:
+        with _open_loop() as run:
             try:
-                self._run_past_exits(runner, main)
+                self._run_past_exits(run, main)
             finally:
                 if self._on_crash is not None:
                     self._on_crash()
         if self._exit is not None:
             raise self._exit.with_traceback(self._exit_traceback)
 
-    def _run_past_exits(self, runner: Runner, main: Coroutine[Any, Any, None]) -> None:
+    def _run_past_exits(self, run: _Run, main: Coroutine[Any, Any, None]) -> None:
         try:
-            runner.run(main)
+            run(main)
         except SystemExit as error:
             if self._deferral is None:
                 raise

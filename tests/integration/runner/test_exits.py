@@ -135,6 +135,7 @@ async def test_development_server_drains_for_longer_than_at_a_reload(tmp_path):
             await check_exits_fail_only_their_turns(runtime, project.folder, printed, meanwhile=outlast_drain_of_reload)
         await project.printed(r"restarted \(")
         assert "MCP" not in project.output
+        assert "saving a file" not in project.output
 
 
 @pytest.mark.parametrize("loop", ["asyncio.unix_events", "uvloop"])
@@ -156,6 +157,35 @@ async def test_worker_drains_and_cleans_up_on_the_loop_of_its_policy(run, caller
     await runner.logs("restarting worker 1")
     assert "cleaned up" in runner.log
     assert "in leave\n    sys.exit(3)" in runner.log
+
+
+async def test_worker_keeps_the_loop_that_nest_asyncio_has_used_on_import(run, caller, tmp_path):
+    pytest.importorskip("nest_asyncio")
+    app = """
+import nest_asyncio
+nest_asyncio.apply()
+
+async def connect():
+    return asyncio.get_running_loop()
+
+CONNECTED_ON = asyncio.run(connect())
+
+async def setup(runtime):
+    assert asyncio.get_running_loop() is CONNECTED_ON
+    await register(runtime)
+"""
+    runner = run(app=CLERK_APP + app)
+    await runner.ready()
+    await within(caller.wait_for_agents("clerk"))
+    slow = asyncio.create_task(caller.send_message("held", CLERK))
+    await eventually((tmp_path / "held").exists)
+
+    with pytest.raises(RemoteCallError, match="SystemExit"):
+        await within(caller.send_message("exit", AgentId("clerk", "b")))
+    (tmp_path / "held").unlink()
+
+    assert await within(slow) == "asyncio.unix_events"
+    await runner.logs("restarting worker 1")
 
 
 async def test_job_that_outlasts_the_drain_after_an_exit_uses_no_attempt(run, caller, tmp_path):
