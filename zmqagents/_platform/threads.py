@@ -11,9 +11,11 @@ bounded pool, so that a burst of photos is decoded a few at a time.
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
+from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from contextvars import copy_context
 from functools import partial
 from threading import Lock, Thread
@@ -25,9 +27,14 @@ T = TypeVar("T")
 
 AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
 
+POOL_THREADS = min((os.cpu_count() or 1) + 4, 32)  # as many as the default executor has
+
 
 class _BurstPool(Executor):
-    """A thread pool of the default size. Its threads end when it has no work, so that nobody has to close it."""
+    """A bounded pool whose threads end when it has no work, so that nobody has to close it.
+
+    Unlike a ``ThreadPoolExecutor``, it still serves a thread that has outlived the main one.
+    """
 
     def __init__(self) -> None:
         self.reset()
@@ -35,25 +42,39 @@ class _BurstPool(Executor):
     def reset(self) -> None:
         """Forget all threads and work, of which a forked child has none."""
         self._lock = Lock()
-        self._threads: ThreadPoolExecutor | None = None
-        self._unfinished = 0
+        self._queue: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
+        self._threads = 0
 
     def submit(self, function: Callable[..., T], /, *arguments: Any, **keywords: Any) -> Future[T]:
         """Queue a call."""
+        future: Future[T] = Future()
         with self._lock:
-            if self._threads is None:
-                self._threads = ThreadPoolExecutor(thread_name_prefix="zmqagents-work")
-            future = self._threads.submit(function, *arguments, **keywords)
-            self._unfinished += 1
-        future.add_done_callback(self._finished)
+            if self._threads < POOL_THREADS:
+                Thread(target=self._work, name="zmqagents-work", daemon=False).start()
+                self._threads += 1
+            self._queue.append((future, partial(function, *arguments, **keywords)))
         return future
 
-    def _finished(self, _: Future[Any]) -> None:
-        with self._lock:
-            self._unfinished -= 1
-            if not self._unfinished and self._threads is not None:
-                self._threads.shutdown(wait=False)
-                self._threads = None
+    def _work(self) -> None:
+        while True:
+            with self._lock:
+                if not self._queue:
+                    self._threads -= 1
+                    return
+                future, call = self._queue.popleft()
+            _fulfil(future, call)
+
+
+def _fulfil(future: Future[T], call: Callable[[], T]) -> None:
+    """Give the future the call's outcome, unless it was cancelled."""
+    if not future.set_running_or_notify_cancel():
+        return
+    try:
+        result = call()
+    except BaseException as error:  # noqa: BLE001 - it is raised in the caller
+        future.set_exception(error)
+    else:
+        future.set_result(result)
 
 
 _pool = _BurstPool()

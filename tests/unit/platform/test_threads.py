@@ -2,6 +2,8 @@
 
 import asyncio
 import re
+import subprocess
+import sys
 import threading
 from contextvars import ContextVar
 
@@ -40,6 +42,21 @@ async def test_threads_end_when_there_is_no_work():
     thread.join(DEADLINE_S)
 
     assert not thread.is_alive()
+
+
+def test_server_thread_that_outlives_the_main_thread_can_use_the_pool():
+    program = """
+import asyncio, threading
+from zmqagents._platform.threads import in_own_pool
+
+def serve():
+    threading.main_thread().join()
+    print(asyncio.run(in_own_pool(str, "served")))
+
+threading.Thread(target=serve).start()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=DEADLINE_S, check=True)
+    assert done.stdout.strip() == b"served", done.stderr
 
 
 def test_package_calls_no_method_of_the_loop_that_uses_the_default_executor():
