@@ -150,6 +150,9 @@ class DevServer:
         supervisor = self._supervisor
         edited_s = self._edited_s
         self._edited_s = None
+        if supervisor.phase == "failed" and supervisor.will_restart:
+            self._say(f"{supervisor.error}\nthe worker has ended, and restarts")
+            return
         if supervisor.phase == "failed":
             self._say(f"{supervisor.error}\nthe application is not running; saving a file starts it again")
             self._name_unread_env_file()

@@ -54,6 +54,8 @@ class ReloadingSupervisor(Supervisor):
         self.phase: Phase = "starting"
         self.error = ""
         """Why the phase is ``failed``."""
+        self.will_restart = False
+        """Whether the worker that has failed had started, so that the next one follows without an edit."""
         self.inventory = Inventory()
         """The inventory of the latest worker that has started."""
         self.footprint = Footprint()
@@ -137,6 +139,7 @@ class ReloadingSupervisor(Supervisor):
             await self._until(is_over)
         if self._reload_requested.is_set():
             return
+        self.will_restart = worker.joined_s is not None
         if is_over():
             self._settle("failed", worker.report.error or f"the worker {worker.outcome}")
         else:
