@@ -220,7 +220,8 @@ async def test_start_without_the_extra_names_it(monkeypatch, cluster):
 
 @pytest.mark.slow
 async def test_doctor_says_which_kind_each_forwarder_is(lab, cluster):
-    sealed_one, plain, keyless = [await lab.forwarder(cluster_key=key) for key in (FORWARDER_KEY, KEY, None)]
+    sealed_one, plain = [await lab.forwarder(cluster_key=key) for key in (FORWARDER_KEY, KEY)]
+    keyless = await lab.forwarder(bind=("tcp://127.0.0.1:0",) * 2)
     mistaken = sealed_one.endpoints[0]
     command = "`zmqagents keygen --forwarder`"
     findings = await doctor(cluster, f"{sealed(sealed_one)},{plain.endpoints[0]},{mistaken}", wait_s=1)
@@ -230,8 +231,8 @@ async def test_doctor_says_which_kind_each_forwarder_is(lab, cluster):
         f"{mistaken}: somebody listens there, but doesn't relay for this process",
     ]
     assert findings["forwarders"]["status"] == "warn"
-    findings = await doctor(cluster, keyless.endpoints[0], key=None)
-    assert findings["forwarders"]["seen"].endswith("a forwarder without a key")
+    findings = await doctor(cluster, ",".join(keyless.endpoints), key=None, wait_s=1)
+    assert findings["forwarders"]["seen"].count("a forwarder without a key") == 2
     assert findings["forwarders"]["status"] == "ok"
 
 
