@@ -109,13 +109,14 @@ async def test_member_uses_a_sealed_and_a_plain_forwarder_at_once(cluster, lab, 
     key = make_key()
     sealed = url_of(await sealed_forwarder(lab, cluster, key))
     [plain] = (await lab.forwarder(cluster=cluster.name, cluster_key=key, drain_s=0)).endpoints
-    pythons = [await cluster.host(cluster_key=key, **behind_nat(url)) for url in (sealed, plain)]
     both = f"{plain},{sealed}"
     await start_actor(cluster=cluster.name, broker_url=both, cluster_key=key, listen="none", type="sharp")
 
-    for python in pythons:
+    for url in (sealed, plain):
+        python = await cluster.host(cluster_key=key, **behind_nat(url))
         await python.wait_for_agents("sharp", timeout_s=DEADLINE_S)
         assert await within(python.send_message(Text("both"), agent("sharp"))) == Text("both")
+        await within(python.stop())  # two that share no forwarder would report each other as dead
 
 
 async def test_calls_succeed_while_the_key_is_rotated(cluster: Cluster, lab: Lab, start_actor: StartActor) -> None:
