@@ -197,6 +197,7 @@ class SealedCluster(Machine):
         self.cluster_recovers()
         self.seen += self.world.achieved() + self.world.sealing.seen + self.world.attacker.done
         self.world.call_every_agent()
+        self.world.expect("waits for cascades end", lambda: not any(one.awaited for one in self.world.alive), 10.0)
         for promise in self.world.invariants:
             promise.check_end()
 
@@ -250,3 +251,22 @@ def test_sealed_cluster_keeps_its_properties():
 @pytest.mark.parametrize(("beside_plain", "remembers_one"), [(False, False), (False, True), (True, False)])
 def test_each_property_holds(beside_plain, remembers_one):
     try_each_property(beside_plain=beside_plain, remembers_one=remembers_one)
+
+
+def test_host_that_returns_from_the_dead_during_a_census_is_asked_for_its_agents():
+    """8.6: its earlier wait must not count as a timeout, or one of its agents stays active twice."""
+    state = SealedCluster()
+    with state.patches:
+        state.start(seed=418, beside_plain=False, remembers_one=True)
+        state.play_recordings(301)
+        state.next_round_of_rotation()
+        state.misbehave(MISCHIEFS, 0.5, 2.0)
+        state.play_recordings(301)
+        state.restart_member(2, crashes=True)
+        state.play_recordings(3_600)
+        state.misbehave(MISCHIEFS, 1.0, 7.0)
+        state.play_recordings(295)
+        state.misbehave(["repeat"], 0.1, 2.0)
+        state.restart_member(3, crashes=True)
+        state.play_recordings(0)
+        state.finish()
