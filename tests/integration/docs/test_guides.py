@@ -26,7 +26,7 @@ ROOT = Path(__file__).parents[3]
 BLOCK = re.compile(r"(?<!\.py`:\n\n)^```python\n(.*?)^```", flags=re.DOTALL | re.MULTILINE)
 BLOCKS = {
     f"{page.relative_to(ROOT)}-{number}": code
-    for pattern in ("README.md", "docs/*.md", "examples/**/*.md")
+    for pattern in ("README.md", "docs/**/*.md", "examples/**/*.md")
     for page in sorted(ROOT.glob(pattern))
     if "node_modules" not in page.parts
     for number, code in enumerate(BLOCK.findall(page.read_text()), start=1)
