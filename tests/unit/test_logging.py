@@ -8,7 +8,7 @@ import pytest
 
 import zmqagents.forwarder.service
 import zmqagents.runtime.runtime  # noqa: F401 - both for their loggers
-from zmqagents._logging import get_logger, log_to_stderr
+from zmqagents._logging import Log, get_logger, log_to_stderr
 from zmqagents._text import printable
 
 FORGED = "worker\x1b[2J\r\n\x9b1m\u2028\u202e é\xa0"
@@ -64,3 +64,41 @@ def test_own_process_escapes_the_records_of_any_logger(
         log_to_stderr("%(message)s")
         logging.getLogger("some.library").warning("it got %s", FORGED)
     assert capsys.readouterr().err == f"it got {SHOWN}\n"
+
+
+def test_record_has_its_name_and_the_place_of_its_call(caplog: pytest.LogCaptureFixture) -> None:
+    log = Log()
+    log.warning("tea-cold", "the tea is %s", "cold")
+    log.warn_once("tea-gone", None, "the tea is gone")
+    assert [(one.zmqagents_name, one.message) for one in caplog.records] == [
+        ("tea-cold", "the tea is cold"),
+        ("tea-gone", "the tea is gone"),
+    ]
+    assert {(one.name, one.pathname) for one in caplog.records} == {("zmqagents", __file__)}
+
+
+def test_warning_is_logged_once_for_each_name_key_and_log(caplog: pytest.LogCaptureFixture) -> None:
+    for log in (Log(), Log()):
+        for name, key in [("cold", "tea"), ("cold", "soup"), ("gone", "tea")] * 2:
+            log.warn_once(name, key, "the %s is %s", key, name)
+    assert caplog.messages == ["the tea is cold", "the soup is cold", "the tea is gone"] * 2
+
+
+def test_record_is_due_again_an_interval_after_it_was_last_logged() -> None:
+    log = Log()
+    assert [now_s for now_s in (0, 59, 60, 119, 130) if log.is_due("cold", every_s=60, now_s=now_s)] == [0, 60, 130]
+
+
+@pytest.mark.parametrize(("is_silent", "logged"), [(False, "abca"), (True, "ab")])
+def test_full_log_forgets_its_oldest_key_or_falls_silent(is_silent: bool, logged: str) -> None:
+    log = Log(max_keys=2, is_silent_when_full=is_silent)
+    assert "".join(key for key in "abcba" if log.is_due("cold", key)) == logged
+
+
+def test_forgotten_key_is_due_again() -> None:
+    log = Log()
+    assert all(log.is_due("cold", key) for key in "ab")
+    log.forget("cold", lambda key: key == "a")
+    assert [log.has_logged("cold", key) for key in "ab"] == [False, True]
+    log.forget("cold")
+    assert log.is_due("cold", "b")
