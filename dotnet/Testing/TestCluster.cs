@@ -16,7 +16,7 @@ namespace ZmqAgents.Testing
     /// <remarks>
     /// <para>It serves one runtime at a time. The next one finds the states, results and reminders of the last.</para>
     /// <para>Jobs start at once, retries have no pause, and reminders wait for <see cref="FireReminderAsync"/>.
-    /// docs/csharp-testing.md lists the other differences from a sidecar.</para>
+    /// docs/reference/csharp.md#differences-from-a-sidecar lists the other differences.</para>
     /// </remarks>
     public sealed class TestCluster
     {

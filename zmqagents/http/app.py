@@ -82,23 +82,9 @@ def create_app(
         ConfigError: An argument is invalid.
 
     Note:
-        Bodies may nest up to 64 levels, and unknown fields are an error. Idle streams send a keep-alive every 3
-        seconds, and those of a conversation's changes every 15. ``zmqagents serve`` closes a connection that takes 15
-        seconds for its headers or a minute for its body, or that reads nothing for a minute.
-
-        A lone user may use the whole server. A full server admits 25% more than ``max_requests``, reserved for users
-        with fewer than 8 open requests. For 30 seconds after another user's request, a user's requests start four at a
-        time. A body with over about 200,000 integers, or 10,000 arrays or objects, then gets a 429, because decoding it
-        would block the server. With a quota, such a body always gets a 413.
-
-        Turns and bytes are counted before a job is accepted, so a user can exceed the byte quota by one response. Each
-        additional server can admit another sixteenth of that quota. On the built-in stores, quotas and lists of
-        conversations use an index. The server scans a user's data only to refuse bytes, and to measure agents other
-        than conversations.
-
-        Deleting a user, copying their data and ``jobs list --user`` use an index too. They scan all stored jobs instead
-        in a custom store, while a release before 0.8.0 is running, and until the workers have indexed its records
-        afterwards. Deleting also scans if ``retry()`` was called on one of the user's jobs at a shared agent.
+        Bodies may nest up to 64 levels, and unknown fields are an error. For keep-alives and slow clients, see
+        docs/reference/http.md#bodies-keep-alives-and-slow-clients. For how users share a busy server, and how exact the
+        quotas are, see docs/reference/http.md#how-users-share-a-server and the sections after it.
     """
     settings = AppSettings(
         agents=agents,
