@@ -1,4 +1,4 @@
-# A chat at http://localhost:8000, with two workers and PostgreSQL. See docs/deploying.md#containers.
+# A chat at http://localhost:8000, with two workers and PostgreSQL. See examples/deploy/README.md.
 #   docker compose up
 name: zmqagents-example
 

@@ -1,4 +1,4 @@
-"""A rolling deploy costs what docs/limits.md says."""
+"""A rolling deploy costs what benchmarks/README.md says."""
 
 import pytest
 

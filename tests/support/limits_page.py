@@ -1,4 +1,4 @@
-"""Reads the tables of docs/limits.md."""
+"""Reads the tables of docs/limits.md, and the counted costs in benchmarks/README.md."""
 
 import re
 
@@ -6,7 +6,8 @@ import pytest
 
 from tests.support.processes import ROOT
 
-TEXT = (ROOT / "docs/limits.md").read_text(encoding="utf-8")
+COSTS = (ROOT / "benchmarks/README.md").read_text(encoding="utf-8").partition("\n## Counted costs\n")[2]
+TEXT = (ROOT / "docs/limits.md").read_text(encoding="utf-8") + COSTS
 UNITS = {"": 1, " KiB": 1 << 10, " MiB": 1 << 20, " years": 365 * 86_400}
 
 
@@ -31,4 +32,4 @@ def assert_costs_are_stated(heading, measured):
     print(f"\n{heading}: {measured}")  # noqa: T201 - the page names this as the way to measure
     cells = column(heading)
     stated = {row: numbers(cells[row])[0] for row in measured}
-    assert measured == pytest.approx(stated, rel=0.25), f"docs/limits.md says {stated}"
+    assert measured == pytest.approx(stated, rel=0.25), f"benchmarks/README.md says {stated}"

@@ -13,8 +13,9 @@ from tests.support.replication import sql
 
 
 def recipe(text):
-    """The code block of the manual's page on stores that has this text."""
-    blocks = re.findall(r"```\w+\n(.*?)```", (ROOT / "docs/state-stores.md").read_text(), re.DOTALL)
+    """The code block of the pages on stores that has this text."""
+    pages = ("docs/state-stores.md", "docs/reference/state-stores.md", "examples/stores/README.md")
+    blocks = re.findall(r"```\w+\n(.*?)```", "".join((ROOT / page).read_text() for page in pages), re.DOTALL)
     [block] = [block for block in blocks if text in block]
     return block
 

@@ -1,4 +1,4 @@
-# A chat with two workers, two HTTP servers and PostgreSQL. See docs/deploying.md#containers.
+# A chat with two workers, two HTTP servers and PostgreSQL. See examples/deploy/README.md.
 #   docker run --rm zmqagents-example:1 python make_secrets.py --manifest | kubectl create -f -    # only once
 #   kubectl apply -k kubernetes
 apiVersion: kustomize.config.k8s.io/v1beta1

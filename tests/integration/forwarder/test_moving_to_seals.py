@@ -1,4 +1,4 @@
-"""A cluster under load moves to a sealed forwarder and rotates its key, by the commands of docs/networking.md.
+"""A cluster under load moves to a sealed forwarder and rotates its key, by the commands of the manual.
 
 Two members call each other's agents throughout. They advertise a dead end, so only forwarders connect them.
 """
@@ -28,7 +28,7 @@ from zmqagents.keys import make_key
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(6 * DEADLINE_S)]
 
-GUIDE = (ROOT / "docs/networking.md").read_text()
+GUIDE = (ROOT / "docs/networking.md").read_text() + (ROOT / "docs/reference/networking.md").read_text()
 OLD_ADDRESS, NEW_ADDRESS = "203.0.113.9:50051", "203.0.113.1:50051"
 # The new forwarder's machine is a folder, so `scp FILE HOST:` becomes a local copy.
 SCP = 'scp() { cp "$1" "${2%:}/"; }\n'
@@ -158,7 +158,8 @@ async def move(lab: Lab, members: Members, old: ForwarderProgram, home: Path) ->
 
 
 async def rotate(members: Members, forwarder: ForwarderProgram, home: Path) -> None:
-    make_new_key, renew, send_sighup = scripts("Rotate the key")
+    [make_new_key] = scripts("Rotate the key")
+    renew, send_sighup = scripts("Renew a forwarder's key")
     rounds = re.findall(r"^\| \d \| `(.*)` \|$", section("Rotate the key"), re.MULTILINE)
     assert len(rounds) == 3
     await run(make_new_key, home)

@@ -162,7 +162,7 @@ async def test_replicas_option_is_refused_without_synchronous_replication(postgr
 
 
 async def test_redis_user_needs_exactly_the_documented_permissions(redis_server):
-    guide = (Path(__file__).parents[3] / "docs/state-stores.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/reference/state-stores.md").read_text()
     rule = re.search(r"ACL SETUSER shop (.*?)```", guide, re.DOTALL)[1].replace("\\", "").replace("'", "").split()
     url = redis_server.fresh_url().replace("//", "//shop:PASSWORD@", 1)
     with redis.Redis.from_url(redis_server.url) as admin:

@@ -1,4 +1,4 @@
-"""A process costs what docs/limits.md says."""
+"""A process costs what benchmarks/README.md says."""
 
 import pytest
 

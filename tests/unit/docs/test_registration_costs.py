@@ -1,4 +1,4 @@
-"""The page of limits says what a session costs if it has a registered instance, and if it only has a key."""
+"""benchmarks/README.md says what a session costs if it has a registered instance, and if it only has a key."""
 
 import asyncio
 import uuid
