@@ -202,17 +202,17 @@ class ClusterMonitor:
         now, before = samples.now, samples.before
         cpu = 0.0 if before is None or not samples.seconds else (now.cpu_s - before.cpu_s) / samples.seconds
         return ProcessSummary(
-            peer.instance_id,
-            peer.node_id,
-            state,
-            _traffic([samples], None),
-            now.agents,
-            round(cpu, 3),
-            now.memory_bytes,
-            now.lag.longest_s,
-            behind,
-            now.store_reachable,
-            now.split_from,
+            process=peer.instance_id,
+            node=peer.node_id,
+            state=state,
+            traffic=_traffic([samples], None),
+            agents=now.agents,
+            cpu=round(cpu, 3),
+            memory_bytes=now.memory_bytes,
+            lag_s=now.lag.longest_s,
+            behind=behind,
+            store_reachable=now.store_reachable,
+            split_from=now.split_from,
         )
 
     def _types(self, peers: list[PeerInfo]) -> list[TypeSummary]:

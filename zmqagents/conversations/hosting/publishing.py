@@ -50,7 +50,15 @@ class TurnPublisher(RoutedAgent):
                 return
             requests = await _left_open_by(job, runtime)
         outcome = cast("Any", message.outcome)
-        event = TurnEnded(self._name, agent.key, message.id, outcome, current_user(), requests, message.refusal)
+        event = TurnEnded(
+            name=self._name,
+            conversation=agent.key,
+            turn_id=message.id,
+            outcome=outcome,
+            user=current_user(),
+            requests=requests,
+            refusal=message.refusal,
+        )
         await self._deliver(event, ctx.message_id)
 
     async def _deliver(self, event: TurnEnded, message_id: str) -> None:

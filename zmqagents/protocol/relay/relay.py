@@ -161,7 +161,7 @@ class Relay:
             return
         self.draining = self._rosters.silent = True
         final_frames: list[f.Frame] = [
-            f.Roster(0, True, True, [], []),
+            f.Roster(token=0, whole=True, last=True, attached=[], gone=[]),
             f.Bye(_BYE_LEAVES, "this forwarder is shutting down"),
         ]
         self._rosters.broadcast(final_frames, now_s)

@@ -167,13 +167,13 @@ class Inspector:
             step_tasks = [scope.owner for scope in reversed(steps.running)] if steps else []
             handlers.append(
                 HandlerReport(
-                    message_class.__name__,
-                    "call" if context.is_rpc else "event",
-                    round(now_s - started_s, 3),
-                    context.message_id,
-                    None if context.sender is None else printable(str(context.sender)),
-                    await_stack(activation or handler.task, *step_tasks),
-                    _running_steps(steps) if steps else [],
+                    message_type=message_class.__name__,
+                    kind="call" if context.is_rpc else "event",
+                    running_s=round(now_s - started_s, 3),
+                    message_id=context.message_id,
+                    sender=None if context.sender is None else printable(str(context.sender)),
+                    stack=await_stack(activation or handler.task, *step_tasks),
+                    steps=_running_steps(steps) if steps else [],
                 )
             )
         return LiveReport(

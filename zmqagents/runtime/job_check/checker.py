@@ -123,7 +123,16 @@ class JobChecker:
         }
         for group_key, (level, kind, text, site, is_rollback) in unique.items():
             file, line = site or (None, None)
-            group = Group(level, kind, abridged(text, MAX_TEXT_CHARS), file, line, agent, job_id, is_rollback)
+            group = Group(
+                level=level,
+                kind=kind,
+                text=abridged(text, MAX_TEXT_CHARS),
+                file=file,
+                line=line,
+                agent=agent,
+                job_id=job_id,
+                is_rollback=is_rollback,
+            )
             self.groups.setdefault(group_key, group).count += 1
         self._jobs[frozenset(unique)] += 1
 
