@@ -1,4 +1,4 @@
-// Connects assistant-ui 0.15 to a hosted agent by AG-UI. For the AI SDK, see docs/use-chat.md#assistant-ui.
+// Connects assistant-ui 0.15 to a hosted agent by AG-UI. For the AI SDK, see README.md.
 //
 // Copy requests.js and settings.js from examples/react_chat beside this file. The browser connects directly, so pass
 // the page's origin to --allowed-origin.

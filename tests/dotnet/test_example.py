@@ -26,7 +26,7 @@ from zmqagents import ZmqAgentRuntime
 
 pytestmark = MARKS
 
-GUIDE = (ROOT / "docs" / "csharp.md").read_text(encoding="utf-8")
+GUIDE = "".join((ROOT / page).read_text(encoding="utf-8") for page in ("docs/csharp.md", "examples/dotnet/README.md"))
 
 
 def command(text: str) -> str:

@@ -1,6 +1,6 @@
 """The project's promises, checked in the same way for a Python agent and for both kinds of C# agent.
 
-The table in docs/csharp-durable.md is the expected result. A promise that it denies is run too, and has to fail.
+The table in docs/reference/csharp.md is the expected result. A promise that it denies is run too, and has to fail.
 """
 
 from __future__ import annotations
@@ -191,7 +191,7 @@ ON_OTHER_NETWORKS: dict[str, Check] = {"Discovery by mDNS": discovery, "A forwar
 
 def manual() -> dict[str, dict[str, bool]]:
     """Whether the manual makes each promise, by kind of agent."""
-    text = (ROOT / "docs" / "csharp-durable.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/csharp.md").read_text(encoding="utf-8")
     [table] = re.findall(r"^\| Promise .*?\n\n", text, flags=re.MULTILINE | re.DOTALL)
     (_, *kinds), _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.strip().splitlines())
     return {kind: {row[0]: row[1 + i].startswith("yes") for row in rows} for i, kind in enumerate(kinds)}

@@ -44,7 +44,7 @@ async def test_program_has_the_same_outcomes_as_beside_a_sidecar(in_memory, star
 
 
 async def test_guides_test_passes(in_memory):
-    guide = (ROOT / "docs" / "csharp-testing.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs" / "csharp-durable.md").read_text(encoding="utf-8")
     test = re.search(r"public class CartTests.*?\n}", guide, re.DOTALL)[0]
     assert test in (HERE / "service" / "Guide.cs").read_text()
     assert await in_memory("guide") == ""

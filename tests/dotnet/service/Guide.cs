@@ -1,4 +1,4 @@
-// The test of docs/csharp-testing.md, with the agent that it tests and the little of xUnit that it uses.
+// The test of docs/csharp-durable.md, with the agent that it tests and the little of xUnit that it uses.
 using ZmqAgents;
 using ZmqAgents.Testing;
 

@@ -1,4 +1,4 @@
-"""The recipes of back-end.md, with a real MCP server and PostgreSQL connections that fail."""
+"""The recipes for back ends, with a real MCP server and PostgreSQL connections that fail."""
 
 import asyncio
 from functools import partial
@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:Use `streamable_http_client`:DeprecationWarning"),  # in the frameworks
 ]
 
-recipe = partial(run_block, "back-end.md")
+mcp_recipe = partial(run_block, "../examples/recipes/mcp-servers.md")
 
 
 @pytest.fixture(autouse=True)
@@ -44,7 +44,7 @@ async def test_yielded_session_is_closed_and_a_missing_commit_is_reported(runtim
     engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/app.db")
     async with engine.begin() as connection:
         await connection.run_sync(Credit.metadata.create_all)
-    names = await recipe('yield {"deps": db}', Session=async_sessionmaker(engine))
+    names = await run_block("back-end.md", 'yield {"deps": db}', Session=async_sessionmaker(engine))
     await host(runtime, shops.pydantic_ai([credit]), name="shop", options=names["options"])
     turn = await Conversation(runtime, "shop", "ann").submit(plan("a", [call("credit")]))
     await turn.result()
@@ -64,7 +64,7 @@ async def shop():
 @pytest.fixture(params=["MCPServerStreamableHttp", "TurnTools"])
 async def ann(request, runtime, shop):
     given = {"agent": shops.openai_agents([]), "model": shops.scripted("langgraph").Model()}
-    names = await recipe(request.param, URL=shop.url, token_of=lambda user: asyncio.sleep(0, user.id), **given)
+    names = await mcp_recipe(request.param, URL=shop.url, token_of=lambda user: asyncio.sleep(0, user.id), **given)
     await host(runtime, names["agent"], name="shop", options=names["options"], keep_failed=True)
     return Conversation(runtime, "shop", "ann")
 
@@ -112,7 +112,7 @@ async def test_failed_turn_is_kept_in_its_short_form_during_an_mcp_outage(ann, s
 
 @pytest.mark.parametrize("outage", ["503", "reset"])
 async def test_pydantic_ai_continues_after_an_mcp_outage_with_its_users_token(runtime, shop, outage):
-    names = await recipe("MCPToolset", URL=shop.url, token_of=lambda user: asyncio.sleep(0, user.id))
+    names = await mcp_recipe("MCPToolset", URL=shop.url, token_of=lambda user: asyncio.sleep(0, user.id))
     await host(runtime, shops.pydantic_ai([]), name="shop", options=names["options"])
     turn = await Conversation(runtime, "shop", "ann").submit(buying("tea", "jam", hold=1), user="ann")
     await eventually(lambda: "model tea 1" in Log(Log.folder / "ann").lines())
@@ -181,7 +181,7 @@ def database(order_model, postgresql_server, monkeypatch):
 @pytest.mark.parametrize("tool", ["add_order", "count_orders"])
 @pytest.mark.parametrize("build", [None, *shops.FRAMEWORKS, shops.openai_agents])
 async def test_django_works_again_after_a_dropped_connection(runtime, order_model, database, build, tool):
-    function = (await recipe("async_db", Order=order_model))[tool]
+    function = (await run_block("../examples/recipes/django.md", "async_db", Order=order_model))[tool]
     arguments = {"item": "tea"} if tool == "add_order" else {}
 
     class Clerk(RoutedAgent):

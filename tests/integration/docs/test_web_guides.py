@@ -75,7 +75,7 @@ async def test_deployed_app_serves_its_own_page_beside_the_api(agent_cluster: Ag
     (tmp_path / "dist").mkdir()
     (tmp_path / "dist/index.html").write_text("My page")
     names: dict[str, Any] = {"__name__": "web"}
-    exec(block("deploying.md", "python", "StaticFiles").replace("/run/zmqagents/", ""), names)
+    exec(block("../examples/deploy/README.md", "python", "StaticFiles").replace("/run/zmqagents/", ""), names)
     client = httpx.AsyncClient(transport=httpx.ASGITransport(names["app"]), base_url="http://shop.example")
     async with names["lifespan"](names["app"]), client:
         assert (await client.get("/")).text == "My page"
@@ -121,7 +121,7 @@ async def test_page_reloads_after_a_change_and_after_a_refused_stream(web: httpx
         page = await browser.new_page()
         await page.goto(str(web.base_url.join("/api/healthz")))
         await page.route("**/events", lambda route: route.fulfill(status=503), times=1)
-        await page.evaluate(f"() => {{ {reload} {block('http.md', 'js', 'follow()')} }}")
+        await page.evaluate(f"() => {{ {reload} {block('reference/http.md', 'js', 'follow()')} }}")
         await expect(page.locator("body")).to_contain_text('"history":[]', timeout=DEADLINE_S * 1000)
         await web.put(f"{chat}/turns/m1", json={"text": "Hello"})
         await expect(page.locator("body")).to_contain_text(ANSWER, timeout=DEADLINE_S * 1000)

@@ -25,7 +25,7 @@ from tests.support.requirements import require_tool
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.http import server as uvicorn_server
 
-GUIDE = Path(__file__).parents[3] / "docs/http.md"
+GUIDE = Path(__file__).parents[3] / "docs/reference/http.md"
 TURN = "/conversations/support/c/turns/m1"
 JSON = {"content-type": "application/json", "a2a-version": "1.0"}
 BODIES = [

@@ -37,7 +37,13 @@ from zmqagents.http import create_app, user_key
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.slow]
 
 EXAMPLE = ROOT / "examples/react_chat"
-MANUAL = (ROOT / "docs/use-chat.md").read_text() + (ROOT / "docs/ag-ui.md").read_text()
+PAGES = [
+    "docs/use-chat.md",
+    "docs/reference/chat-pages.md",
+    "examples/react_chat/README.md",
+    "examples/assistant_ui/README.md",
+]
+MANUAL = "".join((ROOT / page).read_text() for page in PAGES)
 OVERRIDES = {
     "plain-client": {},
     "next-page": {},
