@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from .contenders import BURST_PEERS, LATEST, OWN_BURSTS
+from .contenders import BASELINE, BURST_PEERS, OWN_BURSTS
 from .measures import Sample
 from .processes import Worker
 from .results import Better, Goal
@@ -151,7 +151,7 @@ async def share_of_busier_host(stage: Stage, seconds: float) -> Sample:
     return Sample(100 * max(runs) / sum(runs), {})
 
 
-_CALLS = ("burst-calls", f"burst-calls-{LATEST}")
+_CALLS = ("burst-calls", f"burst-calls-{BASELINE}")
 
 _TIME_ROWS = tuple(
     Row(
@@ -159,11 +159,11 @@ _TIME_ROWS = tuple(
         f"a burst of {len(burst.durations_ticks)} tasks {title}",
         "x ideal",
         Better.LESS,
-        (*OWN_BURSTS, *(f"{own}-{LATEST}" for own in OWN_BURSTS), *BURST_PEERS),
+        (*OWN_BURSTS, *(f"{own}-{BASELINE}" for own in OWN_BURSTS), *BURST_PEERS),
         partial(time_over_ideal, burst),
         goals=(
             *(Goal(own, "", must=1.25, aim=1.05) for own in OWN_BURSTS),
-            *(Goal(own, f"{own}-{LATEST}", must=1.03, aim=1) for own in OWN_BURSTS),
+            *(Goal(own, f"{own}-{BASELINE}", must=1.03, aim=1) for own in OWN_BURSTS),
         ),
         needs_warming=False,
     )

@@ -27,7 +27,7 @@ class Conductor:
         self._peers = peers
         self._stages: dict[str, Stage] = {}
         self._progress = Progress(sum(len(self._present(row)) * self._rounds(row) for row in rows))
-        self._bench = Bench(workers, settings, self._progress.detail, [])
+        self._bench = Bench(workers, settings, self._progress.detail)
         self.failures: list[str] = []
 
     def _taking_part(self, row: Row) -> list[Contender]:

@@ -40,16 +40,6 @@ async def concurrent(call: Call, prepared: Any, in_flight: int, seconds: float) 
     return {"calls": calls, "seconds": clock() - begun_s}
 
 
-async def at_once(call: Call, prepared: Any, count: int, at_a_time: int) -> Json:
-    """Make ``count`` calls, each in its own task, in batches; a batch starts when the previous one has completed."""
-    clock = time.perf_counter
-    begun_s = clock()
-    for made in range(0, count, at_a_time):
-        calls = (call(prepared) for _ in range(min(at_a_time, count - made)))
-        await asyncio.wait_for(asyncio.gather(*calls), 4 * CALL_TIMEOUT_S)
-    return {"calls": count, "seconds": clock() - begun_s}
-
-
 async def sequential(call: Call, prepared: Any, seconds: float) -> Json:
     """Make sequential calls; return their latency quantiles in microseconds."""
     clock = time.perf_counter_ns

@@ -1,17 +1,17 @@
-"""The workloads within one process, beside AutoGen's ``SingleThreadedAgentRuntime`` and the latest release."""
+"""The workloads within one process, beside AutoGen's ``SingleThreadedAgentRuntime`` and the baseline release."""
 
 from __future__ import annotations
 
 from functools import partial
 
-from .contenders import LATEST
+from .contenders import BASELINE
 from .measures import Sample
 from .results import Better, Goal
 from .row import Row
 from .stages import Stage
 from .wire import Json
 
-OWN, RELEASED, AUTOGEN = "script", f"script-{LATEST}", "autogen-script"
+OWN, RELEASED, AUTOGEN = "script", f"script-{BASELINE}", "autogen-script"
 
 _NO_SLOWER_THAN_AUTOGEN = Goal(OWN, AUTOGEN, must=1, aim=0.5)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from .contenders import LATEST
+from .contenders import BASELINE
 from .measures import Sample
 from .results import Better, Goal
 from .row import Row
@@ -99,13 +99,13 @@ def _value_row(name: str, without: str, ways: Sequence[str] = tuple(_WAYS), must
 def _release_row(name: str, way: str) -> Row:
     return Row(
         f"{way}-with-{name}",
-        f"CPU of {_WAYS[way]}, with {_MESSAGES[name]}, beside release {LATEST}",
+        f"CPU of {_WAYS[way]}, with {_MESSAGES[name]}, beside release {BASELINE}",
         "ms",
         Better.LESS,
-        (STORED, f"{STORED}-{LATEST}"),
+        (STORED, f"{STORED}-{BASELINE}"),
         partial(cpu_of_message, name, way),
         partial(check, [name], [way]),
-        goals=(Goal(STORED, f"{STORED}-{LATEST}", must=1.1, aim=1),),
+        goals=(Goal(STORED, f"{STORED}-{BASELINE}", must=1.1, aim=1),),
         needs_warming=False,
     )
 

@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from .contenders import LATEST_COMMIT, OWN_NETWORK
+from .contenders import BASELINE_COMMIT, OWN_NETWORK
 from .wire import MAX_LINE_BYTES, BenchError, Json, line, parse
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -140,11 +140,11 @@ class Workers:
         """Those that had to be killed or failed while exiting."""
 
     def source_of(self, release: str) -> Path:
-        """The folder with the latest release, extracted on first use; this tree for "". Raises BenchError."""
+        """The folder with the baseline release, extracted on first use; this tree for "". Raises BenchError."""
         if not release:
             return ROOT
         if self._extracted is None:
-            command = ["git", "archive", LATEST_COMMIT, "zmqagents", "dotnet"]
+            command = ["git", "archive", BASELINE_COMMIT, "zmqagents", "dotnet"]
             archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
             if archive.returncode:
                 raise BenchError(f"release {release} needs a clone with its history: {archive.stderr.decode()}")

@@ -1,4 +1,4 @@
-"""The workloads that compare this tree with the latest release."""
+"""The workloads that compare this tree with the baseline release."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from . import chat_measures, job_measures, measures, memory_measures, stores, token_measures, turn_measures
-from .contenders import DISTANCE_S, LATEST, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS, USER_JOBS
+from .contenders import BASELINE, DISTANCE_S, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS, USER_JOBS
 from .measures import ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT
 from .results import Better, Goal
 from .row import Row
@@ -19,23 +19,24 @@ _Goals = dict[str, tuple[float, float]]
 """Each contender's must and aim."""
 _NO_SLOWER = (1.05, 1.0)
 _HOT_PATH = (1.03, 1.0)
+_SMALL_MESSAGE = (1.02, 1.0)
 
 
 def _time_row(name: str, title: str, unit: str, goals: _Goals, peers: Sequence[str] = (), **measuring: Any) -> Row:
-    """Return a row of a cost, such as CPU time, with ``goals`` against the latest release."""
-    contenders = (*(one + suffix for one in goals for suffix in ("", f"-{LATEST}")), *peers)
-    against = tuple(Goal(one, f"{one}-{LATEST}", must, aim) for one, (must, aim) in goals.items())
-    return Row(name, f"{title}, beside release {LATEST}", unit, LESS, contenders, goals=against, **measuring)
+    """Return a row of a cost, such as CPU time, with ``goals`` against the baseline release."""
+    contenders = (*(one + suffix for one in goals for suffix in ("", f"-{BASELINE}")), *peers)
+    against = tuple(Goal(one, f"{one}-{BASELINE}", must, aim) for one, (must, aim) in goals.items())
+    return Row(name, f"{title}, beside release {BASELINE}", unit, LESS, contenders, goals=against, **measuring)
 
 
 def _growth_row(name: str, title: str, own: str, work: str) -> Row:
     """Return a row that tells whether the bytes of a turn grow in proportion to its tool calls."""
     return Row(
         name,
-        f"bytes sent to PostgreSQL by a turn of {turn_measures.MANY_CALLS} calls {title}, beside release {LATEST}",
+        f"bytes sent to PostgreSQL by a turn of {turn_measures.MANY_CALLS} calls {title}, beside release {BASELINE}",
         f"x those of {turn_measures.FEW_CALLS}",
         LESS,
-        (own, f"{own}-{LATEST}"),
+        (own, f"{own}-{BASELINE}"),
         partial(turn_measures.growth_of_bytes, work),
         goals=(Goal(own, "", must=5, aim=4),),
         most_rounds=1,
@@ -54,7 +55,7 @@ RELEASE_ROWS = (
         "cpu-calls",
         f"CPU of a call, {IN_FLIGHT} in flight",
         "µs",
-        {"zmqagents": _HOT_PATH},
+        {"zmqagents": _SMALL_MESSAGE},
         how=measures.cpu_of_calls,
     ),
     _time_row("cpu-lone-call", "CPU of a lone call", "µs", {"zmqagents": _NO_SLOWER}, how=measures.cpu_of_lone_calls),
@@ -69,7 +70,7 @@ RELEASE_ROWS = (
         "cpu-events",
         "CPU of each delivery of events to 4 processes",
         "µs",
-        {"zmqagents": _HOT_PATH},
+        {"zmqagents": _SMALL_MESSAGE},
         how=measures.cpu_of_events,
         prepare=measures.prepare_publish,
     ),
@@ -83,12 +84,12 @@ RELEASE_ROWS = (
     ),
     Row(
         "release-echo",
-        f"echo of 1 MiB, {ECHO_IN_FLIGHT} in flight, beside release {LATEST}",
+        f"echo of 1 MiB, {ECHO_IN_FLIGHT} in flight, beside release {BASELINE}",
         "MB/s",
         MORE,
-        ("zmqagents", f"zmqagents-{LATEST}"),
+        ("zmqagents", f"zmqagents-{BASELINE}"),
         measures.echo,
-        goals=(Goal("zmqagents", f"zmqagents-{LATEST}", must=0.95, aim=1.0),),
+        goals=(Goal("zmqagents", f"zmqagents-{BASELINE}", must=0.95, aim=1.0),),
     ),
     _time_row(
         "cpu-import", "CPU of importing the runtime", "ms", {"zmqagents-import": _NO_SLOWER}, how=measures.cpu_of_import
@@ -97,18 +98,18 @@ RELEASE_ROWS = (
         "cpu-jobs",
         f"CPU of a job that changes a state, {IN_FLIGHT} in flight",
         "µs",
-        dict.fromkeys((_ON_POSTGRESQL, STATEFUL_JOBS["sqlite"], STATEFUL_JOBS["redis"]), _HOT_PATH),
+        dict.fromkeys((_ON_POSTGRESQL, STATEFUL_JOBS["sqlite"], STATEFUL_JOBS["redis"]), _SMALL_MESSAGE),
         how=job_measures.cpu_per_job,
     ),
     *(
         Row(
             name,
-            f"{title}, {in_flight} in flight, beside release {LATEST}",
+            f"{title}, {in_flight} in flight, beside release {BASELINE}",
             "jobs/s",
             MORE,
-            (own, f"{own}-{LATEST}"),
+            (own, f"{own}-{BASELINE}"),
             partial(job_measures.jobs, in_flight=in_flight),
-            goals=(Goal(own, f"{own}-{LATEST}", must=must, aim=aim),),
+            goals=(Goal(own, f"{own}-{BASELINE}", must=must, aim=aim),),
         )
         for name, title, own, in_flight, must, aim in (
             ("latest-jobs", "jobs that change a state", _ON_POSTGRESQL, IN_FLIGHT, 0.95, 1.0),
@@ -146,10 +147,10 @@ RELEASE_ROWS = (
     ),
     Row(
         "distant-backlog",
-        f"{DISTANCE_S * 1e3:g} ms to the database: a backlog of {{tenth}} reminders, beside release {LATEST}",
+        f"{DISTANCE_S * 1e3:g} ms to the database: a backlog of {{tenth}} reminders, beside release {BASELINE}",
         "reminders/trip",
         MORE,
-        ("reminded-distant", f"reminded-distant-{LATEST}"),
+        ("reminded-distant", f"reminded-distant-{BASELINE}"),
         how_alone=job_measures.drain_backlog,
         goals=(Goal("reminded-distant", "", must=20, aim=40),),  # bursts that don't grow give about 16
         most_rounds=1,
@@ -171,13 +172,13 @@ RELEASE_ROWS = (
     ),
     Row(
         "cpu-agent-tokens",
-        f"CPU of a token that Pydantic AI streams over HTTP, 50 streams, {_TOKEN_RATE}, beside release {LATEST}",
+        f"CPU of a token that Pydantic AI streams over HTTP, 50 streams, {_TOKEN_RATE}, beside release {BASELINE}",
         "µs",
         LESS,
-        (_AGENT_TOKENS, f"{_AGENT_TOKENS}-{LATEST}", "pydantic-ai"),
+        (_AGENT_TOKENS, f"{_AGENT_TOKENS}-{BASELINE}", "pydantic-ai"),
         token_measures.cpu_per_token,
         goals=(
-            Goal(_AGENT_TOKENS, f"{_AGENT_TOKENS}-{LATEST}", *_NO_SLOWER),
+            Goal(_AGENT_TOKENS, f"{_AGENT_TOKENS}-{BASELINE}", *_NO_SLOWER),
             Goal(_AGENT_TOKENS, "pydantic-ai", aim=1),
         ),
     ),
@@ -194,7 +195,7 @@ RELEASE_ROWS = (
         "from a token's emission to its HTTP reader, p50",
         "µs",
         {"tokens-1": _NO_SLOWER},
-        peers=["tokens-50", f"tokens-50-{LATEST}"],  # without a goal, since these tokens wait for the beat
+        peers=["tokens-50", f"tokens-50-{BASELINE}"],  # without a goal, since these tokens wait for the beat
         how=token_measures.delay_of_tokens,
     ),
     _time_row(
@@ -220,10 +221,10 @@ RELEASE_ROWS = (
     ),
     Row(
         "ag-ui-bytes",
-        f"response to an AG-UI turn at {chat_measures.LONG_MESSAGES // 2:,} turns, beside release {LATEST}",
+        f"response to an AG-UI turn at {chat_measures.LONG_MESSAGES // 2:,} turns, beside release {BASELINE}",
         f"x that at {chat_measures.SHORT_THREAD_TURNS}",
         LESS,
-        ("ag-ui-page", f"ag-ui-page-{LATEST}"),
+        ("ag-ui-page", f"ag-ui-page-{BASELINE}"),
         chat_measures.page_download,
         goals=(Goal("ag-ui-page", "", must=2),),
         most_rounds=1,
@@ -233,7 +234,7 @@ RELEASE_ROWS = (
         "round trips to PostgreSQL for a turn over HTTP without tools, p50",
         "trips",
         LESS,
-        ("turns-counted", f"turns-counted-{LATEST}"),
+        ("turns-counted", f"turns-counted-{BASELINE}"),
         chat_measures.round_trips_per_turn,
         goals=(Goal("turns-counted", "", must=5, aim=3),),
         most_rounds=1,
@@ -303,12 +304,12 @@ RELEASE_ROWS = (
     ),
     Row(
         "store-calls",
-        f"persisted calls in one process, beside release {LATEST}; the servers don't flush",
+        f"persisted calls in one process, beside release {BASELINE}; the servers don't flush",
         "calls/s",
         MORE,
-        tuple(name + suffix for name in STORES for suffix in ("", f"-{LATEST}")),
+        tuple(name + suffix for name in STORES for suffix in ("", f"-{BASELINE}")),
         how_alone=stores.calls,
-        goals=tuple(Goal(name, f"{name}-{LATEST}", must=0.95, aim=1.0) for name in STORES),
+        goals=tuple(Goal(name, f"{name}-{BASELINE}", must=0.95, aim=1.0) for name in STORES),
     ),
     _time_row(
         "cpu-named-calls",
@@ -319,11 +320,11 @@ RELEASE_ROWS = (
     ),
     Row(
         "plain-events",
-        f"events of agents that use no durable work, though there is a store, beside release {LATEST}",
+        f"events of agents that use no durable work, though there is a store, beside release {BASELINE}",
         "events/CPU s",
         MORE,
-        ("store-sqlite", f"store-sqlite-{LATEST}"),
+        ("store-sqlite", f"store-sqlite-{BASELINE}"),
         how_alone=stores.plain_events,
-        goals=(Goal("store-sqlite", f"store-sqlite-{LATEST}", must=0.95, aim=1.0),),
+        goals=(Goal("store-sqlite", f"store-sqlite-{BASELINE}", must=0.95, aim=1.0),),
     ),
 )

@@ -1,6 +1,6 @@
 """One measurement of a state store: ``python store_probe.py KIND URL AMOUNT [SERVER_PID]`` prints JSON.
 
-It imports nothing of the bench, and only what the latest release has, so that it runs on that, too.
+It imports nothing of the bench, and only what the baseline release has, so that it runs on that, too.
 """
 
 from __future__ import annotations

@@ -63,7 +63,6 @@ class Caller(Side):
         own: dict[str, Command] = {
             "call_once": self.call_once,
             "concurrent": self.concurrent,
-            "at_once": self.at_once,
             "sequential": self.sequential,
             "prepare_echo": self.prepare_echo,
             "echo_prepared": self.echo_prepared,
@@ -102,11 +101,6 @@ class Caller(Side):
         """See load.concurrent."""
         await self.call_once(size)
         return await load.concurrent(self.call, self.prepare(load.payload(size)), in_flight, seconds)
-
-    async def at_once(self, size: int, count: int, at_a_time: int) -> Json:
-        """See load.at_once."""
-        await self.call_once(size)
-        return await load.at_once(self.call, self.prepare(load.payload(size)), count, at_a_time)
 
     async def sequential(self, size: int, seconds: float) -> Json:
         """See load.sequential."""

@@ -1,18 +1,14 @@
-"""zmqagents: an echo of large binary data. The option ``field`` is "bytes", "array" or "image"."""
+"""zmqagents: an echo of large binary data. The option ``field`` is "bytes" or "array"."""
 
 from __future__ import annotations
 
-import math
-import random
 import resource
 import sys
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-import PIL.Image
-from autogen_core import AgentId, Image, MessageContext, RoutedAgent, message_handler
-from pydantic import BaseModel
+from autogen_core import AgentId, MessageContext, RoutedAgent, message_handler
 
 from benchmarks.load import payload
 from benchmarks.serving import Command
@@ -39,13 +35,6 @@ class Pixels:
     content: np.ndarray  # type: ignore[type-arg,unused-ignore]
 
 
-class Photo(BaseModel):
-    """AutoGen's image, which writes itself as a PNG in Base64."""
-
-    content: Image
-    size: int
-
-
 class Mirror(RoutedAgent):
     """Responds with the request, unless it is the sink."""
 
@@ -53,7 +42,7 @@ class Mirror(RoutedAgent):
         super().__init__("Echoes")
 
     @message_handler
-    async def on_content(self, message: Blob | Pixels | Photo, ctx: MessageContext) -> Blob | Pixels | Photo:
+    async def on_content(self, message: Blob | Pixels, ctx: MessageContext) -> Blob | Pixels:
         """Answer one call."""
         return Blob(b"") if self.id == SINK else message
 
@@ -84,11 +73,7 @@ class PayloadCaller(ZmqCaller):
         return super().commands() | {"send_one_way": self.send_one_way}
 
     def prepare(self, text: str) -> Any:
-        """See Caller. An image is noise with as many bytes as the text, which it carries only the size of."""
-        if self.options["field"] == "image":
-            side = math.isqrt(len(text) // 3)
-            noise = random.Random(0).randbytes(3 * side * side)
-            return Photo(content=Image(PIL.Image.frombytes("RGB", (side, side), noise)), size=len(text))
+        """See Caller."""
         return Blob(text.encode()) if self.options["field"] == "bytes" else Pixels(np.frombuffer(text.encode(), "u1"))
 
     async def call(self, prepared: Any) -> Any:
@@ -97,7 +82,7 @@ class PayloadCaller(ZmqCaller):
 
     def text_of(self, answer: Any) -> str:
         """See Caller."""
-        return payload(answer.size) if isinstance(answer, Photo) else bytes(answer.content).decode()
+        return bytes(answer.content).decode()
 
     async def send_one_way(self, size: int) -> None:
         """Make one call whose response is empty."""

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import statistics
 import time
 from dataclasses import dataclass
 
-import psutil
 from autogen_core import AgentId, MessageContext, RoutedAgent, message_handler
 
 from benchmarks.serving import Command
@@ -60,21 +58,12 @@ class Approver(Counting):
 class StepServer(JobServer):
     """Also hosts these agents."""
 
-    def commands(self) -> dict[str, Command]:
-        """See Side."""
-        return super().commands() | {"memory": self.memory}
-
     async def start(self, address: Address) -> Address:
         """See Side."""
         address = await super().start(address)
         await Planner.register(self._runtime, "planner", Planner)
         await Approver.register(self._runtime, "approver", Approver)
         return address
-
-    async def memory(self) -> int:
-        """The resident bytes of this process."""
-        gc.collect()
-        return psutil.Process().memory_info().rss
 
 
 class StepCaller(JobCaller):

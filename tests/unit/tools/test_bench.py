@@ -156,7 +156,7 @@ def test_ideal_burst_gives_each_task_to_the_host_that_is_free_first():
 
 
 def test_every_contender_is_in_a_row() -> None:
-    used = {name for each in ROWS.values() for name in each.contenders} | {"plain-agents"}
+    used = {name for each in ROWS.values() for name in each.contenders}
 
     assert used == CONTENDERS.keys()
 
@@ -298,21 +298,6 @@ async def test_concurrent_load_keeps_the_stated_number_of_calls_in_flight() -> N
     assert most == 8
     assert done["calls"] >= 8
     assert done["seconds"] >= 0.05
-
-
-async def test_burst_load_sends_batches_of_the_given_size_until_done() -> None:
-    running = 0
-    most: list[int] = []
-
-    async def call(_: Any) -> None:
-        nonlocal running
-        running += 1
-        most.append(running)
-        await asyncio.sleep(0)
-        running -= 1
-
-    assert (await load.at_once(call, None, 7, 3))["calls"] == 7
-    assert most == [1, 2, 3, 1, 2, 3, 1]
 
 
 async def test_calls_that_hang_are_an_error(monkeypatch: pytest.MonkeyPatch) -> None:

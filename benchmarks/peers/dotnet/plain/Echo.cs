@@ -18,7 +18,7 @@ namespace ZmqAgents.Bench
 
     /// <summary>
     /// Answers or makes calls as the Python sides of the bench do, until its input ends. The arguments are the cluster,
-    /// and "server" or "caller". It is also built with the library of the latest release.
+    /// and "server" or "caller". It is also built with the library of the baseline release.
     /// </summary>
     internal static class Program
     {

@@ -1,10 +1,8 @@
-"""One process that calls its own agent: zmqagents, or AutoGen's in-process runtime."""
+"""One process that calls its own agent."""
 
 from __future__ import annotations
 
 import secrets
-
-from autogen_core import SingleThreadedAgentRuntime
 
 from zmqagents import ZmqAgentRuntime
 
@@ -13,21 +11,14 @@ from .base import Adapter, Address, Caller
 
 
 class LocalCaller(Caller):
-    """Both caller and callee; option ``runtime``: ``"autogen"`` or ``"zmqagents"``."""
-
-    _runtime: SingleThreadedAgentRuntime | ZmqAgentRuntime
+    """Both caller and callee."""
 
     async def start(self, address: Address) -> Address:
         """See Side."""
-        if self.options["runtime"] == "autogen":
-            autogen = self._runtime = SingleThreadedAgentRuntime()
-            await Echo.register(autogen, ECHO.type, Echo)
-            autogen.start()
-        else:
-            # The only member of a cluster: this measures a local call in a process that could also make remote ones.
-            own = self._runtime = ZmqAgentRuntime(cluster=f"bench-{secrets.token_hex(4)}")
-            await Echo.register(own, ECHO.type, Echo)
-            await own.start()
+        # The only member of a cluster: this measures a local call in a process that could also make remote ones.
+        self._runtime = ZmqAgentRuntime(cluster=f"bench-{secrets.token_hex(4)}")
+        await Echo.register(self._runtime, ECHO.type, Echo)
+        await self._runtime.start()
         return address
 
     async def stop(self) -> None:
