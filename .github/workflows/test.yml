@@ -85,7 +85,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: ${{ fromJSON((github.event_name == 'schedule' || inputs.newest) && '[1, 2, 3, 4, 5, 6, 7, 8]' || '[1]') }}
+        part: ${{ fromJSON((github.event_name == 'schedule' || inputs.newest) && '[1, 2, 3, 4, 5, 6, 7, 8]' || '[1, 2, 3]') }}
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
@@ -109,6 +109,6 @@ jobs:
         with:
           init-shell: none
           generate-run-shell: false
-      - run: .ci/run ${NEWEST:+--newest --all --part "$PART"}
+      - run: .ci/run ${NEWEST:+--newest --all} --part "$PART"
         env:
           PART: ${{ matrix.part }}/${{ strategy.job-total }}
