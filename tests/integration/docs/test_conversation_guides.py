@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 pytest_plugins = ["zmqagents.testing"]
 
 DOCS = Path(__file__).parents[3] / "docs"
+IMPORT_RECIPES = "../examples/recipes/importing-chats.md"
 PROMPT = ["Old", "OK", "New", "OK", "Newer"]
 
 
@@ -79,8 +80,8 @@ OLD_CHATS = {
 async def test_imported_chat_survives_a_restart_and_reaches_the_model_but_not_the_history(agent_cluster, framework):
     prompts = []
     agent, old = await OLD_CHATS[framework](prompts)
-    names = await run_block("importing-chats.md", "import_chat", **old)
-    [cell] = re.findall(rf"\| {framework} \| `(\{{.*)` \|", (DOCS / "importing-chats.md").read_text())
+    names = await run_block(IMPORT_RECIPES, "import_chat", **old)
+    [cell] = re.findall(rf"\| {framework} \| `(\{{.*)` \|", (DOCS / IMPORT_RECIPES).read_text())
     state = await evaluate(cell, "eval", names)
     client, worker = await started(agent_cluster), await started(agent_cluster, agent)
     await names["import_chat"](client, "ann", state)
@@ -92,6 +93,17 @@ async def test_imported_chat_survives_a_restart_and_reaches_the_model_but_not_th
     await names["import_chat"](successor, "ann", state)  # a repeated import overwrites nothing
     await chat.send("Newer")
     assert (prompts[-1], [entry.text for entry in await chat.history()]) == (PROMPT, ["New", "OK", "Newer", "OK"])
+
+
+async def test_submitted_turn_is_found_by_its_id(agent_cluster, capsys):
+    def refund(order: int) -> str:
+        return "Refunded"
+
+    runtime = await started(agent_cluster, pydantic_ai.Agent("test", tools=[refund]))
+    await run_block("conversations.md", "ann.turn(", ann=Conversation(runtime, "support", "ann"))
+    printed = capsys.readouterr().out
+    assert printed.startswith("ToolCall(")
+    assert printed.endswith('{"refund":"Refunded"}\n')
 
 
 REPORT = "[Automatic notice] The export is ready: orders.csv"
@@ -111,7 +123,7 @@ async def test_long_job_reports_once_despite_crashes():
         await cluster.advance(0)
         assert await reports_in(chat) == [REPORT]
 
-    names = await run_block("conversations.md", "class Exporter")
+    names = await run_block("../examples/recipes/long-job.md", "class Exporter")
     names["export_orders"] = export_orders
     await crash_test(names["setup"], scenario, max_runs=kill_points())
 
@@ -120,7 +132,7 @@ async def test_report_of_a_long_job_waits_for_an_open_approval(agent_cluster):
     async def refund() -> bool:
         return await ask("Refund?", kind="approval")
 
-    names = await run_block("conversations.md", "class Exporter")
+    names = await run_block("../examples/recipes/long-job.md", "class Exporter")
     names["Agent"] = lambda model, tools: pydantic_ai.Agent(model, tools=[*tools, refund])
     runtime = await started(agent_cluster)
     await names["setup"](runtime)

@@ -4,7 +4,6 @@ import asyncio
 import re
 import sys
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 
 import psycopg
@@ -14,7 +13,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 
 from tests.integration.conversations import shops
-from tests.integration.docs.test_conversation_guides import run_block
+from tests.integration.docs.test_conversation_guides import DOCS, IMPORT_RECIPES, run_block
 from tests.support.clusters import endpoint_of, within
 from zmqagents import ZmqAgentRuntime
 from zmqagents.conversations import Conversation, host
@@ -22,7 +21,7 @@ from zmqagents.http import user_key
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-PAGE = Path(__file__).parents[3] / "docs/importing-chats.md"
+PAGE = DOCS / IMPORT_RECIPES
 OWNERS = {"t1": "ann", "t2": "bob", "t3": "ann", "waiting": "ann"}
 
 
@@ -70,7 +69,7 @@ async def old_graph(postgresql_server, there, monkeypatch):
 
 @pytest.mark.parametrize("build", [shops.pydantic_ai, shops.langgraph, shops.openai_agents])
 async def test_table_of_texts_is_imported_with_its_greeting_and_its_unanswered_message(there, build):
-    names = await run_block(PAGE.name, "def for_pydantic_ai")
+    names = await run_block(IMPORT_RECIPES, "def for_pydantic_ai")
     convert = names["for_pydantic_ai" if build is shops.pydantic_ai else "for_langgraph_or_openai"]
     rows = [("assistant", "Welcome."), ("user", "Where is my tea?"), ("assistant", "On its way."), ("user", "Thanks.")]
     await host(there, build([]), name="support")

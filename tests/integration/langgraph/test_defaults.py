@@ -82,7 +82,8 @@ async def test_error_for_a_missing_context_names_its_required_field_and_the_opti
 
 async def test_guide_keeps_each_users_memories_across_conversations_and_restarts(cluster, store, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/langgraph.md").read_text(), flags=re.DOTALL)
+    recipe = (ROOT / "examples/langgraph_app/README.md").read_text()
+    blocks = re.findall(r"```python\n(.*?)```", recipe, flags=re.DOTALL)
     [code] = [block for block in blocks if "AsyncSqliteStore" in block]
     texts = []
     for number, user in enumerate(["ann@example.com", "ann@example.com", "ann"]):
