@@ -82,16 +82,16 @@ def stated_repeats(run, way):
     if run.sender == "bare_function" and run.disturbance == "ask":  # functions.md: effects belong in steps
         return [1]
     if run.disturbance == "overtaken" and SENDERS[run.sender].acts_in_step and way.endswith("event"):
-        return [1]  # delivery-guarantees.md, "Messages from a tool"
+        return [1]  # reference/delivery.md, "Messages from a tool"
     if way in ("submit", "signal", "event", "durable_event"):  # steps.md, rule 1
         return []
     if run.sender.startswith("bare"):  # "Put calls and reminders into steps too"
         return run.acts
-    if begins_anew(run):  # delivery-guarantees.md, "Messages from a tool"
+    if begins_anew(run):  # reference/delivery.md, "Messages from a tool"
         return [1]
     if way in ("call", "sent_turn") and SENDERS[run.sender].acts_in_step:  # steps.md, rule 2
         return []
-    return run.cut_off  # delivery-guarantees.md, "Messages from a tool"
+    return run.cut_off  # reference/delivery.md, "Messages from a tool"
 
 
 def fault_of(run, way, expected, outcome):

@@ -12,7 +12,7 @@ class Difference(NamedTuple):
     """What is observed in each of ``PLACEMENTS``: on AutoGen's runtime, on one of ours, and on two."""
     applies_to: Callable
     sentence: str
-    page: str = "migrating-from-autogen.md"
+    page: str = "reference/autogen.md"
 
     def value_in(self, placement):
         return self.values[PLACEMENTS.index(placement)]
@@ -41,6 +41,7 @@ def is_below_untraced_run(scenario):
     return scenario.framework == "openai_agents" and scenario.act == "answer" and scenario.callee != "hosted"
 
 
+GUIDE = "migrating-from-autogen.md"
 CALLERS_TURN = (
     "`current_turn()`, `current_context()`, `tool_call_key()` and `ask()` reach a caller's turn only from the same"
     " process"
@@ -64,16 +65,18 @@ DIFFERENCES = [
         (True, True, False),
         lambda scenario: scenario.act == "answer" and scenario.callee != "hosted",
         "A message to another process is a copy, but a local handler still gets the sender's own object.",
+        GUIDE,
     ),
     Difference(
         "exception",
         ("OutOfStockError", "OutOfStockError", "RemoteCallError"),
         gets_own_class,
         "you must register your own exception classes",
+        GUIDE,
     ),
-    Difference("token cancelled", (None, 0, 0), call_with("cancel task"), GIVES_UP),
+    Difference("token cancelled", (None, 0, 0), call_with("cancel task"), GIVES_UP, GUIDE),
     Difference(
-        "task cancelled", (None, GRACE_S, GRACE_S), call_with("cancel task", "cancel task with token"), GIVES_UP
+        "task cancelled", (None, GRACE_S, GRACE_S), call_with("cancel task", "cancel task with token"), GIVES_UP, GUIDE
     ),
     Difference("token cancelled", (None, None, 0), call_with("cancel task with token"), "A timeout doesn't cancel it."),
     Difference("task cancelled", (None, None, GRACE_S), call_with("cancel token"), OWN_TOKEN),

@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 pytest_plugins = ["zmqagents.testing"]
 
 ROOT = Path(__file__).parents[3]
+SCHEDULED_AGENT = ROOT / "examples/recipes/scheduled-agent.md"
 
 
 def block(page, language, containing):
@@ -51,6 +52,25 @@ def test_order_is_charged_once_despite_its_crash(tmp_path):
         assert (run.stdout, run.returncode) == (printed, status)
 
 
+def test_program_for_a_broker_remembers_its_last_run(tmp_path):
+    (tmp_path / "count.py").write_text(block("migrating-from-autogen.md", "python", "create_distributed_runtime"))
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "ZMQAGENTS_DISCOVERY": "none", "ZMQAGENTS_STATE": ""}
+    environment["XDG_STATE_HOME"] = str(tmp_path)
+    printed = [
+        subprocess.check_output([FORKED, "count.py"], cwd=tmp_path, env=environment, text=True, timeout=DEADLINE_S)
+        for _ in range(2)
+    ]
+    assert printed == ["total: 5\n", "total: 10\n"]
+
+
+@pytest.mark.filterwarnings("error::zmqagents.testing.ReplayWarning")
+async def test_saga_passes_the_test_that_forces_replays(agent_cluster):
+    names = {"__name__": __name__, "pytest": pytest}
+    exec(block("steps.md", "python", "class Shop").replace("asyncio.run(main())", ""), names)
+    exec(block("testing.md", "py", "always_replay"), names)
+    await within(names["test_order_survives_replays"](agent_cluster))
+
+
 @pytest.mark.filterwarnings("ignore::zmqagents.testing.CrashTestWarning")
 async def test_scheduled_agent_mails_one_digest_a_day():
     def sales() -> int:
@@ -61,7 +81,7 @@ async def test_scheduled_agent_mails_one_digest_a_day():
 
     agent = pytest.importorskip("pydantic_ai").Agent("test", tools=[sales])
     names = {"__name__": __name__, "agent": agent, "send_mail": send_mail}
-    exec(block("schedules.md", "py", "class Digest"), names)
+    exec(block(SCHEDULED_AGENT, "py", "class Digest"), names)
 
     async def scenario(runtime, cluster):
         [daily] = await runtime.reminders(AgentId("digest", "ann"))
@@ -76,7 +96,7 @@ async def test_scheduled_agent_mails_one_digest_a_day():
 
 async def test_turn_in_a_step_replays_its_requests(agent_cluster):
     pydantic_ai = pytest.importorskip("pydantic_ai")
-    [call] = re.findall(r"`(chat\.submit\(.*?)`", (ROOT / "docs/schedules.md").read_text())
+    [call] = re.findall(r"`(chat\.submit\(.*?)`", SCHEDULED_AGENT.read_text())
 
     async def take_turn(chat, message):
         turn = await eval(call, {"chat": chat, "message": message, "key": "ann-daily@1"})
@@ -109,7 +129,7 @@ class Support(RoutedAgent):
 
 
 async def test_each_host_and_nobody_else_reports_the_depth_that_the_autoscaler_queries(agent_cluster):
-    [series] = re.findall(r"query: max\((.*)\)", block("workers.md", "yaml", "ScaledObject"))
+    [series] = re.findall(r"query: max\((.*)\)", block(ROOT / "examples/deploy/README.md", "yaml", "ScaledObject"))
     settings = {"state": agent_cluster.store, "metrics": "127.0.0.1:0", "drain_timeout_s": 0.1}
     client, *workers = [agent_cluster.runtime(**settings) for _ in range(3)]
     await client.start()

@@ -20,11 +20,11 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::zmqagents.testing.CrashTestWarning"),
 ]
 
-DOCS = Path(__file__).parents[3] / "docs"
+ROOT = Path(__file__).parents[3]
 FRAGMENTS = [
     fragment
-    for page in ("schedules.md", "steps.md")
-    for fragment in re.findall(r"```py\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
+    for page in ("docs/schedules.md", "examples/recipes/endless-job.md")
+    for fragment in re.findall(r"```py\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
 ]
 ANN = AgentId("app", "ann")
 

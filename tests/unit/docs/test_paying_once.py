@@ -26,7 +26,7 @@ class Refund:
 
 def recipe(runtime):
     """The fragment, as the body of a function."""
-    fragments = re.findall(r"```py\n(.*?)```", (ROOT / "docs/delivery-guarantees.md").read_text(), re.DOTALL)
+    fragments = re.findall(r"```py\n(.*?)```", (ROOT / "docs/reference/delivery.md").read_text(), re.DOTALL)
     [code] = [one for one in fragments if "job_id=tool_call_key()" in one]
     names = {"runtime": runtime} | {one.__name__: one for one in (AgentId, Refund, tool_call_key)}
     names["Retry"] = partial(Retry, backoff_s=0.001)  # minutes of heartbeats are costly, even in virtual time
