@@ -12,7 +12,7 @@ from tests.support.agents import Echo, agent
 from tests.support.clusters import new_cluster, within
 from tests.support.messages import Text
 from zmqagents.errors import ConfigError
-from zmqagents.keys import _warn_of_self_chosen_key, canonical_key, check_key, curve_secret, hkdf_sha256, make_key
+from zmqagents.keys import canonical_key, check_key, curve_secret, hkdf_sha256, logger, make_key
 
 KEY = make_key()
 SELF_CHOSEN = "correct-horse-battery-staple-and-more"
@@ -106,7 +106,7 @@ def test_self_chosen_key_is_stretched_as_the_specification_says():
 
 
 async def test_self_chosen_key_warns_once_and_admits_its_equivalent(caplog):
-    _warn_of_self_chosen_key.cache_clear()
+    logger.forget("key-self-chosen")
     async with new_cluster() as cluster:
         await cluster.host(Echo, cluster_key=SELF_CHOSEN)
         for key in (SELF_CHOSEN, canonical_key(SELF_CHOSEN, cluster.name)):

@@ -12,19 +12,20 @@ from __future__ import annotations
 import copy
 import dataclasses
 import enum
-import logging
 from collections.abc import Mapping
 from typing import Any
 
 from agent_framework import AgentResponse, WorkflowAgent, WorkflowCheckpoint, WorkflowEvent, WorkflowRunState
 from pydantic import BaseModel
 
+from zmqagents._logging import Log
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.objects import copied
 from zmqagents.runtime.api.serialization import class_key, encode_state, is_class, loaded_by_key
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
+_UNSAVED = "the state of workflow %r %s: %s"
 _CLASS, _ITEMS = "$class", "$items"
 _PLAIN = (str, int, float, bool, type(None))
 _PER_CHECKPOINT = {"checkpoint_id", "timestamp"}  # they would make an unchanged workflow look changed
@@ -56,20 +57,15 @@ async def save(agent: WorkflowAgent) -> dict[str, Any] | VolatileCheckpoint | No
             fields = {name: value for name, value in checkpoint.to_dict().items() if name not in _PER_CHECKPOINT}
             return {"checkpoint": dump(fields), "status": agent.workflow.status.value}
         except (TypeError, ValueError, RecursionError) as error:
-            _warn_once(agent, "is lost when its host stops", error)
+            logger.warn_once(
+                "workflow-state-unstored", agent.name, _UNSAVED, agent.name, "is lost when its host stops", error
+            )
             return VolatileCheckpoint(copy.deepcopy(checkpoint), agent.workflow.status)
     except Exception as error:  # noqa: BLE001 - executors may raise anything
-        _warn_once(agent, "can't be saved or rolled back", error)
+        logger.warn_once(
+            "workflow-checkpoint-failed", agent.name, _UNSAVED, agent.name, "can't be saved or rolled back", error
+        )
         return None
-
-
-_warned: set[tuple[str | None, str]] = set()
-
-
-def _warn_once(agent: WorkflowAgent, consequence: str, error: Exception) -> None:
-    if (agent.name, consequence) not in _warned:
-        _warned.add((agent.name, consequence))
-        logger.warning("the state of workflow %r %s: %s", agent.name, consequence, error)
 
 
 async def restore(agent: WorkflowAgent, saved: Mapping[str, Any] | VolatileCheckpoint) -> None:

@@ -6,13 +6,13 @@ checkpoint was restored, the host asks for the whole state once.
 
 from __future__ import annotations
 
-import logging
-from functools import lru_cache
 from typing import Any, NamedTuple
 
 from agent_framework import AgentSession, Message
 
-logger = logging.getLogger("zmqagents")
+from zmqagents._logging import Log
+
+logger = Log()
 
 
 class _SeenMessage(NamedTuple):
@@ -80,22 +80,19 @@ def apply_changes(state: dict[str, Any], changes: list[list[Any]]) -> None:
 def check_keys(agent_name: str, session: AgentSession) -> None:
     """Warn, once for each agent, of keys that the framework turns into strings when it writes the session."""
     if _has_other_keys(session.state):
-        _warn_of_keys(agent_name)
+        logger.warn_once(
+            "session-keys-converted",
+            agent_name,
+            "the session of %r has a dictionary whose keys become strings when the session is restored, as after a"
+            " failed turn: use string keys in session.state",
+            agent_name,
+        )
 
 
 def _has_other_keys(value: Any) -> bool:
     if type(value) is dict:
         return any(not isinstance(key, str) or _has_other_keys(item) for key, item in value.items())
     return type(value) is list and any(map(_has_other_keys, value))
-
-
-@lru_cache(maxsize=1_024)
-def _warn_of_keys(agent_name: str) -> None:
-    logger.warning(
-        "the session of %r has a dictionary whose keys become strings when the session is restored, as after a failed"
-        " turn: use string keys in session.state",
-        agent_name,
-    )
 
 
 def write_state(value: Any) -> Any:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,6 +11,7 @@ from autogen_agentchat.agents import BaseChatAgent
 from autogen_core import CancellationToken
 from pydantic import BaseModel
 
+from zmqagents._logging import Log
 from zmqagents.agentchat import gaps
 from zmqagents.agentchat.compat import ChatToken, Participant, control, inner_agents
 from zmqagents.agentchat.remote import RemoteAgent
@@ -21,7 +21,7 @@ from zmqagents.errors import SerializationError
 from zmqagents.runtime.api.agents import RunningHandler
 from zmqagents.runtime.api.serialization import JsonList, encode_state
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 _MODEL, _WITH_MODELS = "$model", "$with_models"
 
@@ -89,7 +89,12 @@ class Member:
             encode_state(converted)
         except SerializationError as error:
             if not vars(self.agent).get("_zmqagents_volatile"):
-                logger.warning("the inner agent %r forgets its history when it leaves memory: %s", self.name, error)
+                logger.warning(
+                    "inner-agent-unsaved",
+                    "the inner agent %r forgets its history when it leaves memory: %s",
+                    self.name,
+                    error,
+                )
             vars(self.agent)["_zmqagents_volatile"] = True
             return VolatileState(state)
         return converted
@@ -160,7 +165,7 @@ class Members:
         shared = [member for member in self.held if member.occupancy.factory_uses == 2]
         if shared and not is_shared:
             text = "conversations with %r run one at a time, because they share %r: create it inside the factory"
-            logger.warning(text, root.name, shared[-1].name)
+            logger.warning("conversations-share-agent", text, root.name, shared[-1].name)
 
     def within(self, agents: Iterable[Participant], *, borrowed: bool = False) -> list[Member]:
         """Return the members of these agents, and of what is inside them; inner ones first."""

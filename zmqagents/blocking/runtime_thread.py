@@ -11,7 +11,7 @@ from contextlib import closing
 from multiprocessing.util import Finalize
 from typing import Any, TypeVar
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._tasks import Exit, cancel_and_wait, catch_exit, result_or_exit
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of, require_native_threads, this_process
@@ -34,7 +34,7 @@ class RuntimeThread:
         self._process_id = this_process.id
         self._lock = threading.RLock()  # the garbage collector and signal handlers may close it at any point
         self._closing = False
-        self._has_warned_of_host = False
+        self._log = Log()
         self._stop = asyncio.Event()
         self._started: Future[None] = Future()
         self._loop = asyncio.SelectorEventLoop()  # Windows' default loop would take over the signal wake-up descriptor
@@ -69,12 +69,11 @@ class RuntimeThread:
 
     def _warn_if_host_is_blocked(self) -> None:
         """Warn once if the caller's event loop hosts agents. It is no error, since other processes still respond."""
-        if self._has_warned_of_host:
-            return
         blocked = internals_of(self.runtime).types_in_callers_loop()
         if blocked:
-            self._has_warned_of_host = True
-            get_logger().warning(
+            self._log.warn_once(
+                "blocking-client-in-host",
+                None,
                 "a BlockingClient blocks the event loop that hosts agent type %r, so that host can't respond, and may"
                 " seem absent: await the runtime's own methods, or call the client with asyncio.to_thread",
                 min(blocked),

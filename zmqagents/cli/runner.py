@@ -13,7 +13,7 @@ from time import monotonic
 import typer
 
 from zmqagents._http import HttpServer
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._platform.signals import EXIT_SIGNALS, handle_reload_signal
 from zmqagents._tasks import create_task
 from zmqagents.cli.output import print_note
@@ -30,7 +30,7 @@ from zmqagents.runner.release import ReleasePaths
 from zmqagents.runner.slots import Slots
 from zmqagents.runner.supervisor import StartError, Supervisor
 
-logger = get_logger("zmqagents.runner")
+logger = Log("zmqagents.runner")
 
 DRAIN_S = 60.0  # a call to a language model may take that long
 MAX_WAIT_S = 1e9  # infinity has no form in JSON
@@ -50,7 +50,7 @@ def serve(
 ) -> None:
     """Supervise workers until SIGINT or SIGTERM. Raises typer.Exit unless they start, and stop cleanly."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
-    logger.setLevel(logging.INFO)
+    logging.getLogger("zmqagents.runner").setLevel(logging.INFO)
     try:
         parse_reference(application.setup)
         parse_reference(application.factory)
@@ -75,11 +75,18 @@ async def _supervise(supervisor: Supervisor, health: str | None) -> bool:
     server = HttpServer(health_pages(supervisor))
     if health is not None:
         await server.start(*parse_health(health))
-        logger.info("probes at http://%s/healthz and /readyz", server.address)
+        logger.info("probes-listening", "probes at http://%s/healthz and /readyz", server.address)
     running, reaping = create_task(supervisor.run()), create_task(supervisor.reap_orphans())
     _handle_signals(supervisor, running)
     count, cluster = supervisor.slots.workers, supervisor.slots.config.cluster
-    logger.info("runner (pid %d) starts %d worker%s in cluster %r", os.getpid(), count, "s" * (count > 1), cluster)
+    logger.info(
+        "runner-starting",
+        "runner (pid %d) starts %d worker%s in cluster %r",
+        os.getpid(),
+        count,
+        "s" * (count > 1),
+        cluster,
+    )
     try:
         with suppress(asyncio.CancelledError):
             await running
@@ -103,7 +110,9 @@ def _handle_signals(supervisor: Supervisor, running: asyncio.Task[None]) -> None
         if first_s is None:
             first_s = monotonic()
             drain_s = supervisor.slots.config.drain_timeout_s
-            logger.info("stopping: handlers have %g s to finish; a second signal kills them", drain_s)
+            logger.info(
+                "runner-stopping", "stopping: handlers have %g s to finish; a second signal kills them", drain_s
+            )
             running.cancel()
         elif monotonic() - first_s > _DUPLICATE_S:
             supervisor.kill()

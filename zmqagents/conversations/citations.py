@@ -28,6 +28,7 @@ def listed_citations(turn: TurnContext, response: TurnResponse, *, is_enabled: b
             "unread citations",
             "citations=True can't find the sources of this agent's responses: return them in"
             " TurnResponse(citations=...), which needs no option, or upgrade an old Pydantic AI",
+            name="citations-unreadable",
         )
     cited = _distinct(turn.cited or ())
     if cited and not is_enabled:
@@ -35,6 +36,7 @@ def listed_citations(turn: TurnContext, response: TurnResponse, *, is_enabled: b
             "withheld citations",
             "an answer had citations, which callers don't get: if they may see the sources' titles and URLs, pass"
             " citations=True to host()",
+            name="citations-withheld",
         )
     return _distinct([*response.citations, *(cited if is_enabled else ())])
 

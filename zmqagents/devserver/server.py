@@ -11,13 +11,13 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from time import monotonic
 
+from zmqagents._logging import name_of
 from zmqagents._tasks import create_task
 from zmqagents.admin.inspection import StoreOpener
 from zmqagents.dashboard.server import LOOPBACK, Dashboard
 from zmqagents.devserver.app import DevApp, DevRuntime
 from zmqagents.devserver.project import DRAIN_S, Project
 from zmqagents.devserver.sources import Sources
-from zmqagents.driver import SUPERSEDED_WARNING
 from zmqagents.errors import ZmqAgentsError
 from zmqagents.http.server import serve
 from zmqagents.runner.control import AppSpec
@@ -59,7 +59,7 @@ class DevServer:
             fold_logged_tracebacks()
             logging.getLogger("zmqagents.http").addFilter(_without_job_traceback)
         # Each worker has the id of the one before it, which has ended by then, but can't say so if it was killed.
-        logging.getLogger("zmqagents").addFilter(lambda record: record.msg is not SUPERSEDED_WARNING)
+        logging.getLogger("zmqagents").addFilter(lambda record: name_of(record) != "process-superseded")
         project.export(runtime.endpoint())
         self._supervisor = ReloadingSupervisor(
             application,
@@ -168,7 +168,7 @@ class DevServer:
 
 def _without_job_traceback(record: logging.LogRecord) -> bool:
     """Remove a job's traceback from a log record, since the worker has printed it. The error's id stays."""
-    if record.getMessage().partition(": ")[2].startswith("job "):
+    if name_of(record) == "http-job-failed":
         record.exc_info = None
         record.exc_text = None
     return True

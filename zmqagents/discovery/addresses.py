@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import NamedTuple
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._platform.threads import resolve_tcp
 from zmqagents._secrets import quoted
 from zmqagents.discovery.advert import MAX_ENDPOINTS
@@ -35,7 +35,7 @@ from zmqagents.discovery.interfaces import MAX_INTERFACES, TUNNEL_PREFIXES, VIRT
 from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
 
-logger = get_logger()
+logger = Log()
 
 LOOPBACK = "127.0.0.1"
 _ANY = ("0.0.0.0", "::")  # noqa: S104 - the user may write it
@@ -137,6 +137,7 @@ async def _look_up(name: str) -> list[str]:
     # Debian and Ubuntu map a machine's own name to 127.0.1.1.
     if name.lower() != "localhost" and all(ipaddress.ip_address(address).is_loopback for address in addresses):
         logger.warning(
+            "advertised-name-loopback",
             "advertise=%s resolves only to loopback here (%s), so other machines can't connect to it: write this"
             " machine's network address, correct /etc/hosts, or leave advertise out",
             quoted(name),

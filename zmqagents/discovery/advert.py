@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents.discovery.base import DiscoveredPeer
 from zmqagents.endpoints import Endpoint, IPAddress, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
     from zmqagents.discovery.base import Advertisement
 
-_log = get_logger(__name__)
 
 TXT_VERSION = b"1"
 MAX_CLUSTER_BYTES = 200  # a TXT string holds 255 bytes, including its key (RFC 6763 section 6.1)
@@ -131,7 +130,7 @@ class PeerFilter:
         self._zone = zone
         self._host = {ipaddress.ip_address(address) for address in host_addresses}
         self._networks = [ipaddress.ip_network(network, strict=False) for network in networks]
-        self._warned_of_remote = False
+        self._log = Log(__name__)
         self._loopback_only = loopback_only
         self._known: dict[str, DiscoveredPeer] = {}
         self.others: dict[str, str] = {}
@@ -184,9 +183,8 @@ class PeerFilter:
     def reject(self, name: str, why: str) -> None:
         """Count a malformed record, and log the first."""
         self.malformed += 1
-        if self.malformed == 1:
-            text = "A malformed mDNS record %.80r is ignored (%.80s); further ones are counted, not logged"
-            _log.warning(text, name, why)
+        text = "A malformed mDNS record %.80r is ignored (%.80s); further ones are counted, not logged"
+        self._log.warn_once("mdns-record-malformed", None, text, name, why)
 
     def _reachable(self, pairs: Sequence[tuple[IPAddress, int]]) -> list[tuple[IPAddress, int]]:
         """Drop addresses that lead to the wrong host, or off this host if only loopback is used.
@@ -202,13 +200,12 @@ class PeerFilter:
         if not foreign:
             return list(pairs)
         near = [pair for pair in foreign if self._is_near(pair[0])]
-        if not near and not self._warned_of_remote:
-            self._warned_of_remote = True
+        if not near:
             text = (
                 "Ignoring a process that mDNS found at %s, which is outside this host's networks: to connect to it, add"
                 " it to seeds="
             )
-            _log.warning(text, foreign[0][0])
+            self._log.warn_once("mdns-peer-remote", None, text, foreign[0][0])
         return near
 
     def _is_near(self, address: IPAddress) -> bool:

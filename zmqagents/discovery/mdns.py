@@ -46,7 +46,7 @@ from zeroconf import (  # type: ignore[attr-defined]  # the DNS classes are expo
 )
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents.discovery.advert import MAX_PEERS, PeerFilter, clusters_seen, dialable, write_txt
 from zmqagents.discovery.interfaces import (
     MAX_INTERFACES,
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 
     from zmqagents.discovery.base import Advertisement, DiscoveredPeer, Found
 
-_log = get_logger(__name__)
+logger = Log(__name__)
 
 SERVICE_TYPE = "_zmqagents._tcp.local."
 # On loopback, answers to the one-shot query take 1 to 3 ms, or up to 60 ms if more processes are busy than there are
@@ -187,7 +187,9 @@ class MdnsFinder:
             )
             await self._zeroconf.zeroconf.async_wait_for_start()
         except (OSError, Error) as error:
-            _log.warning("mDNS can't be started (%s); peers are not discovered: %s", error, _advice())
+            logger.warning(
+                "mdns-start-failed", "mDNS can't be started (%s); peers are not discovered: %s", error, _advice()
+            )
             if self._zeroconf is not None:
                 await self._zeroconf.async_close()
                 self._zeroconf = None
@@ -225,12 +227,22 @@ class MdnsFinder:
     def _choose(self, adapters: Sequence[NetworkInterface]) -> tuple[LocalAddress, ...]:
         choice = choose(self._interfaces, adapters, multicast_error)
         for interface, error in choice.broken:
-            _log.warning("No multicast on %s (%s); peers are not discovered there: %s", interface, error, _advice())
+            logger.warning(
+                "multicast-failed",
+                "No multicast on %s (%s); peers are not discovered there: %s",
+                interface,
+                error,
+                _advice(),
+            )
         if choice.over_cap:
             text = "mDNS uses %d interfaces at most and leaves out %s; name the ones to use: interfaces=[...]"
-            _log.warning(text, MAX_INTERFACES, ", ".join(choice.over_cap))
+            logger.warning("mdns-interfaces-exceeded", text, MAX_INTERFACES, ", ".join(choice.over_cap))
         if not choice.addresses and not choice.broken:
-            _log.warning("No interface of this host carries multicast; peers are not discovered: %s", _advice())
+            logger.warning(
+                "multicast-unavailable",
+                "No interface of this host carries multicast; peers are not discovered: %s",
+                _advice(),
+            )
         return choice.addresses
 
     async def _announce(self, own: Advertisement) -> None:
@@ -251,7 +263,7 @@ class MdnsFinder:
                 self._queries.append(await ask(query, local, self._on_answer))
             except OSError as error:
                 text = "Multicast from %s (%s) failed (%s); peers may not be discovered there: %s"
-                _log.warning(text, local.interface, local.address, error, _advice())
+                logger.warning("multicast-failed", text, local.interface, local.address, error, _advice())
         loop = asyncio.get_running_loop()
         self._asked_s = loop.time()
         self._queries_timer = loop.call_later(ANSWERS_S, self._close_queries)
@@ -309,7 +321,7 @@ class MdnsFinder:
             if info.text:
                 self._read(info)
         except Error as error:
-            _log.debug("mDNS request for %.80r: %r", info.name, error)
+            logger.debug("mdns-request-failed", "mDNS request for %.80r: %r", info.name, error)
         finally:
             self._resolving.pop(info.name, None)
 
@@ -384,4 +396,4 @@ def _bind_to_interface(zeroconf: Zeroconf, interface: str) -> None:
                 try:
                     alias.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
                 except OSError as error:
-                    _log.debug("Can't tie mDNS to %s: %s", interface, error)
+                    logger.debug("mdns-binding-failed", "Can't tie mDNS to %s: %s", interface, error)

@@ -19,10 +19,10 @@ import asyncio
 import socket
 from collections.abc import Callable
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents.discovery.interfaces import MDNS_PORT, LocalAddress, bind_for_multicast, group_address
 
-_log = get_logger(__name__)
+logger = Log(__name__)
 
 MAX_ANSWER_BYTES = 9000  # RFC 6762 section 17: the largest mDNS packet, including headers
 
@@ -56,4 +56,4 @@ class _Answers(asyncio.DatagramProtocol):
             self._on_answer(data)
 
     def error_received(self, exc: Exception) -> None:
-        _log.debug("mDNS question from %s: %s", self._local.address, exc)
+        logger.debug("mdns-query-failed", "mDNS question from %s: %s", self._local.address, exc)

@@ -21,12 +21,12 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._platform.forking import close_in_children
 from zmqagents._tasks import cancel_and_wait
 from zmqagents.discovery.base import Advertisement, DiscoveredPeer, Finder, Found
 
-_log = get_logger(__name__)
+logger = Log(__name__)
 
 THREAD_NAME = "zmqagents-discovery"
 MAX_PENDING = 4_096  # discovered peers that a busy program has not processed yet; the oldest are dropped
@@ -163,8 +163,11 @@ class _Thread(threading.Thread):
             self._loop.run_until_complete(self._main)
         except asyncio.CancelledError:
             pass
-        except Exception:  # noqa: BLE001 - there is no caller to raise it to
-            _log.exception("Discovery has ended with an error; processes that start from now on may not be found")
+        except Exception:  # there is no caller to raise it to
+            logger.exception(
+                "discovery-failed",
+                "Discovery has ended with an error; processes that start from now on may not be found",
+            )
         finally:
             self._loop.close()
             self._notify(ThreadedDiscovery.has_ended)

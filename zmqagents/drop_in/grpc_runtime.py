@@ -12,7 +12,6 @@ each costs a round trip to the whole cluster. The host tells a new worker the su
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import signal
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
@@ -23,6 +22,7 @@ from typing import Any
 from autogen_core import JSON_DATA_CONTENT_TYPE, PROTOBUF_DATA_CONTENT_TYPE, Subscription, TopicId
 from opentelemetry.trace import TracerProvider
 
+from zmqagents._logging import Log
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._secrets import quoted
 from zmqagents.config import RuntimeConfig, keys_from_environment, make_config
@@ -34,7 +34,7 @@ from zmqagents.keys import forwarder_key, is_forwarder_key
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of, validation
 from zmqagents.runtime.api.serialization import PayloadRegistry
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 _HOST_KEY_ADVICE = (
     "set ZMQAGENTS_CLUSTER_KEY: in the workers to the output of `zmqagents keygen`, and here to that of"
@@ -180,7 +180,7 @@ class GrpcWorkerAgentRuntimeHost:
             )
         if is_exposed:
             text = "INSECURE: ZMQAGENTS_INSECURE_LAN is set, and whoever can connect to %s can call every agent"
-            logger.warning(text, address)
+            logger.warning("forwarder-insecure", text, address)
         self._settings = ForwarderSettings(
             bind=tuple(map(str, endpoints)),
             cluster=config.cluster,
@@ -207,7 +207,7 @@ class GrpcWorkerAgentRuntimeHost:
                 " machine, with a free port"
             ) from None
         if self._forwarder.endpoints != self._settings.bind:
-            logger.info("the host listens at %s", ", ".join(self._forwarder.endpoints))
+            logger.info("forwarder-listening", "the host listens at %s", ", ".join(self._forwarder.endpoints))
 
     async def stop(self, grace: float | None = 5) -> None:
         """Stop listening, once the workers have acknowledged that, or after ``grace`` seconds, but two at most.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import grpc
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._secrets import masked, may_be_secret
 from zmqagents.config import Settings
 from zmqagents.endpoints import is_loopback
@@ -13,7 +13,7 @@ from zmqagents.gateway.runtime import OpaqueRuntime
 from zmqagents.gateway.service import ENVELOPE_BYTES, Service
 from zmqagents.gateway.settings import GatewaySettings
 
-logger = get_logger("zmqagents.gateway")
+logger = Log("zmqagents.gateway")
 
 # A killed worker's connection ends at once. One that was cut off is gone after 15 s at most.
 PING_EVERY_MS = 5_000
@@ -76,7 +76,9 @@ class Gateway:
         await self._server.start()
         host, _ = self._settings.address
         if self._settings.token is None and not is_loopback(host):
-            logger.warning("INSECURE: whoever can connect to %s can call every agent; set a token", bind)
+            logger.warning(
+                "gateway-insecure", "INSECURE: whoever can connect to %s can call every agent; set a token", bind
+            )
         return f"{bind.rpartition(':')[0]}:{port}"
 
     async def stop(self) -> None:

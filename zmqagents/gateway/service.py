@@ -17,7 +17,7 @@ from autogen_core import Subscription, TypePrefixSubscription, TypeSubscription
 from autogen_ext.runtimes.grpc.protos import agent_worker_pb2 as pb2
 from google.protobuf.message import DecodeError
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._tasks import create_task, try_set_result
 from zmqagents.config import Settings
 from zmqagents.gateway.client import GatewayClient
@@ -27,7 +27,7 @@ from zmqagents.gateway.send_queue import SendQueue
 from zmqagents.gateway.settings import GatewaySettings
 from zmqagents.gateway.worker import GrpcWorker
 
-logger = get_logger("zmqagents.gateway")
+logger = Log("zmqagents.gateway")
 
 SERVICE = "agents.AgentRpc"
 
@@ -154,13 +154,16 @@ class Service:
                 await worker.runtime.join()
                 for agent_type in [name for name in client.types if self._owner(name, client) is not None]:
                     logger.warning(
-                        "%s reconnected, but another worker now hosts its agent type %s", worker.name, agent_type
+                        "gateway-type-taken",
+                        "%s reconnected, but another worker now hosts its agent type %s",
+                        worker.name,
+                        agent_type,
                     )
                     del client.types[agent_type]
                 await client.enter(worker)
                 self._hosts.update(dict.fromkeys(client.types, worker))
             await context.send_initial_metadata(())
-            logger.info("%s connected from %s", worker.name, context.peer())
+            logger.info("gateway-worker-connected", "%s connected from %s", worker.name, context.peer())
             try:
                 await worker.serve(messages, end)
             except DecodeError:
@@ -168,7 +171,12 @@ class Service:
                     end, (grpc.StatusCode.INVALID_ARGUMENT, "not a valid message in AutoGen's gRPC protocol")
                 )
             finally:
-                logger.info("%s disconnected; its registrations are retained for %g s", worker.name, RETENTION_S)
+                logger.info(
+                    "gateway-worker-disconnected",
+                    "%s disconnected; its registrations are retained for %g s",
+                    worker.name,
+                    RETENTION_S,
+                )
         finally:
             client.worker = None
             for agent_type in client.types:

@@ -15,7 +15,7 @@ from autogen_core.exceptions import UndeliverableException
 from autogen_ext.runtimes.grpc.protos.agent_worker_pb2 import Message, RpcRequest, RpcResponse
 from google.protobuf.message import DecodeError
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._tasks import cancel_and_wait, create_task, raise_if_interrupted, try_set_exception
 from zmqagents.errors import (
     BackpressureError,
@@ -29,7 +29,7 @@ from zmqagents.gateway import payloads, tracing
 from zmqagents.gateway.runtime import OpaquePayload, OpaqueRuntime
 from zmqagents.gateway.send_queue import SendQueue
 
-logger = get_logger("zmqagents.gateway")
+logger = Log("zmqagents.gateway")
 
 CALL_BYTES = 4_096  # memory per call, besides its message
 MAX_CALLING_BYTES = 256 << 20  # of a worker's pending calls; further ones are refused
@@ -222,6 +222,7 @@ class GrpcWorker:
         else:
             place = f"{request.target.type}/{request.target.key}"
             logger.warning(
+                "gateway-call-failed",
                 "a call of %s to %s failed, and AutoGen's .NET runtime can't receive errors: %s: %s",
                 self.name,
                 place,
@@ -241,6 +242,7 @@ class GrpcWorker:
         except BaseException as error:  # noqa: BLE001 - the worker can't be notified
             raise_if_interrupted(error)
             logger.warning(
+                "gateway-publish-failed",
                 "an event of %s on topic %s/%s was not published: %s: %s",
                 self.name,
                 event.type,
@@ -299,7 +301,7 @@ class GrpcWorker:
         lost = self._late_events + len(self._events)
         if lost:
             text = "%d events of %s were lost: the gateway was stopped, or their subscribers were too slow"
-            logger.warning(text, lost, self.name)
+            logger.warning("gateway-events-lost", text, lost, self.name)
         if self._publishing is not None:
             self._publishing.cancel()
         await self.runtime.leave(DRAIN_S, DELIVERY_S)

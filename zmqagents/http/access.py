@@ -8,16 +8,15 @@ An ownership check could be missing from one route, and would need a stored owne
 
 from __future__ import annotations
 
-import functools
-import logging
 import re
 from uuid import UUID
 
+from zmqagents._logging import Log
 from zmqagents.http.problems import ProblemError
 from zmqagents.runtime.api.client import validation
 from zmqagents.runtime.api.users import User, user_prefix
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 USER = "zmqagents.user"
 """The member of the ASGI scope that holds the user's id; None without authentication."""
@@ -51,17 +50,15 @@ def user_key(user: User | str | int | UUID | None, key: str) -> str:
 
 def _id_of(user: object) -> str:
     if not isinstance(user, User | str | int | UUID):  # such as an ORM's row; not refused, since its text may be the id
-        _warn_of_user_class(type(user).__qualname__)
+        class_name = type(user).__qualname__
+        logger.warn_once(
+            "user-id-converted",
+            class_name,
+            "user_key() was given a %s, and uses its str() as the user's id. If `authenticate` returns a different id,"
+            " that user can't reach the conversation. Pass the id itself",
+            class_name,
+        )
     return str(user)
-
-
-@functools.cache
-def _warn_of_user_class(name: str) -> None:
-    logger.warning(
-        "user_key() was given a %s, and uses its str() as the user's id. If `authenticate` returns a different id, that"
-        " user can't reach the conversation. Pass the id itself",
-        name,
-    )
 
 
 def check_id(what: str, text: str) -> str:

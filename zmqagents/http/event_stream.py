@@ -19,13 +19,13 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from zmqagents._http import STREAM_HEADERS
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._tasks import create_task, try_set_exception, try_set_result
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.http.problems import ProblemError
 from zmqagents.runtime.api.jobs import until
 
-logger = get_logger("zmqagents.http")
+logger = Log("zmqagents.http")
 
 PING_S = 3  # below the read timeouts of common clients, the shortest of which is 5 s
 IDLE_PING_S = 15  # below the timeouts of proxies. At PING_S, keep-alives would be most of what an open page costs
@@ -145,7 +145,7 @@ class _Transmission:
                 except (RuntimeNotStartedError, LookupError, ProblemError):  # a stop, or the job was deleted
                     break
                 except Exception:
-                    logger.exception("an event stream has failed")
+                    logger.exception("http-stream-failed", "an event stream has failed")
                     break
                 await self._write(event)
         self._end(self._cut_off)

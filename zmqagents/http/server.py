@@ -16,12 +16,12 @@ from sse_starlette.sse import AppStatus
 from starlette.datastructures import MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._platform.memory import freeze_imports, has_default_collector
 from zmqagents.conversations.private_names import require_names
 from zmqagents.http.event_stream import SEND_TIMEOUT_S
 
-logger = get_logger()
+logger = Log()
 
 SHUTDOWN_S = 20  # for calls in flight; below the 30 s after which Kubernetes kills a pod
 LINGER_S = 2.0  # before that, for a client's next request on a connection that it keeps alive
@@ -95,7 +95,7 @@ async def _close_stalled(server: uvicorn.Server) -> None:
         require_names("uvicorn", {uvicorn.Server: "server_state", ServerState: "connections"})
         require_names("uvicorn", {H11Protocol: "cycle transport", RequestResponseCycle: "response_complete"})
     except ImportError as error:
-        logger.warning("the connections of stalled clients stay open: %s", error)
+        logger.warning("http-timeouts-unavailable", "the connections of stalled clients stay open: %s", error)
         return
     loop = asyncio.get_running_loop()
     known: dict[Any, _Progress] = {}
@@ -128,7 +128,7 @@ def _protocol() -> Any:
     try:
         from zmqagents.http.connection import HttpConnection  # noqa: PLC0415 - it needs httptools
     except ImportError as error:  # a release of Uvicorn has changed its internals
-        logger.warning("falling back to the slower HTTP parser h11: %s", error)
+        logger.warning("http-parser-slow", "falling back to the slower HTTP parser h11: %s", error)
         return "h11"
     return HttpConnection
 

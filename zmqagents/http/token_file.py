@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from starlette.requests import Request
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._platform.threads import in_own_pool
 from zmqagents._secret_files import SecretFile, explain
 from zmqagents._secrets import masked
@@ -28,7 +28,7 @@ from zmqagents.http.access import IS_REVOKED
 from zmqagents.http.token_lines import credential_lines, users_by_token
 from zmqagents.runtime.api.users import User
 
-logger = get_logger()
+logger = Log()
 
 POLL_S = 0.5  # how long one read serves
 SETTLE_S = 2.0  # a file that is unchanged for so long is complete
@@ -146,7 +146,9 @@ class TokenFile:
 
     def _ignore(self, error: ConfigError) -> None:
         self._latest = self._settled
-        logger.warning("%s. Until that is fixed, its earlier tokens stay valid, even deleted ones", error)
+        logger.warning(
+            "token-file-invalid", "%s. Until that is fixed, its earlier tokens stay valid, even deleted ones", error
+        )
 
     def _check_is_whole(self, text: str) -> None:
         """Raise ConfigError if a writer may have stopped before the file's end."""

@@ -8,12 +8,12 @@ from itertools import product
 from typing import NamedTuple
 
 from zmqagents._input import BOM, strip_quotes
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._secret_files import readings
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.api.users import User
 
-logger = get_logger()
+logger = Log()
 
 MIN_TOKEN_CHARS = 16  # too many combinations to guess
 
@@ -58,7 +58,7 @@ def users_by_token(text: str, label: str) -> dict[str, User | str]:
     for number, line in lines.items():
         lines[number], groups[number] = _split_groups(line, f"{label}, line {number}")
         if _looks_swapped(lines[number]):
-            logger.warning(_SWAPPED, label, number)
+            logger.warning("token-line-swapped", _SWAPPED, label, number)
     literal = {number: found for number, line in lines.items() if (found := _literal_reading(line))}
     intended = {number: found for number, line in lines.items() if (found := _intended_reading(line))}
     users: dict[str, str] = {}
@@ -78,7 +78,13 @@ def users_by_token(text: str, label: str) -> dict[str, User | str]:
             users.setdefault(credential.token, credential.user)
             line_of.setdefault(credential.token, number)
         if problem := _problem(credential, users.get(credential.token), claims[credential.token]):
-            logger.warning("%s, line %d: %s. Write USER TOKEN, separated by a space", label, number, problem)
+            logger.warning(
+                "token-line-malformed",
+                "%s, line %d: %s. Write USER TOKEN, separated by a space",
+                label,
+                number,
+                problem,
+            )
     return {token: User(user, names) if (names := groups[line_of[token]]) else user for token, user in users.items()}
 
 
@@ -92,7 +98,9 @@ def _split_groups(line: str, label: str) -> tuple[str, list[str]]:
         return line, []
     if _literal_reading(line) or _intended_reading(line):
         logger.warning(
-            "%s: the field that starts with groups= is read as the token. Write USER TOKEN groups=NAME", label
+            "token-line-malformed",
+            "%s: the field that starts with groups= is read as the token. Write USER TOKEN groups=NAME",
+            label,
         )
         return line, []
     return match["credential"], match["groups"].split(",")

@@ -10,7 +10,6 @@ Without the delay, work would finish unrecorded in two cases:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Mapping
 from typing import Any
 from uuid import UUID
@@ -18,12 +17,13 @@ from uuid import UUID
 from langchain_core.callbacks import AsyncCallbackHandler
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 
+from zmqagents._logging import Log
 from zmqagents.conversations.context import MAX_SETTLE_S
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.recorder import Recorder
 from zmqagents.langgraph.tasks import Task, TaskTracker, current_task
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 POLL_S = 0.02  # for other tasks, which are committed in any thread
 
@@ -108,6 +108,7 @@ class ErrorDelay(AsyncCallbackHandler):
             self._tools[run_id] = task, runner
         if self._left and self._is_left_behind(kwargs.get("metadata") or {}):
             logger.warning(
+                "tool-outlived-node",
                 "the tool %r started after its node had raised or interrupted, so the node's next run may repeat it:"
                 " call it through a ToolNode or in a @task",
                 serialized["name"],

@@ -148,6 +148,7 @@ def record_texts(
             "withdrawn text",
             "a turn has streamed text, but has added no AI message to the graph's 'messages', so the history has no"
             " text: if the graph writes its answers to other keys, pass keep_streamed=True to host()",
+            name="streamed-text-withdrawn",
         )
 
 

@@ -15,7 +15,6 @@ that zmqagents works around:
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -26,6 +25,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.constants import END, START
 from langgraph.types import Command
 
+from zmqagents._logging import Log
 from zmqagents.conversations.replay.recording import Recording
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.blobs import Blob
@@ -33,7 +33,7 @@ from zmqagents.langgraph.recorder import Recorder
 from zmqagents.langgraph.saver import CheckpointRecord, Place, TurnSaver
 from zmqagents.langgraph_log.entries import Entry, Stored
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 _WHOLE_OUTPUTS = frozenset([END, internals.ROOT, internals.RETURN])  # a task that writes to one returns no update
 
@@ -202,7 +202,11 @@ class LoggingSaver(TurnSaver):
             if blob is not None:
                 yield task_id, channel, self.loaded(blob)
             else:
-                logger.warning("a graph resumes without its untracked value %r, which can't be serialized", channel)
+                logger.warning(
+                    "untracked-value-lost",
+                    "a graph resumes without its untracked value %r, which can't be serialized",
+                    channel,
+                )
 
     # -- logging -----------------------------------------------------------------------------------------------
 

@@ -14,12 +14,12 @@ question could differ every time, so a turn fails after too many consecutive mis
 from __future__ import annotations
 
 import copy
-import logging
 import time
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from zmqagents._logging import Log
 from zmqagents.conversations import TurnContext
 from zmqagents.errors import QuestionChangedError
 from zmqagents.langgraph import internals
@@ -30,7 +30,7 @@ from zmqagents.langgraph.requests import call_ids_of
 from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.tasks import Task
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 MAX_MISSES = 2
 # A concurrent branch also misses its answer if another one asks first. This allows for five such questions.
@@ -168,6 +168,7 @@ class Questions:
             if predecessor is not None:
                 self._changed_scope = task.name
             logger.warning(
+                "interrupt-value-changed",
                 "%r asks again, since its value for interrupt() is not the one that was answered: %s",
                 task.name,
                 REMEDY,

@@ -44,7 +44,9 @@ def with_client_state(graph: Graph, given: Any, turn: TurnContext) -> Any:
     values = validated(graph, copied(turn.client_state)) if turn.client_state else {}
     if ignored := sorted(turn.client_state.keys() - values.keys()):
         turn.warn_once(
-            "read-only state", f"a client's changes to {ignored} are ignored, since those are not input keys"
+            "read-only state",
+            f"a client's changes to {ignored} are ignored, since those are not input keys",
+            name="shared-state-ignored",
         )
     if not values:
         return given

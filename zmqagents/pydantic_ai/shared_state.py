@@ -80,7 +80,7 @@ class StateSharing(AbstractCapability[Any]):
         changed = dict(item for item in in_deps.items() if item not in self._in_deps.items())
         if any(self.turn.shared_state[key] != self._in_deps[key] for key in changed.keys() & self._in_deps.keys()):
             text = "a change of deps.state overwrites that of an earlier state event: use only one of the two"
-            self.turn.warn_once("state events", text)
+            self.turn.warn_once("state events", text, name="state-event-overwritten")
         self._in_deps = in_deps
         await self.turn.share({**values, **changed})
 
@@ -95,7 +95,11 @@ class StateSharing(AbstractCapability[Any]):
                 )
             )
         except (jsonpatch.JsonPatchException, jsonpatch.JsonPointerException) as error:  # a page would skip it too
-            self.turn.warn_once("state delta", f"a tool's STATE_DELTA doesn't apply, and is skipped: {error!s:.200}")
+            self.turn.warn_once(
+                "state delta",
+                f"a tool's STATE_DELTA doesn't apply, and is skipped: {error!s:.200}",
+                name="state-delta-skipped",
+            )
             return values
 
 

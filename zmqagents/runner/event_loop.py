@@ -19,9 +19,9 @@ from contextlib import contextmanager
 from types import TracebackType
 from typing import Any, NamedTuple
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 
-logger = get_logger()
+logger = Log()
 
 if sys.version_info >= (3, 11):
     from asyncio import Runner
@@ -134,7 +134,7 @@ class WorkerLoop:
         else:
             return
         # Outside the except clause, or the exit would become the context of each error during the drain.
-        logger.error("the worker drains and restarts, because a task has raised %r", self._exit)
+        logger.error("worker-task-exited", "the worker drains and restarts, because a task has raised %r", self._exit)
         self._resume(self._deferral)
 
     def _resume(self, deferral: _Deferral) -> None:

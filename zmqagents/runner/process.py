@@ -13,7 +13,7 @@ from time import monotonic
 
 import msgspec
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._platform.children import OWN_GROUP, describe_exit, is_sigkill, kill_group
 from zmqagents._platform.memory import memory_bytes
 from zmqagents._platform.threads import in_daemon_thread
@@ -30,7 +30,7 @@ from zmqagents.runner.control import (
     encode,
 )
 
-logger = get_logger("zmqagents.runner")
+logger = Log("zmqagents.runner")
 
 UNRESPONSIVE_S = 10.0  # without a heartbeat; a shorter stall is usually an import or a large computation
 
@@ -168,7 +168,7 @@ class WorkerProcess:
         while not exited.done():
             self._measure_memory()  # also without reports: it may fill its memory while starting, or in a blocking call
             if not self._killed and (reason := self._reason_to_kill()):
-                logger.warning("%s %s; killing it", self, reason)
+                logger.warning("worker-killed", "%s %s; killing it", self, reason)
                 self.kill()
             await asyncio.wait([exited], timeout=HEARTBEAT_S)
             self._missed_heartbeats += 1
@@ -212,7 +212,7 @@ class WorkerProcess:
         if report.phase == "running" and report != previous:
             self.joined_s = self.joined_s or self._last_report_s
             if report.problems:
-                logger.warning("%s is not ready: %s", self, "; ".join(report.problems))
+                logger.warning("worker-not-ready", "%s is not ready: %s", self, "; ".join(report.problems))
             else:
-                logger.info("%s is ready as %s", self, self.instance_id)
+                logger.info("worker-ready", "%s is ready as %s", self, self.instance_id)
         self._changed()

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from time import monotonic
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._platform.children import reap_orphans
 from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError
@@ -22,7 +22,7 @@ from zmqagents.runner.process import Timeouts, WorkerProcess
 from zmqagents.runner.release import ReleasePaths
 from zmqagents.runner.slots import Slots
 
-logger = get_logger("zmqagents.runner")
+logger = Log("zmqagents.runner")
 
 FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.5, 30.0
 REAP_EVERY_S = 1.0
@@ -99,12 +99,12 @@ class Supervisor:
         while True:
             await self._until(lambda: position.worker.has_exited)
             dead = position.worker
-            logger.warning("%s %s", dead, dead.outcome)
+            logger.warning("worker-exited", "%s %s", dead, dead.outcome)
             self._print_error(dead)
             if dead.joined_s is not None and monotonic() - dead.joined_s > STABLE_S:
                 backoff_s = FIRST_BACKOFF_S
             while position.worker is dead:  # a reload may fill the position, too
-                logger.info("restarting worker %d in %g s", dead.slot + 1, backoff_s)
+                logger.info("worker-restarting", "restarting worker %d in %g s", dead.slot + 1, backoff_s)
                 await asyncio.sleep(backoff_s)
                 backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
                 async with position.replacing, self._restarting:
@@ -119,7 +119,7 @@ class Supervisor:
             await self._reload()
 
     async def _reload(self) -> None:
-        logger.info("reloading: replacing the workers one at a time")
+        logger.info("reload-started", "reloading: replacing the workers one at a time")
         self._last_error, replaced = "", 0
         try:
             for position in self._positions:
@@ -129,25 +129,30 @@ class Supervisor:
                 if self.slots.has_fixed_ports and position.worker.slot == self.slots.workers:
                     await self._replace(position)
         except StartError:
-            logger.warning("reload aborted with %d of %d replaced; the rest keep running", replaced, self.slots.workers)
+            logger.warning(
+                "reload-aborted",
+                "reload aborted with %d of %d replaced; the rest keep running",
+                replaced,
+                self.slots.workers,
+            )
         else:
-            logger.info("reload complete")
+            logger.info("reload-complete", "reload complete")
 
     async def _replace(self, position: _Position) -> None:
         async with position.replacing:
             [free] = set(range(self.slots.workers + 1)) - {other.worker.slot for other in self._positions}
             old, position.worker = position.worker, await self._start(free, must_be_ready=True)
         if not old.has_exited:
-            logger.info("draining %s", old)
+            logger.info("worker-draining", "draining %s", old)
             await self._retire(old)
 
     async def _retire(self, worker: WorkerProcess) -> bool:
         worker.stop()
         await worker.wait()
         if worker.status == 0 or worker.joined_s is None:
-            logger.info("%s stopped", worker)
+            logger.info("worker-stopped", "%s stopped", worker)
             return True
-        logger.warning("%s %s", worker, worker.outcome)
+        logger.warning("worker-stop-failed", "%s %s", worker, worker.outcome)
         self._print_error(worker)
         return False
 
@@ -160,7 +165,7 @@ class Supervisor:
             self._release.enter()
             launch = Launch(self._application, self.slots.settings(slot, siblings), preload)
         except ConfigError as error:
-            logger.error("worker %d failed to start: %s", slot + 1, error)  # noqa: TRY400 - the message suffices
+            logger.error("worker-start-failed", "worker %d failed to start: %s", slot + 1, error)  # noqa: TRY400 - the message suffices
             raise StartError from error
         worker = WorkerProcess(slot, launch, self._release.python, self._timeouts, self._changed.set)
         self._processes = [*self.workers, worker]
@@ -177,12 +182,14 @@ class Supervisor:
         if has_started():
             return worker
         if worker.report.error:
-            logger.error("%s failed to start", worker)
+            logger.error("worker-start-failed", "%s failed to start", worker)
             self._print_error(worker)
         elif worker.has_exited:
-            logger.error("%s %s while starting", worker, worker.outcome)
+            logger.error("worker-start-failed", "%s %s while starting", worker, worker.outcome)
         else:
-            logger.error("%s was not ready within %g s (--start-timeout)", worker, self._timeouts.start_s)
+            logger.error(
+                "worker-start-timeout", "%s was not ready within %g s (--start-timeout)", worker, self._timeouts.start_s
+            )
         worker.stop()
         await worker.wait()
         raise StartError

@@ -16,7 +16,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
-from zmqagents._logging import get_logger, log_to_stderr
+from zmqagents._logging import Log, log_to_stderr
 from zmqagents._platform.memory import freeze_imports, has_default_collector
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._tasks import create_task
@@ -28,7 +28,7 @@ from zmqagents.runner.loading import enter_setup
 from zmqagents.runner.tracebacks import fold_logged_tracebacks
 from zmqagents.runtime.api.client import ZmqAgentRuntime
 
-logger = get_logger()
+logger = Log()
 
 CHECK_S = 5.0  # between readiness checks while all is well
 # The objects of a batch of jobs are freed before a collection visits them. More would let garbage cycles pile up.
@@ -103,12 +103,12 @@ class _Worker:
         self._loop = loop
         self._stop = asyncio.Event()
         self._report = Report()
-        self._store_has_failed = False
+        self._log = Log()
 
     async def run(self, stop_requested: Future[None]) -> None:
         await (self._lifecycle.wait_until_joined() if self._lifecycle.started else self._runtime.start())
         if not self._lifecycle.hosted_types:
-            logger.warning("the setup function has registered no agents")
+            logger.warning("setup-without-agents", "the setup function has registered no agents")
         stop = self._stop
         sentinel = self._lifecycle.require_running().tasks.sentinel
         heartbeats = create_task(self._send_heartbeats())
@@ -125,7 +125,7 @@ class _Worker:
             except asyncio.CancelledError:
                 # A task group in setup() passes an exit on as a cancellation, and the loop's end cancels every task.
                 if not (self._loop.has_deferred_exit or sentinel.cancelled()):
-                    logger.error(_SETUP_CANCELLED)  # noqa: TRY400 - the connection's error follows in the clean-up
+                    logger.error("setup-cancelled", _SETUP_CANCELLED)  # noqa: TRY400 - the connection's error follows in the clean-up
                 raise
             finally:
                 self._update(Report("stopping"))
@@ -174,9 +174,7 @@ class _Worker:
         try:
             await self._store.check_writable()
         except StoreError as error:
-            if not self._store_has_failed:
-                logger.warning("the store is not writable: %s", error)
-            self._store_has_failed = True
-        else:
-            self._store_has_failed = False
-        return not self._store_has_failed
+            self._log.warn_once("store-unwritable", None, "the store is not writable: %s", error)
+            return False
+        self._log.forget("store-unwritable")
+        return True

@@ -8,7 +8,7 @@ from itertools import chain
 
 from autogen_core import TypeSubscription
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents.errors import ConfigError
 from zmqagents.protocol.members.csharp import HANDLERS_POLICY, HANDLERS_SUFFIX
 from zmqagents.protocol.members.placement import Policy
@@ -17,7 +17,7 @@ from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 from zmqagents.sidecar.payloads import RelayedPayloads
 from zmqagents.sidecar.proxy import Hosting, Proxy
 
-logger = get_logger("zmqagents.sidecar")
+logger = Log("zmqagents.sidecar")
 
 
 class _ServedType:
@@ -62,7 +62,10 @@ class _ServedType:
             self._announce(is_hosted=True)
 
     def _announce(self, *, is_hosted: bool) -> None:
-        logger.info("serving agent type %r" if is_hosted else "no C# process hosts agent type %r any more", self._name)
+        if is_hosted:
+            logger.info("sidecar-type-served", "serving agent type %r", self._name)
+        else:
+            logger.info("sidecar-type-unhosted", "no C# process hosts agent type %r any more", self._name)
         self._hosting.is_announced = is_hosted
         internals_of(self._runtime).announce(self._name, is_hosted=is_hosted)
 
@@ -102,7 +105,7 @@ class Follower:
         try:
             await served.register()
         except (ConfigError, ValueError) as error:  # C# allows names that AutoGen refuses; the other types must go on
-            logger.error("agents of type %r can't be served: %s", name, error)  # noqa: TRY400
+            logger.error("sidecar-type-refused", "agents of type %r can't be served: %s", name, error)  # noqa: TRY400
             self._refused.add(name)
         else:
             self._types[name] = served

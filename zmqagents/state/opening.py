@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from urllib.parse import parse_qsl
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state import urls
 from zmqagents.state.group_commit import TIMEOUT_S, GroupCommit
@@ -16,7 +16,7 @@ from zmqagents.state.urls import default_url, file_of
 
 __all__ = ["default_url", "describe_store", "file_of", "open_store"]
 
-logger = get_logger()
+logger = Log()
 
 _KNOWN = (
     f"{urls.SQLITE_FORMS}, redis://host:6379/0, postgresql://user:password@host/database, or pass a store of your own"
@@ -115,6 +115,7 @@ def _sqlite(file: Path, text: str, name: str) -> Store:
         raise ValueError("its only option is ?synchronous=full or ?synchronous=normal")
     if urls.misread_file(text) is not None:
         logger.warning(
+            "sqlite-url-misread",
             "state=%r opens %s, because an earlier release read it so and stored data there. Write that URL, or stop"
             " all processes and move the file",
             name,
@@ -122,6 +123,7 @@ def _sqlite(file: Path, text: str, name: str) -> Store:
         )
     if urls.may_be_meant_as_relative(text, file):
         logger.warning(
+            "sqlite-path-ambiguous",
             "state=%r means %s, unlike in SQLAlchemy. For a path in the working directory, write sqlite:%s. If you"
             " mean the root folder, write four slashes",
             *(name, file, name.removeprefix("sqlite:///")),

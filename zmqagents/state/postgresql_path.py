@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents.state.postgresql_client import Client, Statement, texts
 from zmqagents.state.postgresql_schema import TABLES
 
-logger = get_logger()
+logger = Log()
 
 # If it is empty on this connection, the one that the role, the database or the URL have given it counts.
 _INSPECT = """
@@ -54,6 +54,7 @@ class SearchPath:
             self._literal = usable
             if usable != default:  # the pooler's own connect_query looks the same, so the path can't be ignored
                 logger.warning(
+                    "postgresql-path-differs",
                     "%s uses the search_path %s instead of %s, and may find other data there, or none. If another"
                     " client of the pooler has left that path, give the store a role of its own, and restart. If it is"
                     " intended, set it with ALTER ROLE ... SET search_path",
@@ -85,6 +86,7 @@ class SearchPath:
         found = self._schemas.get("zmqagents_data", self._first)
         if found != self._first:
             logger.warning(
+                "postgresql-schema-shared",
                 "%s uses the tables in the schema %s, although its search_path begins with %s. For a store of its own,"
                 " remove %s from the search_path; to share that one, put it first",
                 *(self._name, found, self._first, found),

@@ -32,7 +32,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from msgspec import msgpack
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._tasks import cancel_and_wait, create_task
 from zmqagents._text import printable
 from zmqagents.errors import StoreError
@@ -44,7 +44,7 @@ from zmqagents.state.records import StoredRecord, Transaction, Write
 from zmqagents.state.replay import Replay, in_order, keys_in
 from zmqagents.state.store import Row
 
-logger = get_logger()
+logger = Log()
 
 ASK_S = 4.0  # for peers to find the new primary, and to check their sessions
 PATIENCE_S = 20.0  # for a peer that doesn't respond, once writes are known to be lost
@@ -285,9 +285,10 @@ class Recovery:
     def _report(self, replay: Replay, processes: int, expired: int) -> None:
         if expired:
             text = "%s: the lost writes of %s processes were not repeated in time, and are discarded. %s"
-            logger.error(text, self._name, expired, PREVENTION)
+            logger.error("store-repair-expired", text, self._name, expired, PREVENTION)
         if replay.refused:
             logger.error(
+                "store-repair-incomplete",
                 "%s can't be repaired in full: %s of %s lost writes build on those of a process that has ended"
                 " or didn't respond, or on data that has changed since. %s agents have an older state%s, and %s jobs"
                 " or other records are older or missing, so that work may run again or not at all. %s",
@@ -301,12 +302,13 @@ class Recovery:
             )
         else:
             text = "%s: repeated %s lost writes of %s processes"
-            logger.warning(text, self._name, f"{replay.total:,}", processes)
+            logger.warning("store-repaired", text, self._name, f"{replay.total:,}", processes)
 
     def _report_departures(self, replicated_us: int) -> None:
         since_us = max(replicated_us, self._clock.now_us() - int(MAX_LAG_S * 1_000_000))
         if ended := [label for at_us, label in self._departures if at_us > since_us]:
             logger.error(
+                "store-repair-uncertain",
                 "%s may still lack writes: %s processes%s ended around or after its last surviving write, so their"
                 " writes can't be repeated. Their latest calls, jobs and events may be missing, or run again. %s",
                 *(self._name, len(ended), examples(ended), PREVENTION),

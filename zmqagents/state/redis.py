@@ -20,7 +20,7 @@ from typing import Any
 import msgpack
 from redis import exceptions
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._platform import environment
 from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import ConfigError, StoreError
@@ -46,7 +46,7 @@ from zmqagents.state.redis_topology import Topology
 from zmqagents.state.server import ServerEngine, Ticket, UnavailableError, WritesLostError, within
 from zmqagents.state.store import OUTCOMES_KEPT_S, Row, check_layout
 
-logger = get_logger()
+logger = Log()
 
 # Migrations: each creates its layout from the previous one. The hash TAG holds the current number.
 LAYOUTS = ("redis.call('HSET', KEYS[1], 'identity', ARGV[2])",)
@@ -70,15 +70,15 @@ class RedisStore(ServerEngine):
         self._connection: Any = None
         self._watch: ReplicaWatch | None = None
         """The failover watch, while sentinels have named the server and this user may read its ``ROLE``."""
-        self._warned = False
+        self._has_checked_risks = False
 
     async def open(self) -> str:
         """Connect, and return the id of the data. Warns once if the server can lose what it has confirmed."""
         identity = await super().open()
-        if not self._warned:
-            self._warned = True
-            for risk in await self._risks():
-                logger.warning("%s stores agents' states, but %s", self._name, risk)
+        if not self._has_checked_risks:
+            self._has_checked_risks = True
+            for name, risk in (await self._risks()).items():
+                logger.warning(name, "%s stores agents' states, but %s", self._name, risk)
         return identity
 
     async def register(self, cluster: str) -> list[str]:
@@ -296,23 +296,34 @@ class RedisStore(ServerEngine):
                 raise StoreError(NO_STORE)
             await self._evaluate(scripts.MIGRATE % LAYOUTS[layout], [TAG], layout, environment.current.token_hex(8))
 
-    async def _risks(self) -> list[str]:
+    async def _risks(self) -> dict[str, str]:
+        """Return how the server can lose data, by the name of the log record."""
         info = dict(re.findall(r"(\w+):(\S*)", (await self._optional("INFO") or b"").decode(errors="replace")))
-        risks = []
+        risks = {}
         if self._topology.has_database_name:
-            risks.append("Redis databases have numbers: every name means database 0, which has data; write /0")
+            risks["redis-database-named"] = (
+                "Redis databases have numbers: every name means database 0, which has data; write /0"
+            )
         if self._topology.has_sentinels and self._watch is None:
-            risks.append("SENTINEL FAILOVER loses up to ten seconds of writes; let this user run ROLE")
+            risks["redis-role-denied"] = "SENTINEL FAILOVER loses up to ten seconds of writes; let this user run ROLE"
         if not info:
-            risks.append("this user may not run INFO; check for appendonly yes and maxmemory-policy noeviction")
+            risks["redis-info-denied"] = (
+                "this user may not run INFO; check for appendonly yes and maxmemory-policy noeviction"
+            )
         elif info.get("aof_enabled") != "1":
-            risks.append("a restart loses what was written since its last snapshot; set appendonly yes")
+            risks["redis-appendonly-off"] = (
+                "a restart loses what was written since its last snapshot; set appendonly yes"
+            )
         elif "always" not in str(await self._optional("CONFIG", "GET", "appendfsync")):
-            risks.append("a power cut loses the last second or two; set appendfsync always if that matters")
+            risks["redis-fsync-delayed"] = (
+                "a power cut loses the last second or two; set appendfsync always if that matters"
+            )
         if (policy := info.get("maxmemory_policy", "noeviction")) != "noeviction":
             responses = "the responses that prevent retried calls from running twice"
             lost = responses if "volatile" in policy else "states, jobs, reminders and stored events"
-            risks.append(f"{policy} evicts {lost} when memory is full; set maxmemory-policy noeviction")
+            risks["redis-eviction-enabled"] = (
+                f"{policy} evicts {lost} when memory is full; set maxmemory-policy noeviction"
+            )
         return risks
 
 

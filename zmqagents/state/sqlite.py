@@ -11,7 +11,7 @@ from itertools import chain, compress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents.errors import StoreError
 from zmqagents.state.chunked_rows import chunk_prefix
 from zmqagents.state.engine import Engine, needs_space
@@ -32,7 +32,7 @@ from zmqagents.state.sqlite_file import NOW_MS, PURGE_OUTCOMES, DatabaseFile, Re
 from zmqagents.state.sqlite_thread import SqliteThread
 from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, check_layout
 
-logger = get_logger()
+logger = Log()
 T = TypeVar("T")
 
 LAYOUTS: tuple[tuple[str, ...], ...] = (
@@ -125,7 +125,7 @@ class SqliteStore(Engine):
                 "%s has states that differ from the committed ones, as after a restore. %s live agents will reload"
                 " their states"
             )
-            logger.warning(text, self._path, f"{len(outdated):,}")
+            logger.warning("store-restored", text, self._path, f"{len(outdated):,}")
 
     def release(self, key: str) -> None:
         """Stop tracking the row of an agent that has left this process."""

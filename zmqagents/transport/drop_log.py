@@ -5,7 +5,7 @@ The first of a kind is logged at once, later ones as a count, so that a flood ca
 
 from __future__ import annotations
 
-import logging
+from zmqagents._logging import Log
 
 EVERY_S = 10.0
 REJECTED_EVERY_S = 60.0  # people have to fix keys
@@ -16,7 +16,7 @@ MAX_SENDERS = 256  # beyond it, all share one line
 class DropLog:
     """Reports dropped input by sender, and failed connections by host."""
 
-    def __init__(self, logger: logging.Logger) -> None:
+    def __init__(self, logger: Log) -> None:
         self._logger = logger
         self._senders: dict[str, tuple[float, int]] = {}  # label -> (time of the next report, drops since the last)
         self._hosts: dict[str, tuple[float, int]] = {}
@@ -27,7 +27,7 @@ class DropLog:
         label = _bounded(self._senders, label, "other senders")
         more = _due(self._senders, label, now_s, EVERY_S)
         if more is not None:
-            self._logger.warning("dropped a message from %s: %s%s", label, text, more)
+            self._logger.warning("peer-message-dropped", "dropped a message from %s: %s%s", label, text, more)
 
     def report_rejected(self, host: str, text: str, now_s: float) -> None:
         """Log or count a failed connection with ``host``; ``text`` says why. Both directions share a line."""
@@ -35,7 +35,7 @@ class DropLog:
         self.note(host, f"no connection with {host}: {text}", now_s)
         more = _due(self._hosts, host, now_s, REJECTED_EVERY_S)
         if more is not None:
-            self._logger.warning("no connection with %s: %s%s", host, text, more)
+            self._logger.warning("peer-rejected", "no connection with %s: %s%s", host, text, more)
 
     def note(self, subject: str, text: str, now_s: float) -> None:
         """Remember why ``subject`` can't be reached or used, in place of an earlier reason."""

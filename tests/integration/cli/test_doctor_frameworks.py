@@ -119,7 +119,7 @@ async def test_missing_temporary_folder_is_only_a_warning(tmp_path, monkeypatch)
 async def test_host_names_doctor_once_if_its_framework_is_newer(tested, levels, cluster, caplog, monkeypatch):
     monkeypatch.setitem(NEWEST_TESTED, "pydantic-ai-slim", tested)
     monkeypatch.setitem(NEWEST_TESTED, "langgraph", "1.0.0")
-    registration._log_if_untested.cache_clear()
+    registration.logger.forget("framework-untested")
     caplog.set_level(logging.INFO, "zmqagents")
     runtime = await cluster.host()
     for name in ("sales", "support"):

@@ -63,7 +63,8 @@ async def test_log_is_one_json_object_a_line_when_asked_for(lab: Lab) -> None:
     await program.log("is attached")
     await program.stop()
     lines = lines_of(program)
-    assert [set(line) for line in lines] == [{"time", "level", "logger", "message"}] * len(lines)
+    assert [set(line) for line in lines] == [{"time", "level", "logger", "message", "name"}] * len(lines)
+    assert [line["name"] for line in lines[:2]] == ["forwarder-listening", "node-attached"]
     assert lines[0]["message"].startswith("forwarder ")
     assert "without a cluster key" in lines[0]["message"]
     assert a.node_id[:4].hex() in lines[1]["message"]

@@ -51,7 +51,7 @@ async def memory_of(coder, chat):
 
 @pytest.mark.parametrize("kind", KINDS)
 async def test_retry_gives_the_model_the_stored_output(there, coder, kind, caplog):
-    local_tools._log_first_replay.cache_clear()
+    local_tools.logger.forget("workspace-tool-replayed")
     chat = await chat_with(there, coder.agent(local(kind, "a"), local(kind, "b"), 503))
     turn = await retried(chat)
     assert (coder.done, coder.prompts[-1], (await turn.status()).warnings) == (["a", "b"], coder.prompts[-2], ())

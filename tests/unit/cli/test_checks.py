@@ -16,7 +16,7 @@ from tests.support.timeouts import DEADLINE_S
 from tests.unit.cli.builders import a_peer
 from zmqagents.cli.checks import cluster as cluster_checks
 from zmqagents.cli.checks import host, key, multicast, network
-from zmqagents.cli.checks.cluster import ClusterSurvey
+from zmqagents.cli.checks.cluster import ClusterSurvey, LogLine
 from zmqagents.cli.checks.findings import Finding, Severity
 from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig
@@ -40,7 +40,7 @@ def no_keys_around(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(variable, raising=False)
 
 
-def view(*peers: PeerInfo, log: tuple[str, ...] = ()) -> ClusterSurvey:
+def view(*peers: PeerInfo, log: tuple[LogLine, ...] = ()) -> ClusterSurvey:
     return ClusterSurvey(peers, log)
 
 
@@ -217,7 +217,9 @@ class TestCluster:
 
     def test_empty_cluster_is_reported_with_hints_from_the_log(self) -> None:
         is_status(
-            cluster_checks.check_cluster(CONFIG, view(log=("a seed did not answer",))), Severity.WARN, "a seed did not"
+            cluster_checks.check_cluster(CONFIG, view(log=(LogLine(None, "a seed did not answer"),))),
+            Severity.WARN,
+            "a seed did not",
         )
 
     @pytest.mark.parametrize("state", ["unreachable", "suspected"])
@@ -233,8 +235,8 @@ class TestCluster:
 
     def test_peer_with_another_key_fails(self) -> None:
         is_status(cluster_checks.check_rejected_peers(view()), Severity.OK)
-        line = "no connection with 10.0.0.9: it has another cluster key"
-        is_status(cluster_checks.check_rejected_peers(view(log=(line,))), Severity.FAIL, line)
+        line = LogLine("peer-rejected", "no connection with 10.0.0.9: it has another cluster key")
+        is_status(cluster_checks.check_rejected_peers(view(log=(line,))), Severity.FAIL, line.text)
         is_status(cluster_checks.check_cluster(CONFIG, view(a_peer(), log=(line,))), Severity.OK)
 
     @pytest.mark.parametrize(
@@ -251,8 +253,15 @@ class TestCluster:
         is_status(cluster_checks.check_versions(view(a_peer(protocol=protocol))), status)
 
     def test_refused_versions_fail(self) -> None:
-        line = "worker-9 and this process can't talk: protocol versions 1 to 1 here do not meet 2 to 2 there"
-        is_status(cluster_checks.check_versions(view(log=(line,))), Severity.FAIL, line)
+        text = "worker-9 and this process can't talk: protocol versions 1 to 1 here do not meet 2 to 2 there"
+        line = LogLine("peer-incompatible", text)
+        is_status(cluster_checks.check_versions(view(log=(line,))), Severity.FAIL, line.text)
+
+    def test_other_cluster_name_fails_whatever_the_text_and_is_no_matter_of_versions(self) -> None:
+        survey = view(a_peer(), log=(LogLine("peer-cluster-differs", "in other words"),))
+        is_status(cluster_checks.check_neighbours(CONFIG, survey), Severity.FAIL, "in other words")
+        is_status(cluster_checks.check_versions(survey), Severity.OK)
+        is_status(cluster_checks.check_cluster(CONFIG, survey), Severity.OK)
 
     def test_differing_size_limits_are_reported(self) -> None:
         one, two = a_peer(), a_peer(instance_id="worker-2", max_message_bytes=1_000)

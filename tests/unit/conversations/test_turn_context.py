@@ -6,8 +6,11 @@ from itertools import count
 
 import pytest
 
+from zmqagents._logging import name_of
 from zmqagents.conversations import TurnContext, TurnInput
-from zmqagents.conversations.context import HOST_MEMBERS
+from zmqagents.conversations.context import HOST_MEMBERS, MAX_REPORTED
+from zmqagents.conversations.hosting.base import Hosting
+from zmqagents.conversations.hosting.options import HostOptions
 from zmqagents.conversations.turn import Turn, TurnToken
 
 
@@ -42,3 +45,14 @@ async def test_store_step_of_release_0_3_0_replays_a_step_unless_it_was_declined
         return await turn.step("pay", pay)
 
     assert [await attempt(), await attempt()] == expected
+
+
+@pytest.mark.parametrize("new_memory", [set, lambda: Hosting(HostOptions()).log], ids=["set", "host"])
+async def test_turns_warn_once_of_each_subject_and_are_silent_beyond_the_bound(new_memory, caplog):
+    reported = new_memory()
+    for turn_id in "12":
+        turn = TurnContext(Turn("support", "c", turn_id), TurnInput("Hello"), None, TurnToken(), reported=reported)
+        turn.warn_once("tea", "the tea is cold", name="tea-cold")
+        for number in range(MAX_REPORTED):
+            turn.warn_once(f"call {number}", "it is not recorded")
+    assert list(map(name_of, caplog.records)) == ["tea-cold"] + ["adapter-warning"] * (MAX_REPORTED - 1)

@@ -6,12 +6,13 @@ import logging
 
 import pytest
 
+from zmqagents._logging import Log
 from zmqagents.transport.drop_log import EVERY_S, MAX_SENDERS, REJECTED_EVERY_S, DropLog
 
 
 @pytest.fixture
 def strays() -> DropLog:
-    return DropLog(logging.getLogger("zmqagents.test"))
+    return DropLog(Log("zmqagents.test"))
 
 
 def test_first_invalid_message_of_a_sender_is_logged_at_once_with_the_reason(

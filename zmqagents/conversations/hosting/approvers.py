@@ -7,7 +7,6 @@ decisions to its job before any tool runs, so that they end with it.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -15,6 +14,7 @@ from typing import Any
 
 from autogen_core import AgentId, AgentRuntime
 
+from zmqagents._logging import Log
 from zmqagents.conversations.admission import (
     AnswerTally,
     TurnStart,
@@ -33,7 +33,7 @@ from zmqagents.runtime.api.current_job import current_run
 from zmqagents.runtime.api.jobs import NEVER_MS, time_of
 from zmqagents.state.records import Write
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 MAX_MESSAGE_CHARS = 10_000
 
@@ -211,6 +211,7 @@ class Approvers:
             await self._inbox.write(revocations)
         except StateError as error:  # it must not replace the turn's own exception
             logger.warning(
+                "requests-not-reopened",
                 "could not reopen the requests of %s, so they accept only their earlier decisions: %s",
                 self.agent,
                 error,

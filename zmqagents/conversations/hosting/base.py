@@ -7,6 +7,8 @@ from typing import Any, NamedTuple
 from autogen_core import AgentRuntime, MessageContext, RoutedAgent
 from autogen_core.exceptions import CantHandleException
 
+from zmqagents._logging import Log
+from zmqagents.conversations.context import MAX_REPORTED
 from zmqagents.conversations.hosting.options import HostOptions
 from zmqagents.conversations.hosting.stopping import StoppedTurns
 from zmqagents.conversations.messages import REFUSAL_TEXT
@@ -22,8 +24,7 @@ class Hosting:
     def __init__(self, options: HostOptions, name: str = "") -> None:
         self.options = options
         self.name = name
-        self.reported: set[str] = set()
-        """The unrecorded calls that were logged."""
+        self.log = Log(max_keys=MAX_REPORTED, is_silent_when_full=True)
         self.stopped = StoppedTurns()
         self.persisted_fields = PersistedFields(options.persisted_fields or ())
 

@@ -109,6 +109,7 @@ def _warn_of_repeat(turn: TurnContext, recipient: AgentId) -> None:
         f"repeated call {recipient.type}",
         f"an answer has repeated the call to {recipient.type!r}, which may have acted twice or responded differently:"
         f" {remedy}",
+        name="answer-repeats-call",
     )
 
 

@@ -7,19 +7,19 @@ shared, and is never closed.
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Callable
 from enum import Enum
 from typing import Any
 from weakref import finalize
 
+from zmqagents._logging import Log
 from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.hosting.captured import Captures
 from zmqagents.conversations.hosting.repeats import WatchedTurn
 from zmqagents.conversations.objects import in_factory
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 _uses: dict[int, int] = {}
 """How many results of factories have had a resource, by its ``id``. Several hosted agents may share one."""
@@ -60,9 +60,7 @@ class AgentSource:
         """The state that each factory-made agent has outside its snapshot, by the ``id`` of its open adapter."""
         self._varying = ""
         """A description of an immutable value that differs between the factory's results."""
-        self._has_warned = False
-        self._has_doubted = False
-        self._reported: set[Loss] = set()
+        self._log = Log()
         self.first = self._adapt(first)
         self._unused = [self.first]
 
@@ -108,9 +106,10 @@ class AgentSource:
             text = f"a replay has changed {state} again, outside a step: change it in a tool, or make that idempotent"
             if adapter is not self.first:
                 warn_of_tool_change(text)
-            elif not self._has_doubted:  # nothing counts as shared in the first result, so others may have changed it
-                self._has_doubted = True
-                logger.warning("unless the factory of %r shares it, %s", turn.identity.agent, text)
+            else:  # nothing counts as shared in the first result, so others may have changed it
+                self._log.warn_once(
+                    "replay-repeats-change", None, "unless the factory of %r shares it, %s", turn.identity.agent, text
+                )
 
         if (captures := self._unsaved.get(id(adapter))) is not None:
             turn.watch(captures.readers, warn)
@@ -121,9 +120,10 @@ class AgentSource:
             return True
         unsaved = self._unsaved_in(adapter)
         # Nothing counts as shared in the first result, so it may be the only one that has to stay.
-        if unsaved and adapter is not self.first and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
+        if unsaved and adapter is not self.first:
+            self._log.warn_once(
+                "conversations-never-unloaded",
+                None,
                 "the conversations of %r stay in memory, because each agent from its factory has state that is not"
                 " persisted: %s. If they may lose it, pass idle_s= to host()",
                 name,
@@ -137,11 +137,12 @@ class AgentSource:
         Inspection may miss state, so only an expected loss depends on what it has found.
         """
         found = self._unsaved_in(adapter) or self._varying
-        if self.is_shared or loss in self._reported or (loss.is_expected and not found):
+        if self.is_shared or (loss.is_expected and not found):
             return
-        self._reported |= {loss, Loss.RELOADED}  # that may follow from any other
         cause, remedy = loss.value
-        logger.warning(
+        self._log.warn_once(
+            "conversation-agent-replaced",
+            loss,
             "a conversation of %r gets a new agent from its factory, because %s. Its history is retained, but not what"
             " the factory had created for it%s: %s. This is logged once",
             name,
@@ -149,6 +150,7 @@ class AgentSource:
             f", which may include {found}" if found else "",
             remedy,
         )
+        self._log.is_due("conversation-agent-replaced", Loss.RELOADED)  # silences it: it may follow from any other
 
     async def close(self, adapter: Adapter[Any]) -> None:
         """Close the resources that only this adapter has. What they raise is logged."""
@@ -160,10 +162,16 @@ class AgentSource:
             try:
                 self._unused.append(self._adapt(await result_of(self._factory)))
             except Exception:
-                logger.debug("the factory has raised, so its only agent counts as unshared", exc_info=True)
+                logger.debug(
+                    "factory-check-failed",
+                    "the factory has raised, so its only agent counts as unshared",
+                    exc_info=True,
+                )
         for key, resource in resources.items():
             if _uses.get(key) == 1:
                 try:
                     await resource.close()
                 except Exception:
-                    logger.exception("closing %s of a hosted agent failed", type(resource.owner).__name__)
+                    logger.exception(
+                        "resource-close-failed", "closing %s of a hosted agent failed", type(resource.owner).__name__
+                    )

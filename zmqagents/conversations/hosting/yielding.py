@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
@@ -24,12 +23,13 @@ from contextlib import (
 )
 from typing import Any, TypeVar
 
+from zmqagents._logging import Log
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.hosting.uncommitted import sessions_in, watching
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.runtime.api.serialization import members_of
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 T = TypeVar("T")
 
@@ -91,7 +91,7 @@ def _failure_of(first: BaseException, last: BaseException, turn: TurnContext, to
         failure.__cause__ = last
         return failure
     if isinstance(last, Exception) and last is not _unwrapped(first):
-        logger.warning("the clean-up in %s has failed", subject, exc_info=last)
+        logger.warning("options-cleanup-failed", "the clean-up in %s has failed", subject, exc_info=last)
     if type(first) is RuntimeError and first.args in _MISCOUNTS:
         return TypeError(f"{subject} has to yield exactly once: {first}")
     return first

@@ -11,7 +11,7 @@ from typing import cast
 import zmq
 import zmq.backend
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._platform.readiness import SocketWatch
 from zmqagents.protocol.wire.codec import is_greeting, is_header
 from zmqagents.protocol.wire.frames import Part
@@ -20,7 +20,7 @@ from zmqagents.transport.base import MAX_PARTS
 from zmqagents.transport.zeromq.options import get_int
 from zmqagents.transport.zeromq.silence import SilenceWatch
 
-_log = get_logger(__name__)
+logger = Log(__name__)
 
 _SLICE_S = 0.005  # how long one wake-up may work before timers and other sockets get their turn
 _CATCH_UP_S = 1.0  # the same after the event loop was blocked: some 100,000 messages, far more than the windows allow
@@ -223,6 +223,6 @@ class RouterReader(Reader):
         """
         text = f"a message from a peer whose routing id is not a node id: {sender[:NODE_ID_BYTES].hex()}"
         if sender.startswith(b"\0") and is_header(first_part) and not is_greeting([first_part]):
-            _log.debug("dropped %s", text)
+            logger.debug("stale-message-dropped", "dropped %s", text)
         else:
             self._on_invalid(text)

@@ -19,12 +19,12 @@ from time import monotonic
 
 import zmq
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._tasks import try_set_result
 from zmqagents.transport.zeromq.admission import Admission
 from zmqagents.transport.zeromq.monitor import close_monitor, open_monitor
 
-_log = get_logger(__name__)
+logger = Log(__name__)
 
 _GRACE_S = 5.0  # terminating takes at most the linger time; after this much more, something is wrong
 _TURNS = 3  # timer events of the I/O thread: between them it polls its connections twice, up to 256 at a time
@@ -58,7 +58,10 @@ class ContextShutdown:
         """Wait until the context has ended; logs an error if that takes far too long."""
         await asyncio.wait([self._done], timeout=linger_s + _GRACE_S)
         if not self._done.done():
-            _log.error("the ZeroMQ context did not end in time; its I/O thread stays until the process ends")
+            logger.error(
+                "zeromq-shutdown-stuck",
+                "the ZeroMQ context did not end in time; its I/O thread stays until the process ends",
+            )
         elif self._thread.is_alive():
             self._thread.join()
 

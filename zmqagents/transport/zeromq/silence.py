@@ -35,12 +35,12 @@ from dataclasses import dataclass
 
 import zmq
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents.protocol.wire.ids import NodeId, short
 from zmqagents.transport.zeromq.borrowing import borrowed, is_accepted_by
 from zmqagents.transport.zeromq.options import TTL_PROPERTY
 
-_log = get_logger(__name__)
+logger = Log(__name__)
 
 CHECK_S = 0.5
 """The time between two checks. It is a slow link's round trip, and delays the detection by at most as much."""
@@ -155,8 +155,11 @@ class SilenceWatch:
             with borrowed(duplicate) as socket:
                 if connection.is_at(duplicate) and any(is_accepted_by(socket, own) for own in self._endpoints()):
                     socket.shutdown(sockets.SHUT_RDWR)
-                    _log.debug(
-                        "closed the connection of %s: silent for %g s", short(connection.node_id), connection.ttl_s
+                    logger.debug(
+                        "silent-connection-closed",
+                        "closed the connection of %s: silent for %g s",
+                        short(connection.node_id),
+                        connection.ttl_s,
                     )
         finally:
             os.close(duplicate)
