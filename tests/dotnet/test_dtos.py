@@ -20,6 +20,7 @@ from tests.dotnet.programs import MARKS
 from tests.support.agents import agent
 from tests.support.clusters import within
 from zmqagents import JsonSerializer
+from zmqagents._logging import Log
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import foreign_json
 
@@ -148,8 +149,10 @@ class Samples(RoutedAgent):
 
 
 @pytest.mark.parametrize("kind", EXPECTED)
-async def test_each_value_arrives_equal_or_with_an_error_or_a_warning(kind, cluster, start_service, caplog):
-    foreign_json._warn_once.cache_clear()
+async def test_each_value_arrives_equal_or_with_an_error_or_a_warning(
+    kind, cluster, start_service, caplog, monkeypatch
+):
+    monkeypatch.setattr(foreign_json, "logger", Log())
     samples = {name: sample(kind, name) for name in TABLE}
     python = await cluster.host()
     python.add_message_serializer([JsonSerializer(type(one)) for one in samples.values()])

@@ -12,15 +12,13 @@ from typing import Any
 
 from autogen_core import Agent
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._text import printable
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.serialization.state import decode_state, encode_state, split_state
 from zmqagents.state.store import read_value
-
-logger = get_logger()
 
 
 class EarlyLoads:
@@ -30,7 +28,7 @@ class EarlyLoads:
         self._states = states
         self._given: dict[AgentKey, bytes] = {}
         """Their encoded states, which share nothing with the agents; empty if a state can't be encoded."""
-        self._warned: set[str] = set()
+        self._log = Log()
 
     def __bool__(self) -> bool:
         return bool(self._given)
@@ -49,13 +47,13 @@ class EarlyLoads:
         activation = self._states.get(key)
         if given is None or activation is None or activation.digest is None:  # the store has replaced nothing
             return
-        if agent_type_of(key) not in self._warned:
+        if not self._log.has_logged("state-replaced", agent_type_of(key)):
             self._compare(key, given, await _encoded_state(agent))
 
     async def check_elsewhere(self, is_elsewhere: Callable[[AgentKey], bool]) -> None:
         """Compare the states of the agents that live in other processes, and so are not activated here."""
         for key, given in list(self._given.items()):
-            if agent_type_of(key) in self._warned or not is_elsewhere(key):
+            if self._log.has_logged("state-replaced", agent_type_of(key)) or not is_elsewhere(key):
                 continue
             try:
                 stored = await read_value(self._states.store, key)
@@ -66,11 +64,11 @@ class EarlyLoads:
                 self._compare(key, given, stored)
 
     def _compare(self, key: AgentKey, given: bytes, stored: bytes) -> None:
-        agent_type = agent_type_of(key)
-        if agent_type in self._warned or _are_equal(given, stored):
+        if _are_equal(given, stored):
             return
-        self._warned.add(agent_type)
-        logger.warning(
+        self._log.warn_once(
+            "state-replaced",
+            agent_type_of(key),
             "%s continues from its stored state, not from the different one that load_state() gave it before start()."
             " To replace the stored state, load after start(). If this program keeps its states itself, use no store."
             " If it is an initial state, set it in the agent's constructor. This is logged once for each agent type",

@@ -11,13 +11,13 @@ from typing import TypeAlias, cast
 from autogen_core import Agent, AgentId, AgentInstantiationContext, AgentRuntime, AgentType
 
 from zmqagents._inheritance import call_without_runs
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import printable
 from zmqagents.runtime.autogen_compat import warn_of_unhandled_calls
 from zmqagents.runtime.telemetry.event_log import EventLog
 
-logger = get_logger("autogen_core")
+logger = Log("autogen_core")
 
 Factory: TypeAlias = (
     Callable[[], Agent | Awaitable[Agent]] | Callable[[AgentRuntime, AgentId], Agent | Awaitable[Agent]]
@@ -130,7 +130,7 @@ class Factories:
             except BaseException as error:
                 raise_if_interrupted(error)
                 self._log.construction_exception(identity, error)
-                logger.exception("Error constructing agent %s", printable(str(identity)))
+                logger.exception("agent-construction-failed", "Error constructing agent %s", printable(str(identity)))
                 raise
 
     def _checked(self, agent: Agent, identity: AgentId) -> Agent:

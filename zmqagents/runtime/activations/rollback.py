@@ -16,12 +16,12 @@ for running interleaved handlers to finish, since they may themselves be waiting
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import suppress
 from typing import Any
 
 from autogen_core import Agent
 
+from zmqagents._logging import Log
 from zmqagents._tasks import create_task
 from zmqagents._text import abridged, printable
 from zmqagents.errors import SerializationError, StateError
@@ -31,7 +31,7 @@ from zmqagents.runtime.activations.persistence import state_of
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.serialization.state import decode_state, encode_state
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 SAVE_S = 1.0  # for a save_state() that waits; a rollback can't be cancelled, so a stop waits for it
 MAX_KEYS_CHARS = 500  # the keys of a state may be data, and there may be any number of them
@@ -42,7 +42,7 @@ class Rollbacks:
 
     def __init__(self, states: StateManager) -> None:
         self._states = states
-        self._warned: set[tuple[type[Agent], type[Any]]] = set()
+        self._log = Log()
 
     async def undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> None:
         """Undo a failed or interrupted handler's changes, but keep those in ``others``, even if this is cancelled.
@@ -77,7 +77,17 @@ class Rollbacks:
         if others.is_mixed:
             _warn_of_mixed(handler, activation, what, keys)
             return
-        self._warn_once((type(agent), message_class), handler, what, keys)
+        classes: tuple[type, type] = type(agent), message_class
+        self._log.warn_once(
+            "state-rolled-back",
+            classes,
+            "%s %s, so its changes to %s were discarded, and a retry would make them again. Its events and jobs are"
+            " not undone. If the changes must last, as with progress, a failure count or an issued number, write"
+            " @persistent(roll_back=False) above the class. This is logged once for each handler",
+            handler,
+            what,
+            _listed(keys),
+        )
         reason = f"{handler} {what}, and the agent was rolled back"
         if restored is None:  # the store or save_state() fails, and no other handler has changed anything
             self._states.discard(activation, reason)
@@ -86,26 +96,16 @@ class Rollbacks:
             await self._states.roll_back(activation, restored, reason)
         except StateError as error:
             logger.warning(
+                "rollback-commit-failed",
                 "could not commit the rollback of %s, so the changes that it should have preserved are lost: %s",
                 printable(activation.key),
                 error,
             )
 
-    def _warn_once(self, name: tuple[type[Agent], type[Any]], handler: str, what: str, keys: list[str] | None) -> None:
-        if name not in self._warned:
-            self._warned.add(name)
-            logger.warning(
-                "%s %s, so its changes to %s were discarded, and a retry would make them again. Its events and jobs are"
-                " not undone. If the changes must last, as with progress, a failure count or an issued number, write"
-                " @persistent(roll_back=False) above the class. This is logged once for each handler",
-                handler,
-                what,
-                _listed(keys),
-            )
-
 
 def _warn_of_mixed(handler: str, activation: Activation, what: str, keys: list[str] | None) -> None:
     logger.warning(
+        "rollback-skipped",
         "%s %s in %s, and is not rolled back, so a retry may repeat its changes to %s: they can't be separated from"
         " those of an interleaved or re-entrant handler that has responded meanwhile. Change the state after the"
         " handler's last await, or write @persistent(roll_back=False) above the class if it stores its progress",

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from weakref import WeakValueDictionary
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.node import Node
@@ -19,13 +19,10 @@ from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.cluster.process import is_interactive, this_process
 
-logger = get_logger()
+logger = Log()
 
 _started: WeakValueDictionary[tuple[int, NodeId], SharingLog] = WeakValueDictionary()
 """The started runtimes by process id and node id. A fork copies those of its parent, which go on there."""
-
-_warned: set[str] = set()
-"""The clusters for which this process has logged the warning."""
 
 
 class SharingLog:
@@ -55,15 +52,16 @@ class SharingLog:
     def poll(self) -> None:
         """Log the warning, once for each cluster. Call it when the hosts have changed."""
         own = self._node.record
-        if not self._suspects or own.cluster in _warned:
+        if not self._suspects or logger.has_logged("agents-shared", own.cluster):
             return
         if is_interactive():  # there, the older runtime is stopped instead
             return
         for other in self._suspects.values():
             shared = _shared_by(own, other)
             if shared:
-                _warned.add(own.cluster)
-                logger.warning(
+                logger.warn_once(
+                    "agents-shared",
+                    own.cluster,
                     "Two runtimes of this process host %r in cluster %r, so they share its agents: a message of one"
                     " may be handled in the other, with that one's data. For a runtime per request or session, use"
                     " zmqagents.drop_in.SingleThreadedAgentRuntime without cluster=, which shares nothing, or change to"

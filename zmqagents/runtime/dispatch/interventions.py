@@ -10,7 +10,6 @@ them. The wait counts against a call's deadline, and an expired call does not ru
 from __future__ import annotations
 
 import asyncio
-import logging
 import warnings
 from collections.abc import Sequence
 from typing import Any
@@ -21,6 +20,7 @@ from autogen_core.exceptions import MessageDroppedException
 from autogen_core.logging import MessageKind
 from msgspec import Struct, field
 
+from zmqagents._logging import Log
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.dispatch.delivery import Delivery
@@ -88,7 +88,7 @@ class Interventions:
         return message
 
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 SHARED_S = 1.0  # how long a decision about an event serves further recipients: new agents get theirs a moment later
 
@@ -164,7 +164,7 @@ class IncomingInterventions:
             changed = await self._interventions.on_publish(message, context)
         except BaseException as error:
             raise_if_interrupted(error)
-            logger.exception("an incoming event was dropped: an intervention handler raised")
+            logger.exception("intervention-failed", "an incoming event was dropped: an intervention handler raised")
             return DROPPED
         if changed is DROPPED:
             self._log.dropped(message, context.sender, context.topic_id, MessageKind.PUBLISH)
@@ -174,6 +174,7 @@ class IncomingInterventions:
         if not self._has_warned and (handler := self._interventions.implementing(method)) is not None:
             self._has_warned = True
             logger.warning(
+                "intervention-bypassed",
                 "%s.%s did not see a %s from another process: by default, intervention handlers see only what this"
                 " process sends. Set intervene_incoming=True to pass them incoming messages too, or"
                 " intervene_incoming=False to silence this warning",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
@@ -13,6 +12,7 @@ from typing import NamedTuple, TypeAlias
 
 from autogen_core import AgentId
 
+from zmqagents._logging import Log
 from zmqagents._text import printable
 from zmqagents.driver import Driver
 from zmqagents.protocol.causality.ancestry import Ancestry, origin_of
@@ -23,7 +23,7 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import RunningHandler, running_handler
 from zmqagents.runtime.identities import agent_key
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 
 # -- lanes ---------------------------------------------------------------------------------------------------------
@@ -145,6 +145,7 @@ class Causality:
         self._order.resume(waiter, starts=not waiter.redirected)
         if waiter.overdue is not None:
             logger.warning(
+                "causal-order-skipped",
                 "%s handles a message out of causal order: an earlier event from %s did not arrive within %g s",
                 printable(handler.key),
                 self._node.label(waiter.overdue.node),
@@ -171,11 +172,11 @@ class Causality:
             began_s = now_s if began_s is None else began_s
             if now_s >= began_s + timeout_s:
                 text = "stop_when_idle() stopped waiting after idle_timeout_s=%g; work that it caused continues at %s"
-                logger.warning(text, timeout_s, self._describe(wait))
+                logger.warning("idle-wait-expired", text, timeout_s, self._describe(wait))
                 return
             if now_s >= began_s + log_after_s:
                 log_after_s = now_s - began_s + LOG_INTERVAL_S
-                logger.info("stop_when_idle() is waiting for %s", self._describe(wait))
+                logger.info("idle-wait-continues", "stop_when_idle() is waiting for %s", self._describe(wait))
             if self._node.has_output:  # the requests of ``step``
                 driver.schedule_flush()
             await driver.wait_for_change(min(wait.due_s, began_s + timeout_s))

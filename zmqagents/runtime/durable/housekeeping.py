@@ -23,13 +23,13 @@ handlers or pending jobs.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
 from typing import NamedTuple
 
+from zmqagents._logging import Log
 from zmqagents._tasks import gather_all
 from zmqagents.errors import StoreError
 from zmqagents.protocol.members.membership import MemberChange, MemberEvent
@@ -75,7 +75,7 @@ from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, MAX_NUMBER, StoredRecord, Transaction, Write
 from zmqagents.state.store import Change, Row
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 
 class Chore(NamedTuple):
@@ -529,7 +529,11 @@ class AgentExpiry:
             return
         store = self._usage.store
         if store is None and self._catalog.states.has_store:
-            logger.warning("agents of type %r never expire: the store lacks the methods of RecordStore", agent_type)
+            logger.warning(
+                "agent-expiry-unsupported",
+                "agents of type %r never expire: the store lacks the methods of RecordStore",
+                agent_type,
+            )
             return
         self._housekeeper.add(Chore(f"agent expiry {agent_type}", interval_s, partial(self._expire, agent_type)))
         if store is not None:

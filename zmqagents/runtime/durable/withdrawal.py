@@ -20,10 +20,10 @@ the outage.
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import suppress
 from types import NoneType
 
+from zmqagents._logging import Log
 from zmqagents._platform import environment
 from zmqagents.driver import Driver
 from zmqagents.errors import LocalProtocolError, StoreError
@@ -38,7 +38,7 @@ from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.state.group_commit import GroupCommit
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 # Time is counted in ticks, so that a blocked event loop is not taken for a store that hangs.
 TICK_S = 1.0
@@ -150,7 +150,7 @@ class Withdrawal:
             if is_cut_off and confirmed:
                 self._withdraw(confirmed)
             elif self._is_withdrawn and not self._health.is_lost:
-                logger.warning("this process can reach the state store again, and resumes hosting")
+                logger.warning("hosting-resumed", "this process can reach the state store again, and resumes hosting")
                 self._is_withdrawn = False
                 self._types.clear()
             self._announce()
@@ -215,6 +215,7 @@ class Withdrawal:
             self._health.withdrew()
             self._metrics.withdrawals += 1
             logger.error(
+                "hosting-withdrawn",
                 "this process has lost the state store, which %s still reaches. Other hosts take over its persisted"
                 " agents and durable work until it reaches the store again",
                 self._node.label(min(confirmed)),

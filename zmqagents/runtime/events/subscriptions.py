@@ -7,12 +7,12 @@ of those, is published as "ask me", and evaluated here.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
 from autogen_core import DefaultSubscription, Subscription, TopicId, TypePrefixSubscription, TypeSubscription
 
+from zmqagents._logging import Log
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import check_text
 from zmqagents.protocol.node import Node
@@ -25,7 +25,7 @@ from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, NoRespon
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.validation import check, check_subscription
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 
 # -- subscriptions -------------------------------------------------------------------------------------------------
@@ -122,7 +122,9 @@ class Subscriptions:
                     found[agent_key(subscription.map_to_agent(topic))] = None
             except BaseException as error:
                 raise_if_interrupted(error)
-                logger.exception("subscription %s could not be evaluated for topic %s", identity, topic)
+                logger.exception(
+                    "subscription-failed", "subscription %s could not be evaluated for topic %s", identity, topic
+                )
         return list(found)
 
 
@@ -219,7 +221,12 @@ class SubscriptionHandoff:
     async def _send(self, node_id: NodeId, batch: _Batch) -> None:
         accepted = await self._operations.try_ask(node_id, SUBSCRIBE, batch, timeout_s=TIMEOUT_S)
         if isinstance(accepted, NoResponse):
-            logger.info("%s did not take over subscriptions: %s", self._node.label(node_id), accepted.error)
+            logger.info(
+                "subscriptions-refused",
+                "%s did not take over subscriptions: %s",
+                self._node.label(node_id),
+                accepted.error,
+            )
             accepted = False
         if not accepted:
             self._refusing.add(node_id)
@@ -251,6 +258,7 @@ class SubscriptionHandoff:
         ]
         if lost:
             logger.warning(
+                "subscriptions-lost",
                 "subscriptions added by handlers end with this process (%d, the first by %s): only TypeSubscription and"
                 " TypePrefixSubscription move, and only to zmqagents 0.2 or later that has room for them. Add them"
                 " again in load_state()",

@@ -331,7 +331,7 @@ class DryRun(AttemptHandler):
         )
 
     @override
-    def warn(self, kind: WarningKind, name: str, site: Site | None = None) -> None:
+    def warn(self, kind: WarningKind, name: str, site: Site | None = None, *, log_name: str = "") -> None:
         """Turn a warning of the audit into a finding. Each kind is reported once for each source line."""
         site, kind_name, text = site or self.site(), kind.name.lower(), kind.about(name, "").text
         level: Level = "error" if kind in _BREAKING else "note"

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections import defaultdict
 from contextvars import Context
@@ -16,6 +15,7 @@ from typing import Annotated
 import msgspec
 from autogen_core.exceptions import UndeliverableException
 
+from zmqagents._logging import Log
 from zmqagents._tasks import create_task
 from zmqagents.errors import StoreError
 from zmqagents.protocol.node import Node
@@ -28,9 +28,6 @@ from zmqagents.runtime.operations.requests import NO_RESPONSE, Handler, NoRespon
 from zmqagents.runtime.schema import RATE, RECEIPTS
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
-
-logger = logging.getLogger("zmqagents")
-
 
 # -- slot leases ---------------------------------------------------------------------------------------------------
 # Both ends of the operation LEASE_SLOTS. ``limits/pool.py`` has the rules.
@@ -163,7 +160,7 @@ class RateLimiter:
         self._tasks: dict[Pool, asyncio.Task[None]] = {}
         self._coordinators: dict[str, NodeId] = {}
         self._taken_until_s: dict[str, float] = defaultdict(lambda: -math.inf)
-        self._warned_s = -math.inf
+        self._log = Log()
         limiter.on_queued.append(self._wake)
 
     def handlers(self) -> list[Handler]:
@@ -222,9 +219,14 @@ class RateLimiter:
 
     def _report(self, agent_type: str, error: Exception) -> None:
         is_handover = isinstance(error, UndeliverableException)
-        if not is_handover and self._loop.time() - self._warned_s >= WARN_EVERY_S:
-            self._warned_s = self._loop.time()
-            logger.warning("messages for %r wait, because per_minute can't be enforced: %s", agent_type, error)
+        now_s = self._loop.time()
+        if not is_handover and self._log.is_due("rate-limit-unavailable", every_s=WARN_EVERY_S, now_s=now_s):
+            self._log.warning(
+                "rate-limit-unavailable",
+                "messages for %r wait, because per_minute can't be enforced: %s",
+                agent_type,
+                error,
+            )
 
     def _hosts(self, agent_type: str) -> list[NodeId]:
         """Return the hosts that grant permits, the oldest first."""

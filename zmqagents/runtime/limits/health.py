@@ -17,15 +17,13 @@ queues into each other, and a small tenant waits for hundreds of calls instead o
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from contextvars import Context
 
+from zmqagents._logging import Log
 from zmqagents._text import abridged
 from zmqagents.runtime.serialization.exceptions import wire_text
 from zmqagents.runtime.telemetry.counters import MAX_ERROR_CHARS
-
-logger = logging.getLogger("zmqagents")
 
 MAX_FAILURES = 3
 RESTS_S = (0.1, 0.5, 2.0, 8.0, 30.0)  # the last one repeats, so a repaired host is back within that time
@@ -47,7 +45,7 @@ class Health:
         self._broken_after = BROKEN_AFTER
         self._rest: asyncio.TimerHandle | None = None
         self._last_error = ""
-        self._has_warned = False
+        self._log = Log()
 
     @property
     def is_resting(self) -> bool:
@@ -67,20 +65,20 @@ class Health:
             explained = min(BROKEN_AFTER + BROKEN_AFTER_PER_FAILURE * self._failures, MAX_BROKEN_AFTER)
             self._broken_after = max(self._broken_after, explained)
             self._failures = self._strikes = 0
-            self._has_warned = False
+            self._log.forget("handlers-failing")
             self._end_rest()
 
     def warn_of_passing_on(self) -> None:
         """Log that work is passed on, once for each series of failures."""
-        if not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "the last %d handlers of %r have failed in this process, so it passes their work on to other hosts, and"
-                " occasionally handles a message to test for recovery. The last error was %s",
-                self._failures,
-                self._agent_type,
-                self._last_error,
-            )
+        self._log.warn_once(
+            "handlers-failing",
+            None,
+            "the last %d handlers of %r have failed in this process, so it passes their work on to other hosts, and"
+            " occasionally handles a message to test for recovery. The last error was %s",
+            self._failures,
+            self._agent_type,
+            self._last_error,
+        )
 
     def _count_failure(self, error: BaseException) -> None:
         self._failures += 1

@@ -11,11 +11,11 @@ such agents. ``moving.py`` warns once they wait for slots.
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from zmqagents._logging import Log
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
@@ -24,13 +24,12 @@ from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.limits.moving import HINT_S, SCAN_S, SCAN_S_PER_MESSAGE
 from zmqagents.runtime.telemetry.counters import RunRecorder
 
-logger = logging.getLogger("zmqagents")
-
 CROWD = 8  # running handlers of one agent; fewer are no load that another host would ease
 OVERLAP_S = 30.0  # in a rolling deploy, a host runs beside its successor until that is ready
 
 
 class _Finding(NamedTuple):
+    name: str
     agent_type: str
     text: str
     patience_s: float
@@ -48,7 +47,7 @@ class ScalingHints:
         self._scan_at_s = 0.0
         self._since_s: dict[str, float] = {}
         """Since when every scan has had a finding, by agent type."""
-        self._warned: set[str] = set()
+        self._log = Log()
 
     def tick(self, now_s: float) -> None:
         """Scan, if that is due."""
@@ -58,10 +57,12 @@ class ScalingHints:
         self._scan_at_s = now_s + max(SCAN_S, SCAN_S_PER_MESSAGE * running.total())
         findings = [*self._busy_singletons(running), *self._exceeded_limits()]
         self._since_s = {found.agent_type: self._since_s.get(found.agent_type, now_s) for found in findings}
-        for agent_type, text, patience_s in findings:
-            if agent_type not in self._warned and now_s - self._since_s[agent_type] >= patience_s:
-                self._warned.add(agent_type)
-                logger.warning("%s", text)
+        for name, agent_type, text, patience_s in findings:
+            if now_s - self._since_s[agent_type] >= patience_s and not self._has_warned_of(agent_type):
+                self._log.warn_once(name, agent_type, "%s", text)
+
+    def _has_warned_of(self, agent_type: str) -> bool:
+        return any(self._log.has_logged(name, agent_type) for name in ("hosts-idle", "hosts-exceed-limit"))
 
     def _busy_singletons(self, running: Counter[AgentKey]) -> Iterator[_Finding]:
         for key, handlers in running.items():
@@ -73,7 +74,7 @@ class ScalingHints:
                     " agent keeps no state, write @placement('least_loaded') above its class."
                     " @concurrency(movable=False) silences this warning, which is logged once"
                 )
-                yield _Finding(agent_type, text, HINT_S)
+                yield _Finding("hosts-idle", agent_type, text, HINT_S)
 
     def _keeps_load_from_other_hosts(self, key: AgentKey) -> bool:
         """Return whether this is its type's only agent here, and the application has not said that it means that."""
@@ -101,4 +102,4 @@ class ScalingHints:
                     f"{agent_type!r} has more hosts than per_cluster={limit}. Each keeps one slot, so {hosts} handlers"
                     " can run at once: host it in fewer processes, or raise the limit. This is logged once"
                 )
-                yield _Finding(agent_type, text, OVERLAP_S)
+                yield _Finding("hosts-exceed-limit", agent_type, text, OVERLAP_S)

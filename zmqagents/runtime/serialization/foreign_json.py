@@ -15,15 +15,17 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, TypeAlias
 
 from pydantic import BaseModel
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import Log
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization.annotations import find, mentions, objects_in, reachable
 from zmqagents.runtime.serialization.json_text import LongText
+
+logger = Log()
 
 _Check: TypeAlias = Callable[[Any, bytes], None]
 """Compares a message with its payload."""
@@ -35,6 +37,7 @@ _LONG_NUMBER = re.compile(rb"[:,\[]\s*(-?(?=[\d.]{17})\d+\.\d+)")  # a float kee
 _QUOTED_NUMBER = re.compile(rb'"([-\d][-+.\dE]*)"')
 _NAMED_FLOAT = re.compile(rb'"-?(Infinity|NaN|inf|nan)"')
 _BEFORE_DIGIT = re.compile(r"(?<=[a-z])_(?=\d)")
+_FIELD_PROBLEM = "the field %s of a message of class %s %s"
 _BYTES_ADVICE = 'give the model ser_json_bytes="base64" and val_json_bytes="base64"'
 
 
@@ -91,6 +94,7 @@ def _numbered_fields(cls: type[Any]) -> set[str]:
 def _check_written_floats(message: Any, payload: bytes) -> None:
     if b"null" in payload and not _NAMED_FLOAT.search(payload):
         _warn_of(
+            "field-not-finite",
             message,
             lambda value: isinstance(value, float) and not math.isfinite(value),
             'is infinite or NaN, and is sent as null: avoid that, or use a model with ser_json_inf_nan="strings"',
@@ -102,7 +106,7 @@ def _check_written_bytes(message: Any, payload: bytes) -> None:
         encoders = (base64.b64encode, base64.urlsafe_b64encode)
         return isinstance(value, bytes) and not any(one(value[:_SAMPLE_BYTES]) in payload for one in encoders)
 
-    _warn_of(message, is_text, f"is sent as text, but C# reads bytes as Base64: {_BYTES_ADVICE}")
+    _warn_of("bytes-sent-as-text", message, is_text, f"is sent as text, but C# reads bytes as Base64: {_BYTES_ADVICE}")
 
 
 def _check_read_bytes(message: Any, payload: bytes) -> None:
@@ -112,7 +116,12 @@ def _check_read_bytes(message: Any, payload: bytes) -> None:
         sample = value[:_SAMPLE_BYTES]
         return bool(_BASE64.fullmatch(sample)) and b'"' + sample in payload
 
-    _warn_of(message, is_undecoded, f"was read as text, but looks like Base64, which C# sends: {_BYTES_ADVICE}")
+    _warn_of(
+        "bytes-read-as-text",
+        message,
+        is_undecoded,
+        f"was read as text, but looks like Base64, which C# sends: {_BYTES_ADVICE}",
+    )
 
 
 def _check_read_decimals(message: Any, payload: bytes) -> None:
@@ -127,6 +136,7 @@ def _check_read_decimals(message: Any, payload: bytes) -> None:
     rounded = {Decimal(repr(float(number))) for number in sent} - sent
     if rounded:
         _warn_of(
+            "decimal-rounded",
             message,
             lambda value: isinstance(value, Decimal) and value.is_finite() and value in rounded,
             "came as a number, which Pydantic rounds to a float: send a string, in C# with"
@@ -145,15 +155,12 @@ def _check_spelling(name: str, message: Any, payload: bytes) -> None:
     other = _BEFORE_DIGIT.sub("", name)
     if f'"{other}":'.encode() in payload and f'"{name}":'.encode() not in payload:
         problem = f'came as {other}, and was ignored: rename the field, or in C# give it [WireName("{name}")]'
-        _warn_once(type(message).__name__, name, problem)
+        subject = name, type(message).__name__
+        logger.warn_once("field-name-differs", subject, _FIELD_PROBLEM, *subject, problem)
 
 
-def _warn_of(message: Any, matches: Callable[[Any], bool], problem: str) -> None:
+def _warn_of(name: str, message: Any, matches: Callable[[Any], bool], problem: str) -> None:
     if (path := find(message, matches)) is not None:
         # Without keys and positions, which would make each message a new case, and may be confidential.
-        _warn_once(type(message).__name__, ".".join(step for step in path if not step.startswith("[")), problem)
-
-
-@lru_cache(maxsize=1024)
-def _warn_once(cls: str, field: str, problem: str) -> None:
-    get_logger().warning("the field %s of a message of class %s %s", field, cls, problem)
+        subject = ".".join(step for step in path if not step.startswith("[")), type(message).__name__
+        logger.warn_once(name, subject, _FIELD_PROBLEM, *subject, problem)

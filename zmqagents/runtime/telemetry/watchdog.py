@@ -8,7 +8,6 @@ sleeps while no handler runs, so an idle process doesn't wake for it.
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import sys
 import sysconfig
@@ -22,11 +21,12 @@ from types import FrameType
 
 import autogen_core
 
+from zmqagents._logging import Log
 from zmqagents._platform.memory import reading_other_stacks
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.telemetry.stats import Held
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 BLOCKED_S = 1.0
 REPORT_S = 10.0  # a handler that still blocks is reported then, and others when they return
@@ -146,6 +146,7 @@ class Watchdog:
                 return held
             known = self._found[held.handler, held.place] = held
             logger.warning(
+                "event-loop-blocked",
                 "%s (%s, %s) blocked the event loop for %.1f s at %s, which stalled every agent in this process: use an"
                 " async API there, or a thread (asyncio.to_thread)",
                 held.handler,

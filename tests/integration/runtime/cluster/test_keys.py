@@ -23,7 +23,7 @@ from zmqagents import ConfigError, ZmqAgentRuntime
 from zmqagents.discovery.advert import write_txt
 from zmqagents.discovery.base import Advertisement
 from zmqagents.keys import curve_secret, make_key
-from zmqagents.runtime.cluster.membership import _has_other_users, _warn_of_local_users
+from zmqagents.runtime.cluster.membership import _has_other_users, logger
 
 pytestmark = pytest.mark.integration
 
@@ -201,7 +201,7 @@ async def test_start_without_a_key_logs_local_access_once_and_warns_if_other_use
 ) -> None:
     caplog.set_level(logging.INFO)
     monkeypatch.setattr("zmqagents.runtime.cluster.membership._has_other_users", lambda: others)
-    _warn_of_local_users.cache_clear()
+    logger.forget("cluster-key-missing")
     await cluster.pair()
     assert [record.levelno for record in caplog.records if "every user of this machine" in record.message] == [level]
 

@@ -7,6 +7,7 @@ from decimal import Decimal
 import pytest
 from pydantic import Base64Bytes, BaseModel, Field
 
+from zmqagents._logging import Log
 from zmqagents.runtime.serialization import foreign_json
 from zmqagents.runtime.serialization.content_types import JSON
 from zmqagents.runtime.serialization.registry import PayloadRegistry
@@ -28,8 +29,8 @@ class Parcel:
 
 
 @pytest.fixture
-def registry():
-    foreign_json._warn_once.cache_clear()
+def registry(monkeypatch):
+    monkeypatch.setattr(foreign_json, "logger", Log())
     made = PayloadRegistry()
     made.add_class(Parcel)
     return made

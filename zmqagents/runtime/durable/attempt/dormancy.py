@@ -20,10 +20,10 @@ waiting jobs from running jobs would need a third case, which older zmqagents ve
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import suppress
 from typing import cast
 
+from zmqagents._logging import Log
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
@@ -41,7 +41,7 @@ from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.limits.pool import Contender
 from zmqagents.runtime.tasks import Tasks
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 MIN_ENTRIES = 20  # a shorter journal is replayed for about the cost of starting an attempt
 STAY_S = 0.01  # for each entry and start: about a hundred times the CPU time of replaying an entry
@@ -102,6 +102,7 @@ class DormantJobs:
         if agent_type not in self._logged_types:
             self._logged_types.add(agent_type)
             logger.info(
+                "jobs-dormant",
                 "Long jobs of %r stay in memory during short waits, so a `with` block around a wait stays entered."
                 " If one holds a lock or a connection that others need, acquire that inside a step instead",
                 agent_type,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from zmqagents._logging import Log
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.activation import Activation
@@ -34,7 +34,7 @@ from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 
 class AttemptServices(Struct, frozen=True):
@@ -149,7 +149,10 @@ class AttemptRecord:
         if self.journal is not None and self.journal.job.version != self.message.version:  # as after a suspension
             self.message = self.journal.job
         logger.error(
-            "giving up on %s, because the store has rejected one of its requests: %s", self.message.label, rejection
+            "store-rejected-attempt",
+            "giving up on %s, because the store has rejected one of its requests: %s",
+            self.message.label,
+            rejection,
         )
         reason = f"the store rejects a request of its attempt, whose last steps may not be stored: {rejection}"
         transition = apply(

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable
 
+from zmqagents._logging import Log
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.introspection import Site
 from zmqagents.runtime.identities import without_uuids
-
-logger = logging.getLogger("zmqagents")
 
 
 class WarningLog:
@@ -21,16 +19,28 @@ class WarningLog:
     def __init__(self, counts: Counter[str], unread_signals: Counter[str]) -> None:
         self._unread_signals = unread_signals
         self._counts = counts
-        self._logged: set[tuple[str, str, WarningKind]] = set()
-        self._varying_types: set[str] = set()
+        self._log = Log()
         self.listener: Callable[[str, Site | None], None] | None = None
 
-    def add(self, job: DurableMessage, kind: WarningKind, text: str, site: Site | None, *, is_stored: bool) -> None:
-        """Log a warning once per kind and handler. Count and report it only if the job has stored it."""
+    def add(
+        self,
+        job: DurableMessage,
+        kind: WarningKind,
+        text: str,
+        site: Site | None,
+        *,
+        is_stored: bool,
+        log_name: str = "",
+    ) -> None:
+        """Log a warning once per kind and handler. Count and report it only if the job has stored it.
+
+        ``log_name`` replaces the name that the kind gives the record.
+        """
         agent_type = without_uuids(agent_type_of(job.agent))
-        if (agent_type, job.type_name, kind) not in self._logged:
-            self._logged.add((agent_type, job.type_name, kind))
-            logger.warning("%s: %s. This is logged once for each handler", job.label, text)
+        if self._log.is_due(kind.log_name, (agent_type, job.type_name)):
+            self._log.warning(
+                log_name or kind.log_name, "%s: %s. This is logged once for each handler", job.label, text
+            )
         if is_stored:
             self._counts[agent_type] += 1
             if self.listener is not None:
@@ -41,15 +51,15 @@ class WarningLog:
 
         This is not a replay warning, since the handler may never use them.
         """
-        if job.type_name not in self._varying_types:
-            self._varying_types.add(job.type_name)
-            logger.warning(
-                "%s: its %s was stored without %s, so the default_factory gives another value in each attempt. Let the"
-                " sender set it, or use ctx.message_id or a step instead. This is logged once for each class",
-                job.label,
-                job.type_name,
-                ", ".join(names),
-            )
+        self._log.warn_once(
+            "job-fields-vary",
+            job.type_name,
+            "%s: its %s was stored without %s, so the default_factory gives another value in each attempt. Let the"
+            " sender set it, or use ctx.message_id or a step instead. This is logged once for each class",
+            job.label,
+            job.type_name,
+            ", ".join(names),
+        )
 
     def add_unread_signals(self, job: DurableMessage, names: list[str]) -> None:
         """Log and count the signals that a finished job has not read.
@@ -57,7 +67,8 @@ class WarningLog:
         This is not a replay warning, or a double click would fail a job under ``strict_replay``.
         """
         self._unread_signals[without_uuids(agent_type_of(job.agent))] += len(names)
-        logger.warning(
+        self._log.warning(
+            "signals-unread",
             "%s succeeded with unread signals: %.200r. `zmqagents jobs show` lists them. To handle every signal, end"
             " the job with a wait_for_signal(..., timeout_s=0) that times out",
             job.label,

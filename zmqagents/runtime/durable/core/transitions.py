@@ -77,6 +77,7 @@ class Releasing(Enum):
 class LogLine(Struct, frozen=True, gc=False):
     """A warning or an error that a transition asks its caller to log."""
 
+    name: str
     template: str
     arguments: tuple[object, ...]
     is_error: bool = False
@@ -254,10 +255,17 @@ class Failed(JobEvent, frozen=True):
         if message.is_own_failure(self.cause):
             return self._after_own_failure(message, after, now_ms)
         if self.cause is Cause.NOT_ACTIVATED:
-            dead = LogLine("%s is a dead letter: its agent can't be activated", (message.label,), is_error=True)
+            dead = LogLine(
+                "attempt-activation-failed",
+                "%s is a dead letter: its agent can't be activated",
+                (message.label,),
+                is_error=True,
+            )
             return Transition(after, log=dead if after.dead else _retry_line(after, now_ms))
         is_new_outage = self.cause in _OUTAGES and not message.outages
-        log = LogLine("%s waits for an outage to end: %r", (message.label, after.error)) if is_new_outage else None
+        log = None
+        if is_new_outage:
+            log = LogLine("attempt-awaits-recovery", "%s waits for an outage to end: %r", (message.label, after.error))
         return Transition(after, releasing=Releasing.RAISED, log=log)
 
     def _after_own_failure(self, message: DurableMessage, after: DurableMessage, now_ms: int) -> Transition:
@@ -266,7 +274,7 @@ class Failed(JobEvent, frozen=True):
         if after.is_pending and after.failures:
             return Transition(after, releasing=Releasing.UNUSED, log=_retry_line(after, now_ms))
         when = f"in attempt {message.attempts}" if message.is_running else "before its handler started"
-        log = LogLine("%s failed %s, and is not retried", (message.label, when), is_error=True)
+        log = LogLine("attempt-not-retried", "%s failed %s, and is not retried", (message.label, when), is_error=True)
         body = self.body or message.body
         if after.is_pending:  # the reminder goes on
             occurrence = replace(_dead_lettered(message, self.summary, now_ms), body=body)
@@ -455,15 +463,17 @@ class CleanedUp(JobEvent, frozen=True):
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         cancelled = _cancelled(message, now_ms)
         if self.is_late:
+            name = "job-cancelled-late"
             error = CANCELLED_LATE
         elif self.missed:
+            name = "job-cleanup-incomplete"
             error = (
                 f"{CLEANUP_FAILED}the replay was cancelled before it had reached {self.missed}, as an earlier"
                 " attempt had. The handler has changed since, so check what remains to be undone"
             )
         else:
             return Transition(cancelled)
-        log = LogLine("%s: %s", (message.label, error), is_error=not self.is_late)
+        log = LogLine(name, "%s: %s", (message.label, error), is_error=not self.is_late)
         return Transition(replace(cancelled, error=error), log=log)
 
 
@@ -581,4 +591,4 @@ def _next_period(reminder: DurableMessage, now_ms: int) -> DurableMessage:
 
 def _retry_line(queued: DurableMessage, now_ms: int) -> LogLine:
     wait_s = max(queued.due_ms - now_ms, 0) / 1_000
-    return LogLine("%s failed, and is retried in %.1f s: %r", (queued.label, wait_s, queued.error))
+    return LogLine("attempt-retried", "%s failed, and is retried in %.1f s: %r", (queued.label, wait_s, queued.error))

@@ -23,6 +23,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from zmqagents._logging import Log
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
@@ -32,8 +33,6 @@ from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.schema import MESSAGE
 from zmqagents.runtime.tasks import Tasks
-
-logger = logging.getLogger("zmqagents")
 
 MIN_AGE_MS = 5_000  # most events are finished by then; asking earlier would be just as safe
 MAX_KEYS = 256  # in one request
@@ -97,7 +96,7 @@ class HolderAudit:
         self._tasks = tasks
         self._unchecked: dict[NodeId, dict[str, DurableMessage]] = {}
         """The events to ask about, by holder and store key. Each holder has one ``_check_all`` task."""
-        self._warned_s = -math.inf
+        self._log = Log()
 
     def check(self, event: DurableMessage) -> None:
         """Ask a live holder in the background about an event older than ``MIN_AGE_MS``, and requeue it if denied.
@@ -161,8 +160,13 @@ class HolderAudit:
     def report(self, event: DurableMessage) -> None:
         """Log a requeued event, with at most one warning per ``WARN_EVERY_S``, since an outage affects many."""
         now_s = asyncio.get_running_loop().time()
-        level = logging.WARNING if now_s - self._warned_s >= WARN_EVERY_S else logging.DEBUG
-        if level == logging.WARNING:
-            self._warned_s = now_s
+        is_due = self._log.is_due("event-requeued", every_s=WARN_EVERY_S, now_s=now_s)
+        level = logging.WARNING if is_due else logging.DEBUG
         holder = self._view.node.label(event.runner)
-        logger.log(level, "the %s was held by %s, which wasn't delivering it; it is queued again", event.label, holder)
+        self._log.log(
+            level,
+            "event-requeued",
+            "the %s was held by %s, which wasn't delivering it; it is queued again",
+            event.label,
+            holder,
+        )

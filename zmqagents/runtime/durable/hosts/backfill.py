@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple, TypeAlias
@@ -26,6 +25,7 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 from msgspec import Struct
 
+from zmqagents._logging import Log
 from zmqagents.errors import StoreError
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import encode
@@ -37,7 +37,7 @@ from zmqagents.state.engine import UNLINKED_STARTS, index_invalidation
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 STARTUP_S = LEASE_S  # a process that has recorded its start has written a heartbeat or joined by then
 LINK_INDEX = "links"
@@ -108,7 +108,7 @@ class Backfiller:
                 else:
                     progress = _Progress(progress.epoch, progress.finished_scans, end)
         except StoreError as error:  # the next reader continues it
-            logger.debug("the backfill of %r was interrupted: %s", index, error)
+            logger.debug("backfill-interrupted", "the backfill of %r was interrupted: %s", index, error)
 
 
 async def _read_progress(store: GroupCommit, index: str) -> tuple[list[int], _Progress | None, StoredRecord | None]:

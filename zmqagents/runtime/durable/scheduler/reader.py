@@ -23,13 +23,13 @@ would need a second record for every job.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
 from msgspec import Struct
 
+from zmqagents._logging import Log
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import HostedType
@@ -52,7 +52,7 @@ from zmqagents.runtime.schema import MARKER, MARKER_RENEWAL_MS, backlog_of, bloc
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction, Write
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 
 
 RESCAN_AHEAD_MS = 2_000  # what every host reads after a change of hosts; half of that later, the leader reads on
@@ -273,7 +273,7 @@ class QueueReader:
         self._sink.release()
 
     def _note_failure(self, error: Exception) -> bool:
-        logger.debug("the queue of %r can't be read: %s", self._agent_type, error)
+        logger.debug("queue-unreadable", "the queue of %r can't be read: %s", self._agent_type, error)
         return True
 
     def _lead(self) -> None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from zmqagents._logging import Log
 from zmqagents.errors import StoreError
 
-logger = logging.getLogger("zmqagents")
+logger = Log()
 T = TypeVar("T")
 
 RETRY_S = 0.5
@@ -55,7 +55,7 @@ async def retrying(
                 raise
             # Giving up would lose or repeat accepted work, so tell the operator and keep trying.
             if is_permanent:
-                logger.error("%s waits for a repair of the store: %s", essential_for, error)  # noqa: TRY400
+                logger.error("store-needs-repair", "%s waits for a repair of the store: %s", essential_for, error)  # noqa: TRY400
             await _pause(pause_after(error, pause_s))
             if not is_still_needed():
                 raise

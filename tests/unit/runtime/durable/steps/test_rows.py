@@ -17,6 +17,7 @@ from typing_extensions import TypedDict
 from tests.support.library_values import OPENAI_CHAT, Buyer, Invoice, Payment, Reminder, Table, chat, invoice
 from tests.unit.runtime.durable.steps.scripts import ACTOR, after_a_wait, script
 from zmqagents import CborSerializer, JsonSerializer, MsgpackSerializer, SerializationError, step
+from zmqagents._logging import Log
 from zmqagents.runtime.serialization import conversions, rows
 from zmqagents.runtime.serialization.json_codecs import TaggedJsonSerializer
 from zmqagents.runtime.serialization.state import decode_state, encode_state
@@ -71,8 +72,8 @@ COLUMNS = {
 
 
 @pytest.fixture(autouse=True)
-def _warn_again():
-    rows._warn_once.cache_clear()
+def _warn_again(monkeypatch):
+    monkeypatch.setattr(rows, "logger", Log())
 
 
 @pytest.fixture
