@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.accounts import Account, deposit
 from tests.support.clusters import eventually
-from tests.support.mistakes import COPIED_STORE
+from tests.support.mistakes import COPIED_STORE, messages_named
 from zmqagents.runtime.durable.hosts import copies, heartbeats
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -33,7 +33,7 @@ async def test_old_worker_on_a_copy_refuses_calls(cluster, start_old, tmp_path, 
     shutil.copy(tmp_path / "a.db", tmp_path / "b.db")
     await cluster.host(Account, state=f"sqlite://{tmp_path}/a.db")
     old = await start_old(f"sqlite://{tmp_path}/b.db")
-    await eventually(lambda: COPIED_STORE in caplog.text)
+    await eventually(lambda: messages_named(caplog, COPIED_STORE))
     await old.log("nothing is sent to them")
     await old.tell("deposit", block_s=0)
     assert (await old.report("deposit"))["balances"] is None
@@ -50,4 +50,4 @@ async def test_blocked_old_worker_whose_heartbeat_is_lost_is_no_copy(cluster, st
         assert db.execute("DELETE FROM records WHERE CAST(key AS TEXT) LIKE 'heartbeat/%'").rowcount == 2
     assert set((await old.report("deposit", deadline_s=60))["balances"]) == {10}
     assert set(await deposit(new, 10)) == {20}
-    assert COPIED_STORE not in caplog.text
+    assert not messages_named(caplog, COPIED_STORE)

@@ -4,7 +4,7 @@ import pytest
 
 from tests.compatibility.releases import RELEASES, UNSUPPORTED
 from tests.support.clusters import eventually, joined_peers, node_of
-from tests.support.mistakes import UNSUPPORTED_RELEASE
+from tests.support.mistakes import UNSUPPORTED_RELEASE, messages_named
 from zmqagents.protocol.connections.features import ADDED_FEATURES, FEATURES
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -34,6 +34,6 @@ async def test_release_has_the_listed_features_and_is_warned_of_if_unsupported(
     [record] = [record for record in node_of(runtime).membership.live() if record.instance_id == "old"]
     so_far = VERSIONS[: VERSIONS.index(version) + 1]
     assert record.features & FEATURES == {feature for release in so_far for feature in ADDED_FEATURES[release]}
-    warnings = [line for line in caplog.messages if UNSUPPORTED_RELEASE in line]
+    warnings = messages_named(caplog, UNSUPPORTED_RELEASE)
     is_expected = version in UNSUPPORTED and kind != "guest"
-    assert [version in line.partition(UNSUPPORTED_RELEASE)[0] for line in warnings] == [True] * is_expected
+    assert [version in line.partition(", with which")[0] for line in warnings] == [True] * is_expected

@@ -151,7 +151,7 @@ async def compare(pattern):
                 repeated |= assert_same(pattern, expected, run, log)
                 if pattern.is_stream_stable:
                     assert list(map(_shown, run.parts)) == list(map(_shown, unfailed.parts)), run.label
-    assert not [line for line in log if "model calls, but" in line], "the count of model calls gives a false warning"
+    assert not [line for line in log if line.name == "model-calls-unrecorded"], "model calls are miscounted"
     assert repeated == set(pattern.repeats), "the pattern declares calls that are never repeated"
 
 
@@ -277,12 +277,22 @@ def _shown(parts):
     return dict(texts), others
 
 
+class LogLine(str):  # noqa: SLOT000 - it has an attribute
+    """A record's sentence, with its ``name``."""
+
+
+def _line_of(record):
+    line = LogLine(record.getMessage())
+    line.name = getattr(record, "zmqagents_name", None)  # programs of earlier releases lack ``name_of``
+    return line
+
+
 @contextlib.contextmanager
 def warnings_logged(add=None):
     """A list of what the host logs as warnings. ``add`` gets them instead."""
     lines, logger = [], logging.getLogger("zmqagents")
     handler = logging.Handler(logging.WARNING)
-    handler.emit = lambda record: (add or lines.append)(record.getMessage())
+    handler.emit = lambda record: (add or lines.append)(_line_of(record))
     logger.addHandler(handler)
     try:
         yield lines

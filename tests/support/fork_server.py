@@ -12,6 +12,7 @@ import io
 import json
 import os
 import runpy
+import site
 import socket
 import sys
 import tempfile
@@ -93,6 +94,7 @@ def take_on(request, streams):
         with Path("/run/netns", request["network"]).open() as namespace:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
                 raise OSError(ctypes.get_errno(), "setns")
+    site.execsitecustomize()  # PYTHONPATH may have one
 
 
 def run(first, *rest):

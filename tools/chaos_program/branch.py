@@ -8,6 +8,7 @@ import time
 from tests.integration.programs.reporting import SETTINGS, Commands, report
 from tools.chaos_program.bank import ACCOUNT, LEDGER, Account, Ledger, Press
 from tools.chaos_program.journal import Journal
+from tools.chaos_program.logs import log_with_names
 from zmqagents import DeadLetter, ZmqAgentRuntime
 
 DRAIN_S = 30.0  # handlers wait for branches that compute for up to 8 s, one after the other: none may be cut off
@@ -42,4 +43,5 @@ async def _obey(commands: Commands) -> None:
 
 
 if __name__ == "__main__":
+    log_with_names()
     asyncio.run(main())

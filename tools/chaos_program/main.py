@@ -210,9 +210,10 @@ def mistakes_in(logs: Iterable[str]) -> list[str]:
     """Return the first line of each warning that blames the program. These programs are correct, so it is false."""
     found: dict[str, str] = {}
     for log in logs:
-        for warning in OF_DESIGN:
-            if warning not in found and warning in log:
-                found[warning] = next(line for line in log.splitlines() if warning in line)
+        for name in OF_DESIGN:
+            mark = f"[{name}]"  # as ``log_with_names`` writes it
+            if name not in found and mark in log:
+                found[name] = next(line for line in log.splitlines() if mark in line)
     return [f"a correct program was warned: {line}" for line in found.values()]
 
 

@@ -14,6 +14,7 @@ from autogen_core import AgentId
 from tests.integration.programs.reporting import SETTINGS, Commands, report
 from tools.chaos_program.bank import ACCOUNT, SHEETS, Press, Receipt, Statement, Transfer
 from tools.chaos_program.journal import Journal
+from tools.chaos_program.logs import log_with_names
 from zmqagents import DeadLetter, ZmqAgentRuntime
 
 ACCOUNTS = 60
@@ -99,4 +100,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
+    log_with_names()
     asyncio.run(main())

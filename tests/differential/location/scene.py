@@ -144,7 +144,7 @@ async def observe(scenario, placement):
         await asyncio.sleep(WORK_S + 1)
         if scenario.callee == "hosted" and scenario.act == "answer":
             scene.seen["callee's history"] = await history_of(Conversation(near, "callee", "shared"))
-        warnings = [line for line in log if "blocked the event loop" not in line]  # the watchdog's clock is real
+        warnings = [line for line in log if line.name != "event-loop-blocked"]  # the watchdog's clock is real
         others = [line for line in warnings if "an answer has repeated the call" not in line]
         return scene.seen | {"warnings": others, "warned of a repeat": others != warnings}
 

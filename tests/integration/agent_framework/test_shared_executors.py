@@ -19,7 +19,7 @@ from agent_framework.orchestrations import GroupChatBuilder, GroupChatOrchestrat
 from agent_framework_orchestrations._base_group_chat_orchestrator import ParticipantRegistry
 from autogen_core import AgentId
 
-from tests.support.mistakes import SHARED_WORKFLOW
+from tests.support.mistakes import SHARED_WORKFLOW, messages_named
 from zmqagents.agent_framework import RemoteAgent
 from zmqagents.conversations import Conversation, host
 
@@ -133,4 +133,4 @@ async def test_shared_workflow_without_agents_still_runs_and_warns_once(runtime,
     await host(runtime, lambda: (shared if is_shared else builder.build()).as_agent(name="desk"), name="desk")
     for user in "ann", "bob", "eve":
         assert (await Conversation(runtime, "desk", user).send(user)).text == user
-    assert caplog.text.count(SHARED_WORKFLOW) == warnings
+    assert len(messages_named(caplog, SHARED_WORKFLOW)) == warnings

@@ -18,7 +18,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from tests.integration.programs.served import Clerk, Hold
 from tests.support.clusters import activated, eventually, instance_of, within
-from tests.support.mistakes import BLOCKED_HOST
+from tests.support.mistakes import BLOCKED_HOST, messages_named
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, script
 from zmqagents import BlockingClient, CallTimeoutError, ConfigError, JobCancelledError, JobError, step
 
@@ -73,7 +73,8 @@ async def test_only_a_client_that_blocks_its_host_gets_a_warning(connect, caplog
     for _ in range(2):
         with pytest.raises(CallTimeoutError):
             client.call(1, CLERK, timeout_s=0.05)
-    assert caplog.text.count(f"{BLOCKED_HOST} that hosts agent type 'clerk'") == 1
+    text = "a BlockingClient blocks the event loop that hosts agent type 'clerk'"
+    assert [text in message for message in messages_named(caplog, BLOCKED_HOST)] == [True]
 
 
 async def test_threads_share_one_member_that_starts_on_first_use(connect, host):

@@ -39,7 +39,7 @@ class Shop:
 
     @property
     def warnings(self):
-        return [line for line in self._log if "blocked the event loop" not in line]  # the watchdog's clock is real
+        return [line for line in self._log if line.name != "event-loop-blocked"]  # the watchdog's clock is real
 
     def paying_run(self, framework="pydantic_ai"):
         async def pay() -> str:

@@ -1,3 +1,3 @@
 """No page of the manual may make a mistake of which the runtime warns."""
 
-from tests.support.mistakes import pytest_runtest_makereport  # noqa: F401 - a hook for this folder
+from tests.support.mistakes import pytest_runtest_makereport, watch_for_mistakes  # noqa: F401 - for this folder

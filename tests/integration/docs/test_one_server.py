@@ -60,7 +60,8 @@ def root(tmp_path):
     """Stands for the server's root directory, with the application and its environment installed."""
     script = tmp_path / "srv/shop/.venv/bin/zmqagents"
     script.parent.mkdir(parents=True)
-    script.write_text(f'#!/bin/sh\nPYTHONPATH={shlex.quote(str(ROOT))} exec "{sys.executable}" -m zmqagents "$@"\n')
+    path = f'{shlex.quote(str(ROOT))}:"$PYTHONPATH"'  # the second has the hook that reports mistakes
+    script.write_text(f'#!/bin/sh\nPYTHONPATH={path} exec "{sys.executable}" -m zmqagents "$@"\n')
     script.chmod(0o755)
     (tmp_path / "srv/shop/app.py").write_text(APP)
     return tmp_path

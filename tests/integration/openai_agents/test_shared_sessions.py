@@ -9,7 +9,7 @@ pytest.importorskip("agents")
 from agents import Agent, Model, ModelResponse, SQLiteSession, Usage, set_tracing_disabled
 from openai.types.responses import ResponseFunctionToolCall, ResponseOutputMessage, ResponseOutputText
 
-from tests.support.mistakes import SHARED_SESSION
+from tests.support.mistakes import SHARED_SESSION, messages_named
 from zmqagents.conversations import Conversation, host
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -46,4 +46,4 @@ async def test_session_that_conversations_share_is_named_once(runtime, caplog, i
         await host(runtime, desk, name="desk", stream=False)
         for conversation in conversations:
             await Conversation(runtime, "desk", conversation).send("Hello")
-    assert caplog.text.count(SHARED_SESSION) == warnings
+    assert len(messages_named(caplog, SHARED_SESSION)) == warnings

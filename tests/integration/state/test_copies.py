@@ -10,7 +10,7 @@ import redis
 from tests.support import commands
 from tests.support.accounts import Account, deposit, doctor_on_stores
 from tests.support.clusters import endpoint_of, eventually
-from tests.support.mistakes import COPIED_STORE
+from tests.support.mistakes import COPIED_STORE, messages_named
 from tests.support.replication import sql
 from zmqagents.cli.checks.findings import Severity
 from zmqagents.errors import PolicyConflictError
@@ -63,7 +63,7 @@ async def test_copy_is_logged_and_fails_the_doctor_until_its_host_stops(cluster,
 
     first = await cluster.host(Account, state=original)
     second = await cluster.host(Account, state=copied)
-    await eventually(lambda: caplog.text.count(COPIED_STORE) == 2)
+    await eventually(lambda: len(messages_named(caplog, COPIED_STORE)) == 2)
     doctor = await commands.run(
         "doctor", "--cluster", cluster.name, "--discovery", "none", "--seed", endpoint_of(first)
     )

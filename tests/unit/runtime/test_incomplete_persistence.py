@@ -3,7 +3,7 @@
 import pytest
 from autogen_core import AgentId, RoutedAgent
 
-from tests.support.mistakes import NOT_PERSISTED
+from tests.support.mistakes import NOT_PERSISTED, messages_named
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import persistent, placement
 
@@ -68,9 +68,10 @@ def warnings_of(wired, caplog):
     ("cls", "missing"),
     [(cart(Plain, persistent()), "save_state and load_state"), (cart(Saving), "load_state"), (Loading, "save_state")],
 )
-async def test_missing_methods_are_named(warnings_of, register, cls, missing):
+async def test_missing_methods_are_named(warnings_of, register, cls, missing, caplog):
     [warning] = await warnings_of(cls, register)
-    assert f"'cart' {NOT_PERSISTED}: define {missing}, or" in warning
+    assert messages_named(caplog, NOT_PERSISTED) == [warning]
+    assert f"'cart' is not persisted, so its agents restart empty: define {missing}, or" in warning
 
 
 async def test_stateless_policy_is_named(warnings_of):

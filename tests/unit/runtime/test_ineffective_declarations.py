@@ -3,7 +3,7 @@
 import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, event, message_handler, rpc, type_subscription
 
-from tests.support.mistakes import IGNORED_EVENTS, IMMOVABLE, NOT_PERSISTED
+from tests.support.mistakes import IGNORED_EVENTS, IMMOVABLE, NOT_PERSISTED, messages_named
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import concurrency, persistent
 from zmqagents.conversations import FunctionAdapter, host
@@ -45,7 +45,8 @@ def _no_choice_of_store(monkeypatch):
 async def test_persistent_without_a_store_is_named(wired, caplog, decorate):
     await register(await wired.host(), decorate)
     [warning] = caplog.messages
-    assert f"'billing' {NOT_PERSISTED}: give this process a store" in warning
+    assert messages_named(caplog, NOT_PERSISTED) == [warning]
+    assert "'billing' is not persisted, so its agents restart empty: give this process a store" in warning
 
 
 @pytest.mark.parametrize("decorate", [persistent(False), persistent(version=2), persistent(expire_s=60)])
@@ -70,7 +71,8 @@ async def test_hosted_agent_needs_no_store(wired, caplog):
 )
 async def test_movable_needs_slots(wired, caplog, limits, warnings):
     await register(await wired.host(state=MemoryRecordStore(RecordData())), concurrency(movable=True, **limits))
-    assert caplog.text.count(f"{IMMOVABLE} of 'billing', because only agents that wait for a slot move") == warnings
+    text = "movable=True moves no active agent of 'billing', because only agents that wait for a slot move"
+    assert [text in message for message in messages_named(caplog, IMMOVABLE)] == [True] * warnings
 
 
 async def test_conversations_are_movable_without_slots(wired, caplog):
@@ -101,4 +103,4 @@ async def test_event_that_only_rpc_keeps_out_is_named_once(wired, caplog, decora
     for user in "ann", "bob":
         await runtime.publish_message(1, TopicId("orders", user))
     await runtime.stop_when_idle()
-    assert caplog.text.count(IGNORED_EVENTS) == warnings
+    assert len(messages_named(caplog, IGNORED_EVENTS)) == warnings

@@ -15,7 +15,7 @@ from autogen_core import (
 from autogen_core.exceptions import UndeliverableException
 
 from tests.support.clusters import eventually, node_of, within
-from tests.support.mistakes import UNANNOUNCED
+from tests.support.mistakes import UNANNOUNCED, messages_named
 from tests.support.timeouts import NEVER_S
 from zmqagents.errors import LocalProtocolError, RegistrationLimitError
 from zmqagents.runtime.cluster import presence
@@ -229,7 +229,8 @@ async def test_instances_that_are_only_called_work_beyond_the_limit(wired, caplo
         await host.forget(agent)
     assert await caller.send_message("again", agents[-1]) == ["Hello", "again"]
     [warning] = caplog.messages
-    assert all(part in warning for part in (UNANNOUNCED, "'assistant'", "forget()"))
+    assert messages_named(caplog, UNANNOUNCED) == [warning]
+    assert all(part in warning for part in ("'assistant'", "forget()"))
 
 
 @pytest.mark.usefixtures("small_record")

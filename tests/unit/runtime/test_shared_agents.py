@@ -6,7 +6,7 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.support.clusters import eventually, new_name
-from tests.support.mistakes import SHARED_AGENTS
+from tests.support.mistakes import SHARED_AGENTS, messages_named
 from zmqagents.runtime.cluster import process
 
 
@@ -21,7 +21,7 @@ class Analyst(RoutedAgent):
 
 async def warnings_in(caplog):
     await asyncio.sleep(1)  # of virtual time, for all records to arrive
-    return [message for message in caplog.messages if SHARED_AGENTS in message]
+    return messages_named(caplog, SHARED_AGENTS)
 
 
 @pytest.mark.parametrize("names", [["", "", ""], ["web", ""], ["", "web"], ["web", "web"]])

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from tests.compatibility.releases import RELEASES, UNSUPPORTED
 from tests.support.clusters import eventually, node_of
 from tests.support.internals import lifecycle_of
-from tests.support.mistakes import UNSUPPORTED_RELEASE
+from tests.support.mistakes import UNSUPPORTED_RELEASE, messages_named
 from tests.unit.protocol.builders import make_record
 from zmqagents import __version__
 from zmqagents.cli.checks.cluster import ClusterSurvey, check_versions
@@ -27,7 +27,7 @@ def join(runtime, record):
 
 
 def warnings_in(caplog):
-    return [line for line in caplog.messages if UNSUPPORTED_RELEASE in line]
+    return messages_named(caplog, UNSUPPORTED_RELEASE)
 
 
 def test_table_has_a_row_for_each_release_and_for_this_one():

@@ -19,6 +19,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TypeAlias
 
+from tools.chaos_program.logs import log_with_names
 from tools.chaos_program.pipeline.network import Host
 from tools.chaos_program.pipeline.stages import register
 from tools.chaos_program.sagas import shop
@@ -90,7 +91,7 @@ def log_to(path: Path) -> None:
 
     handler = logging.FileHandler(path)
     handler.addFilter(add_time)
-    logging.basicConfig(handlers=[handler], format=f"%(monotonic_s).3f {path.stem} %(levelname)s %(message)s")
+    log_with_names(handler, f"%(monotonic_s).3f {path.stem} ")
     for name in ("chaos", "zmqagents"):
         logging.getLogger(name).setLevel(logging.INFO)
 

@@ -14,6 +14,7 @@ from typing import Any, TextIO
 
 import psutil
 
+from tools.chaos_program.logs import log_with_names
 from tools.chaos_program.soak.settings import CONVERSATIONS, RETENTION_S, USER_HEADER, shorten_lifetimes
 
 _CACHE = type(lru_cache(len))
@@ -68,6 +69,7 @@ def main(role: str, cluster: str, url: str) -> None:
     shorten_lifetimes()
     output = sys.stdout
     sys.stdout = sys.stderr
+    log_with_names()
     threading.Thread(target=_report_memory, args=(output,), daemon=True).start()
     if role == "server":
         _serve(cluster, url)

@@ -21,7 +21,7 @@ from autogen_core import (
 from tests.support.agents import agent
 from tests.support.clusters import Cluster, eventually, node_of, within
 from tests.support.messages import Number, Text
-from tests.support.mistakes import NO_SUBSCRIBERS
+from tests.support.mistakes import NO_SUBSCRIBERS, messages_named
 from zmqagents import DeadLetter, ZmqAgentRuntime
 
 pytestmark = pytest.mark.integration
@@ -290,7 +290,8 @@ async def test_only_a_scripts_event_without_a_subscriber_gets_a_warning(cluster,
     for source in "ab":
         await within(publisher.publish_message(Text("hi"), TopicId("news", source)))
     [warning] = caplog.messages
-    assert f"news/a {NO_SUBSCRIBERS}: give an agent @type_subscription('news')" in warning
+    assert messages_named(caplog, NO_SUBSCRIBERS) == [warning]
+    assert "news/a has no subscribers, and is dropped: give an agent @type_subscription('news')" in warning
 
 
 async def test_dead_letter_hook_that_raises_does_no_harm(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:

@@ -12,7 +12,7 @@ from tests.support.agents import agent
 from tests.support.clusters import Cluster, eventually, joined_peers, within
 from tests.support.internals import lifecycle_of
 from tests.support.messages import Text
-from tests.support.mistakes import SHARED_AGENTS
+from tests.support.mistakes import SHARED_AGENTS, messages_named
 from zmqagents import ZmqAgentRuntime
 from zmqagents.testing.cluster import _ReservedPort
 
@@ -96,4 +96,4 @@ async def test_program_may_have_several_runtimes_that_host_one_type(
     await eventually(lambda: all(joined_peers(runtime) == 3 for runtime in runtimes))
     await eventually(lambda: caplog.messages)
     [warning] = caplog.messages  # none is stopped
-    assert SHARED_AGENTS in warning
+    assert messages_named(caplog, SHARED_AGENTS) == [warning]

@@ -7,7 +7,7 @@ import json
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
 
-from tests.support.mistakes import REPLACED_STATE
+from tests.support.mistakes import REPLACED_STATE, messages_named
 
 ANN = AgentId("assistant", "ann")
 BOB = AgentId("assistant", "bob")
@@ -73,7 +73,8 @@ async def test_stored_state_wins_with_one_warning_for_the_type(make, stored, cap
     await runtime.start()
     assert [await runtime.send_message("new", agent) for agent in (ANN, BOB)] == [["stored", "new"]] * 2
     [warning] = caplog.messages
-    assert all(part in warning for part in (REPLACED_STATE, str(ANN), "after start()", "no store", "constructor"))
+    assert messages_named(caplog, REPLACED_STATE) == [warning]
+    assert all(part in warning for part in (str(ANN), "after start()", "no store", "constructor"))
 
 
 @pytest.mark.parametrize("copy", [dict, lambda state: json.loads(json.dumps(state, sort_keys=True))])
@@ -98,7 +99,7 @@ async def test_state_that_the_store_could_not_hold_is_replaced_with_the_warning(
     await load_all(runtime, {"said": [object()]})
     await runtime.start()
     assert await runtime.send_message("new", ANN) == ["stored", "new"]
-    assert REPLACED_STATE in caplog.text
+    assert messages_named(caplog, REPLACED_STATE)
 
 
 @pytest.mark.parametrize("is_equal", [False, True])
@@ -109,7 +110,7 @@ async def test_warning_comes_although_the_agent_lives_in_another_process(make, s
     await runtime.start()
     await asyncio.sleep(1)
     assert await runtime.send_message("new", ANN) == ["stored", "new"]
-    assert caplog.text.count(REPLACED_STATE) == (not is_equal)
+    assert len(messages_named(caplog, REPLACED_STATE)) == (not is_equal)
 
 
 @pytest.mark.parametrize("load", [load_all, load_each])

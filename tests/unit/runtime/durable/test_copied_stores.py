@@ -13,7 +13,7 @@ from tests.support.accounts import ACCOUNTS, Account, deposit, doctor_on_stores
 from tests.support.agents import Echo
 from tests.support.clusters import eventually, node_of
 from tests.support.internals import lifecycle_of
-from tests.support.mistakes import COPIED_STORE
+from tests.support.mistakes import COPIED_STORE, messages_named
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents.cli.checks.findings import Severity
 from zmqagents.errors import PolicyConflictError, StoreError
@@ -77,7 +77,7 @@ async def test_copies_of_a_file_refuse_calls_until_one_side_stops(wired, host, o
     clone = await host("copy")
     caller = await wired.host(**SLOW)
     await asyncio.sleep(NOTICED_S)
-    assert caplog.text.count(COPIED_STORE) == 2
+    assert len(messages_named(caplog, COPIED_STORE)) == 2
     assert (await doctor_on_stores(caller)).status is Severity.FAIL
     for sender in (original, clone, caller):
         with pytest.raises(PolicyConflictError):
@@ -115,13 +115,13 @@ async def test_hosts_of_different_types_may_use_copies(host, original, caplog):
     await host("copy", Echo)
     await asyncio.sleep(2 * NOTICED_S)
     assert set(await deposit(original, 10)) == {110}
-    assert COPIED_STORE not in caplog.text
+    assert not messages_named(caplog, COPIED_STORE)
 
 
 async def test_copies_of_a_custom_store_are_only_reported(wired, caplog):
     hosts = [await wired.host(Account, state=MemoryRecordStore(RecordData()), **SLOW) for _ in range(2)]
     await asyncio.sleep(NOTICED_S)
-    assert caplog.text.count(COPIED_STORE) == 2
+    assert len(messages_named(caplog, COPIED_STORE)) == 2
     assert (await doctor_on_stores(hosts[0])).status is Severity.FAIL
     assert await hosts[0].send_message(10, AgentId("account", "ann")) == 10
 
@@ -133,7 +133,7 @@ async def test_member_that_cannot_replace_its_heartbeat_is_no_copy(host, caplog,
         await store_of(healthy).transact(without_heartbeat_of(troubled))
         await asyncio.sleep(2 * NOTICED_S)
     await asyncio.sleep(NOTICED_S)
-    assert COPIED_STORE not in caplog.text
+    assert not messages_named(caplog, COPIED_STORE)
     assert set(await deposit(healthy, 10)) == {10}
 
 
@@ -145,7 +145,7 @@ async def test_blocked_member_without_a_heartbeat_is_no_copy(host, caplog):
     ):
         await store_of(healthy).transact(without_heartbeat_of(blocked))
         await asyncio.sleep(2 * NOTICED_S)
-    assert COPIED_STORE not in caplog.text
+    assert not messages_named(caplog, COPIED_STORE)
 
 
 async def test_member_whose_heartbeat_is_lost_again_and_again_is_no_copy(host, caplog):
@@ -153,14 +153,14 @@ async def test_member_whose_heartbeat_is_lost_again_and_again_is_no_copy(host, c
     for _ in range(8):
         await store_of(healthy).transact(without_heartbeat_of(other))
         await asyncio.sleep(heartbeats.SCAN_S)
-    assert COPIED_STORE not in caplog.text
+    assert not messages_named(caplog, COPIED_STORE)
 
 
 async def test_false_alarm_ends_when_the_heartbeat_appears(host, caplog):
     healthy, other = await host("one"), await host("one")
     with mock.patch.object(lifecycle_of(other).running.durable.liveness, "_write"):
         await store_of(healthy).transact(without_heartbeat_of(other))
-        await eventually(lambda: COPIED_STORE in caplog.text, NOTICED_S)
+        await eventually(lambda: messages_named(caplog, COPIED_STORE), NOTICED_S)
     await asyncio.sleep(NOTICED_S)
     assert "uses the same store as this process again" in caplog.text
     assert set(await deposit(other, 10)) == {10}

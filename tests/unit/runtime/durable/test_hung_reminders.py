@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.support.mistakes import HUNG_REMINDER
+from tests.support.mistakes import HUNG_REMINDER, messages_named
 from tests.unit.runtime.durable.workers import WORKER, Work, gates, started
 
 
@@ -14,7 +14,8 @@ async def test_hung_occurrence_gets_one_warning(host, caplog, schedule):
     await asyncio.sleep(130)
     [warning] = caplog.messages
     assert "prices" in warning
-    assert f"{HUNG_REMINDER}: `zmqagents inspect worker/1`" in warning
+    assert messages_named(caplog, HUNG_REMINDER) == [warning]
+    assert "skips its occurrences until it ends: `zmqagents inspect worker/1`" in warning
 
 
 @pytest.mark.parametrize(("every_s", "duration_s"), [(10, 25), (60, 50), (None, 50)])

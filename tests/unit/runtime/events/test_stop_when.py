@@ -17,7 +17,7 @@ from autogen_core import (
 )
 
 from tests.support.clusters import eventually, within
-from tests.support.mistakes import ENDED_EXCHANGE
+from tests.support.mistakes import ENDED_EXCHANGE, messages_named
 
 LAST_TURN = 8
 
@@ -84,7 +84,7 @@ async def test_running_handler_finishes_and_its_event_starts_no_other(wired, cap
     await stop_in_third_turn(runtime, turns)
     assert turns == [1, 2, 3]
     [warning] = caplog.messages
-    assert ENDED_EXCHANGE in warning
+    assert messages_named(caplog, ENDED_EXCHANGE) == [warning]
     assert "(1 dropped, 0 stored for the next start; topics: default)" in warning
 
 

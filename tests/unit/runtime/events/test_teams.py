@@ -14,7 +14,7 @@ from autogen_agentchat.teams import DiGraphBuilder, GraphFlow, RoundRobinGroupCh
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.support.clusters import eventually, within
-from tests.support.mistakes import ENDED_EXCHANGE
+from tests.support.mistakes import ENDED_EXCHANGE, messages_named
 
 
 class Talker(BaseChatAgent):
@@ -66,7 +66,7 @@ async def test_stop_when_lets_a_finite_team_finish(runtime, create, caplog):
     await within(runtime.stop_when(lambda: bool(turns), check_period=0.1), 60)
     assert turns == ["a", "b", "c"]
     assert [message.source for message in (await within(run)).messages] == ["user", *turns]
-    assert ENDED_EXCHANGE not in caplog.text
+    assert not messages_named(caplog, ENDED_EXCHANGE)
 
 
 async def test_stop_when_ends_an_endless_team(runtime, caplog):
@@ -76,7 +76,7 @@ async def test_stop_when_ends_an_endless_team(runtime, caplog):
     run.cancel()
     await asyncio.wait([run])
     assert turns == ["a"]
-    assert ENDED_EXCHANGE in caplog.text
+    assert messages_named(caplog, ENDED_EXCHANGE)
 
 
 async def test_local_caller_that_gives_up_ends_its_handlers_team(runtime):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.support.mistakes import IDLE_HOSTS, TOO_MANY_HOSTS
+from tests.support.mistakes import IDLE_HOSTS, TOO_MANY_HOSTS, messages_named
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import concurrency, placement, wait_for_signal
 from zmqagents.conversations import FunctionAdapter, host
@@ -50,7 +50,8 @@ async def test_one_busy_key_is_named_once(wired, caplog):
     [first, _] = await add_hosts(wired, 2)
     await chat(first, ["default"] * 8, turns=7)
     [warning] = caplog.messages
-    assert f"'greeter' too, {IDLE_HOSTS}: all its messages are for one key" in warning
+    assert messages_named(caplog, IDLE_HOSTS) == [warning]
+    assert "'greeter' too, but can't take any of this one's load: all its messages are for one key" in warning
     assert "@concurrency(movable=False) silences" in warning
 
 
@@ -84,7 +85,8 @@ async def test_jobs_that_wait_for_a_signal_are_no_load(wired, caplog):
 async def test_each_host_beyond_per_cluster_warns_once(wired, caplog, limit, warnings):
     await add_hosts(wired, 2, greeter(concurrency(per_cluster=limit)))
     await asyncio.sleep(35)
-    assert caplog.text.count(f"'greeter' {TOO_MANY_HOSTS}={limit}. Each keeps one slot, so 2 handlers") == warnings
+    text = f"'greeter' has more hosts than per_cluster={limit}. Each keeps one slot, so 2 handlers"
+    assert [text in message for message in messages_named(caplog, TOO_MANY_HOSTS)] == [True] * warnings
 
 
 async def test_hosted_agent_beyond_per_cluster_is_named(wired, caplog):
@@ -94,7 +96,7 @@ async def test_hosted_agent_beyond_per_cluster_is_named(wired, caplog):
     for _ in range(2):
         await host(await wired.host(**SLOW_BEATS), reply, name="desk", adapter=FunctionAdapter, per_cluster=1)
     await asyncio.sleep(35)
-    assert [TOO_MANY_HOSTS in message for message in caplog.messages] == [True, True]
+    assert len(messages_named(caplog, TOO_MANY_HOSTS)) == len(caplog.messages) == 2
 
 
 async def test_successor_in_a_deploy_is_no_host_too_many(wired, caplog):
