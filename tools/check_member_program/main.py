@@ -29,7 +29,7 @@ bad path: it loses, repeats and regroups frames, and resets the link."""
 EPILOG = """\
 COMMAND must join the cluster that these variables describe, and host the agent type "probe":
   ZMQAGENTS_CLUSTER, ZMQAGENTS_SEEDS (with --forwarder: BROKER_URL), and with --key ZMQAGENTS_CLUSTER_KEY
-docs/protocol-tests.md says what the probe does.
+docs/reference/protocol-tests.md#write-a-member says what the probe does.
 
 example:
   tools/check-member --key --forwarder -- python tools/check_member_program/probe.py

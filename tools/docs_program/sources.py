@@ -17,7 +17,7 @@ from .api import api_pages, reference_link
 # Code is matched first, so that what looks like a link inside it is left alone.
 CODE_OR_LINK = re.compile(r"^```.*?^```|`[^`]*`|\]\((?!\w+:)(?P<path>[^)#\s]+)", re.DOTALL | re.MULTILINE)
 _CODE_OR_DOCSTRING_LINK = re.compile(
-    r"^```.*?^```|\[`(?P<name>[\w.]+)`\]\((?P<path>\.\./zmqagents/(?P<package>\w+)[\w/]*\.py)\)",
+    r"^```.*?^```|\[`(?P<name>[\w.]+)`\]\((?P<path>(?:\.\./)+zmqagents/(?P<package>\w+)[\w/]*\.py)\)",
     re.DOTALL | re.MULTILINE,
 )
 _INDEX_ENTRY = re.compile(r"^- \[(.+?)\]\((\S+?\.md)\)", re.MULTILINE)
@@ -31,7 +31,7 @@ class SourceTree:
     def __init__(self, root: Path) -> None:
         self._root = root
         self._docs = root / "docs"
-        self.files = [root / "README.md", *sorted(self._docs.glob("*.md"))]
+        self.files = [root / "README.md", *sorted(self._docs.rglob("*.md"))]
         """The files that the site is made from. ``write`` adds those that the pages link to."""
         self.docstring_files: set[Path] = set()
         """The source files whose docstrings the pages link to. They get no pages of their own."""
@@ -60,7 +60,7 @@ class SourceTree:
             return api_pages(text)
         if name == "index.md":
             text += _navigation(text)
-        elif file.parent != self._docs:  # only the pages in docs/ have to be in the index
+        elif not file.is_relative_to(self._docs):  # only the pages in docs/ have to be in the index
             text = f"---\norphan: true\n---\n{text}"
         return {name: text}
 
