@@ -11,7 +11,7 @@ namespace ZmqAgents.Nodes
     /// <summary>
     /// Outgoing events (SPEC.md sections 8.5 and 8.6). Each is retained until its handlers have finished, and is resent
     /// if its process is lost. The events for one agent take one route at a time, so that they stay in order.
-    /// Those that this process publishes for a keyless agent have no route: each goes to the host chosen for it.
+    /// Those that this process publishes for a stateless agent have no route: each goes to the host chosen for it.
     /// </summary>
     internal sealed class Publishing
     {
@@ -216,7 +216,7 @@ namespace ZmqAgents.Nodes
                 Hold(way, one, agent); // it must not overtake those
                 return null;
             }
-            if (one.Origin == null && place != null && _node.Homes.IsKeyless(agent))
+            if (one.Origin == null && place != null && _node.Homes.IsStateless(agent))
             {
                 return place;
             }

@@ -7,7 +7,7 @@ namespace ZmqAgents.Transport
         None,
 
         /// <summary>Only one side has a key.</summary>
-        OneKeyless,
+        OneWithoutKey,
 
         /// <summary>The other side has ended it without a reason.</summary>
         Unexplained,
@@ -24,14 +24,14 @@ namespace ZmqAgents.Transport
         {
             const int MechanismMismatch = 0x11000002;
             bool isMismatch = code == Zmq.HandshakeFailedProtocol && value == MechanismMismatch;
-            return isMismatch ? Rejection.OneKeyless : Rejection.Unexplained;
+            return isMismatch ? Rejection.OneWithoutKey : Rejection.Unexplained;
         }
 
         /// <summary>Describes a process that has dialled this one.</summary>
         public static string OfClient(Rejection rejection, bool hasKey)
         {
             const string Same = "; give both the same cluster key (ZMQAGENTS_CLUSTER_KEY) and cluster";
-            if (rejection == Rejection.OneKeyless)
+            if (rejection == Rejection.OneWithoutKey)
             {
                 return hasKey ? "has no cluster key, and this process has one" + Same
                     : "has a cluster key, and this process has none" + Same;
@@ -58,7 +58,7 @@ namespace ZmqAgents.Transport
                 return "has a key and this process has none, or is another program; set this process's "
                     + "ZMQAGENTS_CLUSTER_KEY_FILE. A " + NeedsSealed;
             }
-            return rejection == Rejection.OneKeyless ? "has no key, and this process has one. A " + NeedsSealed
+            return rejection == Rejection.OneWithoutKey ? "has no key, and this process has one. A " + NeedsSealed
                 : "has another key, or none, or another cluster name, or is another program. A " + NeedsSealed;
         }
     }

@@ -8,7 +8,7 @@ using static ZmqAgents.Tests.Internals;
 
 namespace ZmqAgents.Tests
 {
-    /// <summary>Keyless policies, from a sender that hosts the type itself.</summary>
+    /// <summary>Stateless policies, from a sender that hosts the type itself.</summary>
     internal static class BalanceTests
     {
         public static async Task RoundRobinSharesCalls() =>

@@ -15,7 +15,7 @@ without. Both runs must satisfy the oracle, finish all their work, and show the 
 ``days``         Skips idle days, and checks the retention of every record.
 ``agents``       The application, in two releases. ``stories/`` has its users. Both use only the public API.
 ``office``       More of it: the examples of docs/steps.md, and the textbook workflows.
-``keyless``      Stateless agents on unequal workers, and the rules on where their messages wait.
+``stateless``      Stateless agents on unequal workers, and the rules on where their messages wait.
 ``movers``       Agents that queue and move, and the record of where their messages wait.
 ``research``     A recorded function, with a model client and a tool of AutoGen Core.
 ``oracle``       The rules, and the sentences of the manual that waive them.

@@ -19,7 +19,7 @@ FIRST_ORDERED_SEED = 1_000
 """Three in four seeds from here on have ordered node ids. Tests and mutants rely on the runs of lower ones."""
 
 BURST = "burst"
-"""The story of the keyless policies. It is drawn apart from the others, since it needs several workers."""
+"""The story of the stateless policies. It is drawn apart from the others, since it needs several workers."""
 BURST_SHARE = 0.4  # of the plans
 BROKEN_SHARE = 0.5  # of those
 SCALE_OUT_SHARE = 0.4  # of the plans without bursts
@@ -125,7 +125,7 @@ class Settings(_Data):
     dormancy: bool = False
     """Whether a short journal suffices for a waiting job's handler to stay in memory."""
     slots: int = 1
-    """``per_process`` of the keyless types."""
+    """``per_process`` of the stateless types."""
     weighted: bool = False
     """Whether the slowest workers have a lower weight."""
     ordered_ids: bool = False

@@ -16,11 +16,11 @@ from tests.simulation.cluster.fleet import Fleet
 from tests.simulation.cluster.incidents import Harm, Incidents
 from tests.simulation.cluster.internals import Kind, limit_scheduler, set_dormancy, set_node_ids, watch_queues
 from tests.simulation.cluster.kernel import Kernel
-from tests.simulation.cluster.keyless import LOST, Queues
 from tests.simulation.cluster.movers import Trips
 from tests.simulation.cluster.network import Network
 from tests.simulation.cluster.oracle import Oracle, Waiver
 from tests.simulation.cluster.plan import Report
+from tests.simulation.cluster.stateless import LOST, Queues
 from tests.simulation.cluster.store import Database
 from tests.simulation.cluster.stories import PLAYS
 from tests.simulation.cluster.stories.user import Visitor

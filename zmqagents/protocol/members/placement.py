@@ -6,7 +6,7 @@ Ravishankar 1998, "Using name-based mappings to increase hit rates"). Weights fo
 score = weight / -ln(u). Rejected: consistent hashing on a ring, whose shares are uneven without hundreds of virtual
 nodes per host.
 
-*Keyless* policies are for stateless agents: the sender's ``Balancer`` chooses a host for each message. ``least_loaded``
+Under a *stateless* policy, the sender's ``Balancer`` chooses a host for each message. ``least_loaded``
 takes the less loaded of two random hosts (Mitzenmacher 2001, "The power of two choices in randomized load balancing").
 A sender knows only its own load, so if all senders chose the host that looks best, they would overload it together.
 ``round_robin`` is smooth weighted round robin, which spreads a heavy host's turns over the round.
@@ -72,7 +72,7 @@ def rendezvous_home(agent: AgentKey, hosts: Iterable[tuple[NodeId, int]]) -> Nod
 
 
 class Balancer:
-    """Chooses a host for each message that a node sends under a keyless policy. Its only state is that of round robin.
+    """Chooses a host for each message that a node sends under a stateless policy. Only round robin has a state.
 
     Shares are proportional to the hosts' weights. A host of weight 0 gets nothing, unless all weights are 0: then all
     shares are equal.

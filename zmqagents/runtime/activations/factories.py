@@ -43,7 +43,7 @@ class Factories:
         """The number of required arguments of each factory that has been called."""
         self.classes: dict[str, type[Agent] | None] = {}
         """The agent class of each type that has a factory; None if the class is unknown."""
-        self.keyless: set[str] = set()
+        self.stateless: set[str] = set()
         """The types whose agents may run on several hosts at once, and so are never persisted."""
         self._pinned_classes: dict[str, type[Agent]] = {}
         self._on_other_class = on_other_class
@@ -60,7 +60,7 @@ class Factories:
         self._factories[agent_type] = factory
         self.classes[agent_type] = expected_class
         if not keyed:
-            self.keyless.add(agent_type)
+            self.stateless.add(agent_type)
 
     def remove(self, agent_type: str) -> None:
         """Unregister the factory of an agent type, which must have no instances."""

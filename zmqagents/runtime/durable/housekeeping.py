@@ -476,8 +476,8 @@ class AgentExpiry:
     """Deletes the agents that have been unused for their class's ``expire_s``.
 
     Each host closes its own instances, and the home deletes the stored state. A concurrent use anywhere changes the
-    last-use record (``activations/persistence.py``), which fails the deletion. Under a keyless policy, hosts only close
-    their instances, and leave the store alone.
+    last-use record (``activations/persistence.py``), which fails the deletion. Under a stateless policy, hosts only
+    close their instances, and leave the store alone.
     """
 
     def __init__(
@@ -506,13 +506,13 @@ class AgentExpiry:
         for agent_type in self._new_types():
             self._start(agent_type)
 
-    def poll_keyless(self) -> None:
-        """Start those of keyless types, since without a registered class only a first instance shows ``expire_s``.
+    def poll_stateless(self) -> None:
+        """Start those of stateless types, since without a registered class only a first instance shows ``expire_s``.
 
         Other types are left alone: their factory may also create classes without it, whose states must stay.
         """
         for agent_type in self._new_types():
-            if agent_type in self._catalog.factories.keyless:
+            if agent_type in self._catalog.factories.stateless:
                 self._start(agent_type)
 
     def _new_types(self) -> set[str]:
@@ -523,7 +523,7 @@ class AgentExpiry:
     def _start(self, agent_type: str) -> None:
         self._types.add(agent_type)
         interval_s = min(self._usage.expire_ms[agent_type] / 10_000, MAX_AGENT_EXPIRY_S)
-        if agent_type in self._catalog.factories.keyless:
+        if agent_type in self._catalog.factories.stateless:
             close = partial(self._drop_unused, agent_type)
             self._housekeeper.add(Chore(f"agent expiry {agent_type}", interval_s, close))
             return
@@ -560,12 +560,12 @@ class AgentExpiry:
             own = [usage for usage in page if self._is_home(USAGE.agent_in(usage.key))]
             await gather_all(self._delete_if_unused(store, usage, used_since_ms) for usage in own)
 
-    def _busy_keyless(self, agent_type: str) -> set[AgentKey]:
-        """Return a set with the busy agents of a keyless type, whose messages the protocol layer doesn't count.
+    def _busy_stateless(self, agent_type: str) -> set[AgentKey]:
+        """Return a set with the busy agents of a stateless type, whose messages the protocol layer doesn't count.
 
         Collecting them here costs a message nothing. The result is outdated by the next suspension.
         """
-        if agent_type not in self._catalog.factories.keyless:
+        if agent_type not in self._catalog.factories.stateless:
             return set()
         busy = {*self._runs.count_by_agent(), *self._catalog.dormant}
         pool = self._limiter.pools.get(self._limiter.pool_type_of(agent_type))
@@ -586,7 +586,7 @@ class AgentExpiry:
     async def _drop_batch(self, agent_type: str, last_uses: list[tuple[AgentKey, int]]) -> None:
         used = self._usage.used_ms[agent_type]
         expired_ms = self._clock.now_ms() - self._usage.expire_ms[agent_type]
-        busy = self._busy_keyless(agent_type)  # they have no state to flush, so nothing below suspends for them
+        busy = self._busy_stateless(agent_type)  # they have no state to flush, so nothing below suspends for them
         for agent, used_ms in last_uses:
             # A long handler is a use, recorded well before another process could miss it.
             if agent in busy or self._is_busy(agent):

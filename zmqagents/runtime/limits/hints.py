@@ -89,7 +89,7 @@ class ScalingHints:
             return False
         directory = self._node.directory
         hosts = directory.hosts(agent_type)
-        return len(hosts) > 1 and self._node.node_id in hosts and not directory.is_keyless(key)
+        return len(hosts) > 1 and self._node.node_id in hosts and not directory.is_stateless(key)
 
     def _exceeded_limits(self) -> Iterator[_Finding]:
         for agent_type, limits in self._limiter.limits.items():

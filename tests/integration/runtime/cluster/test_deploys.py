@@ -120,7 +120,7 @@ class TestNewClass:
 
         await eventually(lambda: str(agent) in instances and instances[str(agent)].state == {"items": ["-tea"]})
 
-    async def test_keyless_policy_chooses_the_new_host(self, cluster):
+    async def test_stateless_policy_chooses_the_new_host(self, cluster):
         old = await start(cluster, placement("local_first")(type("Old", (Old,), {})))
         await start(cluster, placement("local_first")(type("New", (New,), {})))
 

@@ -1,4 +1,4 @@
-"""More calls, jobs and events at once than the hosts of a keyless type have slots for."""
+"""More calls, jobs and events at once than the hosts of a stateless type have slots for."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from autogen_core import AgentId, CancellationToken, TopicId
 
 from tests.simulation.cluster.agents import ANN
 from tests.simulation.cluster.incidents import RECOVERY_S, Harm
-from tests.simulation.cluster.keyless import EVENTS, IDLE_S, JOBS, Announcement, IdempotentPrompt, Prompt, type_of
 from tests.simulation.cluster.oracle import Waiver
+from tests.simulation.cluster.stateless import EVENTS, IDLE_S, JOBS, Announcement, IdempotentPrompt, Prompt, type_of
 from tests.simulation.cluster.stories.messages import cancel_in_time, publish_plainly
 from tests.simulation.cluster.stories.user import PAUSE_S, RETRY
 from zmqagents import RemoteCallError

@@ -232,7 +232,7 @@ class TestUnbound:
         assert not one.evicted
         assert one.node.agents.is_empty
 
-    def test_keyless_type_is_served_by_any_host_without_a_census(self, wiring: Wiring) -> None:
+    def test_stateless_type_is_served_by_any_host_without_a_census(self, wiring: Wiring) -> None:
         caller = wiring.join(0)
         sites = [wiring.join(name, ["worker"], policy="round_robin") for name in (1, 2)]
         calls = [caller.call("worker/a", "x") for _ in range(4)]
@@ -241,7 +241,7 @@ class TestUnbound:
         assert all(site.state("worker/a") is None for site in sites)
         assert not wiring.sent["Census"]
 
-    def test_keyless_message_that_comes_to_a_host_that_leaves_goes_to_another(self, wiring: Wiring) -> None:
+    def test_stateless_message_that_comes_to_a_host_that_leaves_goes_to_another(self, wiring: Wiring) -> None:
         caller, one = wiring.join(0), wiring.join(1, ["worker"], policy="local_first")
         wiring.join(2, ["worker"], policy="local_first")
         wiring.hold(caller, one)

@@ -77,7 +77,7 @@ def test_locations_of_a_type_are_dropped_when_its_policy_changes(meeting: Wiring
     assert list(of(meeting)._known) == ["workers/a"]
 
 
-def test_messages_of_a_keyless_type_are_balanced_and_not_cached(wiring: Wiring) -> None:
+def test_messages_of_a_stateless_type_are_balanced_and_not_cached(wiring: Wiring) -> None:
     wiring.join(0)
     for name in (1, 2):
         wiring.join(name, ["worker"], policy="round_robin")

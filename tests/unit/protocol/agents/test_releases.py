@@ -129,7 +129,7 @@ def test_rebalance_does_not_return_an_agent_to_an_older_home(wiring, caller):
 
 
 @pytest.mark.parametrize("policy", ["round_robin", "random", "least_loaded", "local_first"])
-def test_keyless_policy_chooses_among_the_hosts_that_handle_the_class(wiring, caller, policy):
+def test_stateless_policy_chooses_among_the_hosts_that_handle_the_class(wiring, caller, policy):
     old = host(wiring, 1, "", policy=policy)
     host(wiring, 2, "New", policy=policy), host(wiring, 3, "New", policy=policy)
     for number in range(20):

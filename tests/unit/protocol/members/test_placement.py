@@ -1,4 +1,4 @@
-"""Which host gets the next message under keyless policies (SPEC.md section 8.1)."""
+"""Which host gets the next message under stateless policies (SPEC.md section 8.1)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import HostedType
 
 ONE, TWO, THREE, OTHER = map(node_id, (1, 2, 3, 99))
-KEYLESS = [policy for policy in Policy if not policy.keyed]
+STATELESS = [policy for policy in Policy if not policy.keyed]
 MESSAGES = 3_000
 
 
@@ -68,26 +68,26 @@ def test_balancer_refuses_a_keyed_policy(policy: Policy) -> None:
         Sender(policy).choose({ONE: 1})
 
 
-@pytest.mark.parametrize("policy", KEYLESS)
+@pytest.mark.parametrize("policy", STATELESS)
 def test_balancer_returns_none_without_hosts(policy: Policy) -> None:
     assert Sender(policy).choose({}) is None
 
 
-@pytest.mark.parametrize("policy", KEYLESS)
+@pytest.mark.parametrize("policy", STATELESS)
 def test_single_host_is_chosen_without_a_random_number(policy: Policy) -> None:
     sender = Sender(policy)
     sender.random = Never()
     assert sender.choose({ONE: 0}) == ONE
 
 
-@pytest.mark.parametrize("policy", KEYLESS)
+@pytest.mark.parametrize("policy", STATELESS)
 def test_host_of_weight_0_gets_nothing_beside_others(policy: Policy) -> None:
     sender = Sender(policy, own=ONE)
     sender.loads.update({TWO: 50, THREE: 50})
     assert sender.shares({ONE: 0, TWO: 1, THREE: 1}).keys() == {TWO, THREE}
 
 
-@pytest.mark.parametrize("policy", KEYLESS)
+@pytest.mark.parametrize("policy", STATELESS)
 def test_hosts_share_equally_when_all_weights_are_0(policy: Policy) -> None:
     shares = Sender(policy).shares({ONE: 0, TWO: 0, THREE: 0})
     assert all(abs(shares[host] - MESSAGES / 3) < 4 * math.sqrt(MESSAGES / 3) for host in (ONE, TWO, THREE))

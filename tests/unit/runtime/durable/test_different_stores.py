@@ -47,7 +47,7 @@ async def test_both_hosts_and_the_doctor_warn_once_if_the_stores_differ(wired, h
 
 
 @pytest.mark.parametrize("policy", ["round_robin", "random", "local_first", "least_loaded"])
-async def test_a_host_without_a_store_gets_no_keyless_jobs(host, caplog, policy):
+async def test_a_host_without_a_store_gets_no_stateless_jobs(host, caplog, policy):
     await host("desk", "a", policy)
     laptop = await host("laptop", None, policy)
     await laptop.wait_for_agents("reader", 2)

@@ -13,7 +13,7 @@ OWN, OLD, NEW = b"own", b"old", b"new"
 
 @pytest.fixture
 def order():
-    return dispatch_order.DispatchOrder(OWN, lambda agent: agent.startswith("keyless"))
+    return dispatch_order.DispatchOrder(OWN, lambda agent: agent.startswith("stateless"))
 
 
 def job(number, agent="a/1"):
@@ -52,9 +52,9 @@ async def test_message_that_a_previous_host_retains_blocks_only_for_a_while(orde
     assert [order.admit(held(order, 2), NEW) for _ in range(2)] == [False, True]
 
 
-async def test_keyless_agents_are_spread_over_hosts(order):
-    assert order.admit(held(order, 1, "keyless/1"), OLD)
-    assert order.admit(held(order, 2, "keyless/1"), NEW)
+async def test_stateless_agents_are_spread_over_hosts(order):
+    assert order.admit(held(order, 1, "stateless/1"), OLD)
+    assert order.admit(held(order, 2, "stateless/1"), NEW)
 
 
 async def test_host_refuses_later_messages_until_the_returned_ones_have_come_again():

@@ -81,7 +81,7 @@ async def test_running_jobs_are_not_repeated_when_their_home_changes(caller, sta
     assert sorted(started) == sorted("ab" * len(AGENTS))
 
 
-async def test_jobs_of_a_keyless_type_are_spread_over_its_hosts(start_host):
+async def test_jobs_of_a_stateless_type_are_spread_over_its_hosts(start_host):
     hosts = [await start_host(Worker, placements={"worker": Placement("round_robin")}) for _ in range(2)]
     await hosts[0].wait_for_agents("worker", 2)
     await results([await hosts[0].submit(Work("a"), WORKER) for _ in range(8)])

@@ -48,7 +48,7 @@ async def loading(lab, **settings):
     return caller, host
 
 
-async def test_only_calls_to_a_keyless_type_outlast_the_default_timeout(lab):
+async def test_only_calls_to_a_stateless_type_outlast_the_default_timeout(lab):
     caller, _ = await loading(lab)
     agents = [MODEL, AgentId("keyed", "a")] * 2
     calls = [asyncio.ensure_future(run(caller, "a", "call", agent)) for agent in agents]

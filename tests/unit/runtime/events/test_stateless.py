@@ -1,4 +1,4 @@
-"""Events for a keyless type run in parallel on its hosts, and in order within each instance."""
+"""Events for a stateless type run in parallel on its hosts, and in order within each instance."""
 
 import asyncio
 import logging

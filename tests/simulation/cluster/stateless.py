@@ -1,4 +1,4 @@
-"""Stateless agents under the keyless policies, on workers of unequal speed.
+"""Agents under the stateless policies, on workers of unequal speed.
 
 They have no state to count effects in, so ``Queues`` records where each message has waited and run. A plan gets only
 the types that its stories need.
