@@ -231,7 +231,7 @@ def test_directory_holds_only_former_pins_once_everybody_is_gone(steps: list[Rec
         replace(directory, model, change)
     check(directory, model)
     kept = {name: value for name, value in vars(directory).items() if isinstance(value, dict) and name != "_topics"}
-    assert kept.pop("_former_pins").keys() == model.ever_pinned
+    assert kept.pop("_former_instances").keys() == model.ever_pinned
     assert all(not value for value in kept.values()), kept
     assert directory.conflicts() == []
 

@@ -182,7 +182,7 @@ class Registrations:
         """Return whether the agent's type has no host because its instances were forgotten, and not lost."""
         agent_type = agent_type_of(key)
         factories = self._catalog.factories
-        if key in self._catalog.pinned or agent_type in factories.classes:
+        if key in self._catalog.registered_instances or agent_type in factories.classes:
             return False
         if not factories.hosts(agent_type) and key not in running.forgotten_instances:
             return False

@@ -136,7 +136,7 @@ def _places(directory: Directory, agent: str, sender: bytes) -> set[bytes]:
     agent_type = agent_type_of(agent)
     policy = directory.policy(agent_type)
     assert isinstance(policy, Policy)
-    if policy.keyed or directory.pinned_at(agent):
+    if policy.keyed or directory.instance_host(agent):
         return {home} if (home := directory.home(agent)) else set()
     hosts = directory.hosts(agent_type)
     draws = itertools.cycle(number / 97 for number in range(97))

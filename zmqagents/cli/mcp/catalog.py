@@ -133,8 +133,8 @@ class ToolCatalog:
 
 
 def _agents(peers: Iterable[PeerInfo]) -> dict[str, str]:
-    """Return an agent to ask for each hosted type: the default agent, or else the first pinned one."""
-    pinned = sorted((agent for peer in peers for agent in peer.pinned), reverse=True)
-    agents = {agent.partition("/")[0]: agent for agent in pinned}
+    """Return an agent to ask for each hosted type: the default agent, or else the first registered instance."""
+    instances = sorted((agent for peer in peers for agent in peer.pinned), reverse=True)
+    agents = {agent.partition("/")[0]: agent for agent in instances}
     agents.update({hosted.type: f"{hosted.type}/{DEFAULT}" for peer in peers for hosted in peer.hosted})
     return dict(sorted(agents.items()))

@@ -45,7 +45,7 @@ class Factories:
         """The agent class of each type that has a factory; None if the class is unknown."""
         self.stateless: set[str] = set()
         """The types whose agents may run on several hosts at once, and so are never persisted."""
-        self._pinned_classes: dict[str, type[Agent]] = {}
+        self._instance_classes: dict[str, type[Agent]] = {}
         self._on_other_class = on_other_class
         self._has_other_class: set[str] = set()
         warn_of_unhandled_calls(runtime)
@@ -76,13 +76,13 @@ class Factories:
         """
         if identity.type in self._factories:
             raise ValueError("Agent factories and agent instances cannot be registered to the same type.")
-        if self._pinned_classes.setdefault(identity.type, type(agent)) is not type(agent):
+        if self._instance_classes.setdefault(identity.type, type(agent)) is not type(agent):
             raise ValueError("Agent instances must be the same object type.")
         await agent.bind_id_and_runtime(id=identity, runtime=self._runtime)
 
     def hosts(self, agent_type: str) -> bool:
         """Return whether the agent type has a factory or registered instances in this process."""
-        return agent_type in self._factories or agent_type in self._pinned_classes
+        return agent_type in self._factories or agent_type in self._instance_classes
 
     def call(self, identity: AgentId) -> Agent | Awaitable[Agent]:
         """Call the agent's factory, and return the instance, or an awaitable to pass to ``create``.
@@ -110,7 +110,7 @@ class Factories:
         factory = self._factories.get(identity.type)
         if factory is not None:
             return factory
-        if identity.type in self._pinned_classes:
+        if identity.type in self._instance_classes:
             error: Exception = RuntimeError(
                 "Agent factory was invoked for an agent instance that was not registered. This is likely due to the"
                 " agent type being incorrectly subscribed to a topic. If this exception occurs when publishing a"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from zmqagents.protocol.members.directory import MAX_FORMER_PINS
+from zmqagents.protocol.members.directory import MAX_FORMER_INSTANCES
 from zmqagents.protocol.members.membership import MemberChange
 from zmqagents.protocol.wire.ids import AgentKey
 
@@ -24,10 +24,10 @@ class ForgottenInstances:
 
     def member_changed(self, change: MemberChange) -> None:
         """Compare a member's instances with its earlier ones. One that leaves or dies keeps them in its last record."""
-        pinned = change.record.pinned
-        for key in self._keys.keys() & pinned:
+        instances = change.record.pinned
+        for key in self._keys.keys() & instances:
             del self._keys[key]
         if change.previous is not None:
-            self._keys.update(dict.fromkeys(sorted(change.previous.pinned - pinned)))
-        while len(self._keys) > MAX_FORMER_PINS:
+            self._keys.update(dict.fromkeys(sorted(change.previous.pinned - instances)))
+        while len(self._keys) > MAX_FORMER_INSTANCES:
             self._keys.popitem(last=False)

@@ -300,8 +300,8 @@ class Inbox:
         if activation is None or activation.ended:
             return True
         # Reloading the agent would also lose the changes of concurrent handlers, and those that await a periodic
-        # commit. A pinned instance is the application's own object, and can't be replaced.
-        if entry.is_exclusive and not activation.every_s and activation.key not in self._catalog.pinned:
+        # commit. A registered instance is the application's own object, and can't be replaced.
+        if entry.is_exclusive and not activation.every_s and activation.key not in self._catalog.registered_instances:
             self._catalog.states.discard(activation, "an event has failed, and its changes were rolled back")
             return True
         return digest is not None and digest == await _digest_of(activation.agent)

@@ -368,10 +368,10 @@ class EventUpkeep:
 
     def _member_lost(self, member: Record) -> None:
         arrival_ms = self._scheduler.arrivals.pop(member.node_id)
-        pinned_types = set(map(agent_type_of, member.pinned))
+        instance_types = set(map(agent_type_of, member.pinned))
         for agent_type in hosted_types(self._view.node.record):
             was_host = agent_type in member.types and member.phase in (Phase.ACTIVE, Phase.LEAVING)
-            if agent_type in pinned_types:  # its instances have other homes now
+            if agent_type in instance_types:  # its instances have other homes now
                 self._rereads_ms[agent_type] = EVERYTHING
             elif not was_host:  # else the scheduler reads the queue for the change of hosts
                 self._rereads_ms[agent_type] = min(arrival_ms, self._rereads_ms.get(agent_type, arrival_ms))

@@ -5,8 +5,8 @@ Otherwise the process *withdraws* from the type: it announces a placement weight
 other homes for the type's agents.
 
 Persisted agents migrate at once. Other agents would lose their in-memory state, so they stay until durable work arrives
-for them. Pinned agents always stay. Withdrawal begins after 5 seconds without the store, and running calls of the
-migrating agents raise StateError. Time in which this process is blocked, or waits for its peers, doesn't count.
+for them. Registered instances always stay. Withdrawal begins after 5 seconds without the store, and running calls of
+the migrating agents raise StateError. Time in which this process is blocked, or waits for its peers, doesn't count.
 
 The process takes work again once the store has worked for 5 seconds. That period doubles with each withdrawal, up to
 about 5 minutes.

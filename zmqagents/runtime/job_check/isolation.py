@@ -74,7 +74,7 @@ class IsolatedRuntime(ZmqAgentRuntime):
     def unload(self, agent: str) -> None:
         """Free the agent's instance. A registered instance stays, and loads its state again."""
         catalog = self._registry.catalog
-        if agent not in catalog.pinned:
+        if agent not in catalog.registered_instances:
             self._lifecycle.require_running().handoff.drop(agent)
         catalog.states.deactivate(agent)
 

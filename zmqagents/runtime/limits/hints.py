@@ -82,7 +82,7 @@ class ScalingHints:
         agent_type = agent_type_of(key)
         if catalog.by_type[agent_type] != 1 or agent_type in self._limiter.limits:
             return False
-        if key in catalog.pinned or key in catalog.dormant:  # the handlers of a dormant agent only wait
+        if key in catalog.registered_instances or key in catalog.dormant:  # the handlers of a dormant agent only wait
             return False
         cls = catalog.class_of(key)
         if cls is None or is_built_in(cls):

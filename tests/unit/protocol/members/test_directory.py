@@ -352,7 +352,7 @@ class TestTopics:
 
 
 def test_only_the_latest_former_pins_are_remembered(monkeypatch):
-    monkeypatch.setattr(directory_module, "MAX_FORMER_PINS", 2)
+    monkeypatch.setattr(directory_module, "MAX_FORMER_INSTANCES", 2)
     directory = Directory()
     for key in "abc":
         record = make_record(1, pinned=[f"camera/{key}"])

@@ -155,7 +155,7 @@ async def test_pinned_instance_is_found_and_no_other_of_its_type_is_created(agen
     pinned = Echo()
     await agents.add_instance(pinned, agent("echo", "one"))
     assert await agents.get("echo/one") is pinned
-    assert dict(agents.pinned) == {"echo/one": AgentId("echo", "one")}
+    assert dict(agents.registered_instances) == {"echo/one": AgentId("echo", "one")}
     with pytest.raises(RuntimeError, match="Agent factory was invoked for an agent instance that was not registered"):
         await agents.get("echo/two")
 

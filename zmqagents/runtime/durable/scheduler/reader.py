@@ -552,7 +552,7 @@ class BlockedWork:
             return self._view.is_hosted(message.blocked.needs)
         version = 0 if message.blocked is None else message.blocked.state_version
         # A registered instance or a host of an earlier release announces no classes, so only an attempt can tell.
-        if self._view.pinned_at(message.agent):
+        if self._view.instance_host(message.agent):
             return True
         return any(
             hosted.release is None or (hosted.handles(message.type_name) and hosted.release.state_version >= version)
