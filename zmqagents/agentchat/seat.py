@@ -274,8 +274,8 @@ async def _locked_member(member: Member) -> AsyncIterator[None]:
 
 
 def _waits_for(holder: RunningHandler, handler: RunningHandler) -> bool:
-    if holder is handler or holder.contender is None:
+    if holder is handler or holder.ticket is None:
         return False
     if UNKNOWN in handler.lineage and holder.chain is not None:
         return holder.chain == handler.own_chain
-    return holder.contender.id in handler.lineage
+    return holder.ticket.id in handler.lineage

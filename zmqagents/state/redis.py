@@ -43,7 +43,7 @@ from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction
 from zmqagents.state.redis_scripts import SHARED_KEYS, TAG
 from zmqagents.state.redis_sentinel import Address, FailoverInProgressError, ReplicaWatch
 from zmqagents.state.redis_topology import Topology
-from zmqagents.state.server import ServerEngine, Ticket, UnavailableError, WritesLostError, within
+from zmqagents.state.server import RequestOrdinal, ServerEngine, UnavailableError, WritesLostError, within
 from zmqagents.state.store import OUTCOMES_KEPT_S, Row, check_layout
 
 logger = Log()
@@ -88,11 +88,11 @@ class RedisStore(ServerEngine):
 
     # -- rows --------------------------------------------------------------------------------------------------
 
-    async def _send_claim(self, ticket: Ticket, keys: Sequence[str]) -> list[Row]:
-        rows = await self._run(scripts.CLAIM, keys, [_row_key(key) for key in keys], ticket)
+    async def _send_claim(self, ordinal: RequestOrdinal, keys: Sequence[str]) -> list[Row]:
+        rows = await self._run(scripts.CLAIM, keys, [_row_key(key) for key in keys], ordinal)
         return [_decode_row(key, *row) for key, row in zip(keys, rows, strict=True)]
 
-    async def _send_transactions(self, ticket: Ticket, transactions: Sequence[Transaction]) -> str:
+    async def _send_transactions(self, ordinal: RequestOrdinal, transactions: Sequence[Transaction]) -> str:
         rows: list[object] = []
         names: list[str] = []
         records: list[object] = []
@@ -118,16 +118,16 @@ class RedisStore(ServerEngine):
         # A repair only restores writes that were confirmed, so a full server must not refuse it.
         obeys_maxmemory = not self._is_repairing and any(map(needs_space, transactions))
         items = len(transactions), rows, names, records, obeys_maxmemory
-        return str(await self._run(scripts.TRANSACT, items, declared, ticket), "ascii")
+        return str(await self._run(scripts.TRANSACT, items, declared, ordinal), "ascii")
 
-    async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
+    async def _send_reinstate(self, ordinal: RequestOrdinal, rows: Sequence[ConfirmedRow]) -> list[bool]:
         declared = [name for row in rows for name in (_row_key(row.key), *self._outcomes_keys(row.key))]
         items = [(row.key, str(row.version), row.is_claim_lost) for row in rows]
-        return list(await self._run(scripts.REINSTATE, items, declared, ticket))
+        return list(await self._run(scripts.REINSTATE, items, declared, ordinal))
 
-    async def _send_forget(self, ticket: Ticket, keys: Sequence[str]) -> None:
+    async def _send_forget(self, ordinal: RequestOrdinal, keys: Sequence[str]) -> None:
         declared = [name for key in keys for name in (_row_key(key), *self._outcomes_keys(key))]
-        await self._run(scripts.FORGET, [(key, *_range(chunk_prefix(key))) for key in keys], declared, ticket)
+        await self._run(scripts.FORGET, [(key, *_range(chunk_prefix(key))) for key in keys], declared, ordinal)
 
     async def _delete_session(self, session: int) -> None:
         await self._run(scripts.DELETE_SESSION, str(session), [])
@@ -149,10 +149,10 @@ class RedisStore(ServerEngine):
 
     # -- reads -------------------------------------------------------------------------------------------------
 
-    async def _send_reads(self, ticket: Ticket, reads: Sequence[Read]) -> list[Any]:
+    async def _send_reads(self, ordinal: RequestOrdinal, reads: Sequence[Read]) -> list[Any]:
         asked = [key for read in reads if isinstance(read, GetOutcomes) for key, _ in read.asked]
         declared = [name for key in asked for name in self._outcomes_keys(key)]
-        found = await self._run(scripts.READ, list(map(_encode_read, reads)), declared, ticket)
+        found = await self._run(scripts.READ, list(map(_encode_read, reads)), declared, ordinal)
         results = list(map(_decode_result, reads, found))
         # A script must declare its keys, so the rows of a listing take a second request.
         pages = [page for read, page in zip(reads, results, strict=True) if isinstance(read, ListRows)]
@@ -168,8 +168,10 @@ class RedisStore(ServerEngine):
 
     # -- requests ----------------------------------------------------------------------------------------------
 
-    async def _run(self, script: str, items: object, declared: Sequence[str], ticket: Ticket | None = None) -> Any:
-        session = (str(ticket.session), ticket.number, ticket.confirmed) if ticket else False
+    async def _run(
+        self, script: str, items: object, declared: Sequence[str], ordinal: RequestOrdinal | None = None
+    ) -> Any:
+        session = (str(ordinal.session), ordinal.number, ordinal.confirmed) if ordinal else False
         expires = str((self._period() + 2) * OUTCOMES_KEPT_S)
         argument = msgpack.packb((self._identity, items, session, expires), use_bin_type=False)  # Lua's has no binary
         if self._watch is not None:
@@ -184,7 +186,7 @@ class RedisStore(ServerEngine):
         self.clock.observe(self._applied_us, sent_us)
         if lost_after is not False:
             raise WritesLostError(lost_after, [key.decode() for key in result])
-        if ticket and ticket.number and self._topology.replicas:
+        if ordinal and ordinal.number and self._topology.replicas:
             await self._await_replicas(self._topology.replicas)
         return result
 

@@ -252,7 +252,7 @@ def committing(value, *writes):
 
 
 def reinstating(engine, row):
-    return engine._send_reinstate(engine._ticket(), [ConfirmedRow("a/2", row.version, None, 0, 0, is_claim_lost=True)])
+    return engine._send_reinstate(engine._ordinal(), [ConfirmedRow("a/2", row.version, None, 0, 0, is_claim_lost=True)])
 
 
 RECORD_KEYS = "records records:heads records:bodies records:queues"

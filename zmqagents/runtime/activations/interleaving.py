@@ -78,7 +78,7 @@ class OtherChanges:
         running: The agent's running handlers, except the holder. The caller keeps this collection up to date.
         read_base: Returns the state that the agent had before the holder began, or None if that state is unknown.
         position: Returns a number that changes whenever the holder's code runs, or None if there is no way to tell.
-        contender_id: The id of the holder's message, if that is a call or a reminder. It is used to recognize the
+        ticket_id: The id of the holder's message, if that is a call or a reminder. It is used to recognize the
             holder's nested calls to its own agent: cancelled ones are rolled back together with the holder.
     """
 
@@ -88,13 +88,13 @@ class OtherChanges:
         running: Collection[OtherHandler],
         read_base: Callable[[], Awaitable[bytes | None]],
         position: Callable[[], int | None],
-        contender_id: int | None,
+        ticket_id: int | None,
     ) -> None:
         self._agent = agent
         self.running = running
         self._read_base = read_base
         self._position = position
-        self._contender_id = contender_id
+        self._ticket_id = ticket_id
         self.has_warned = False
         self.start_from(None)
 
@@ -211,10 +211,10 @@ class OtherChanges:
         may_have_changes = self._stays_mixed or observed.has_changes or observed.is_in_doubt
         if not may_have_changes:
             # This isn't claimed beside a job, whose failure also discards the changes from before it took the lock.
-            handler.has_left_no_changes = self._contender_id is not None
+            handler.has_left_no_changes = self._ticket_id is not None
             return
         # The holder's retry repeats a nested call that was cut off, so that call's changes are rolled back too.
-        is_part_of_holder = handler.is_cut_off and self._contender_id in handler.lineage
+        is_part_of_holder = handler.is_cut_off and self._ticket_id in handler.lineage
         if is_part_of_holder:
             self._changes = deque(change for change in self._changes if change.author is not handler)
         elif observed.is_in_doubt:

@@ -570,7 +570,7 @@ class AgentExpiry:
         busy = {*self._runs.count_by_agent(), *self._catalog.dormant}
         pool = self._limiter.pools.get(self._limiter.pool_type_of(agent_type))
         if pool is not None:
-            busy.update(contender.key for contender in pool.queued)
+            busy.update(ticket.key for ticket in pool.queued)
         return busy
 
     async def _drop_unused(self, agent_type: str) -> None:

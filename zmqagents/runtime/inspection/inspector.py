@@ -160,7 +160,7 @@ class Inspector:
         running.sort(key=lambda run: run[1][2].message_id != job)  # the job that is asked for must be among the listed
         activation = self._catalog.activation_task(agent)
         pool = self._limiter.pools.get(agent_type_of(agent))
-        queue = [contender for contender in (pool.queued if pool else ()) if contender.key == agent]
+        queue = [ticket for ticket in (pool.queued if pool else ()) if ticket.key == agent]
         handlers = []
         for handler, (_, message_class, context, started_s) in running[:MAX_HANDLERS]:
             steps = handler.parts if isinstance(handler.parts, StepRunner) else None
@@ -183,8 +183,8 @@ class Inspector:
             handlers=handlers,
             queued=len(queue),
             queue=[
-                QueuedReport(contender.message_class.__name__, round(now_s - contender.queued_s, 3))
-                for contender in queue[:MAX_QUEUED]
+                QueuedReport(ticket.message_class.__name__, round(now_s - ticket.queued_s, 3))
+                for ticket in queue[:MAX_QUEUED]
             ],
         )
 

@@ -38,7 +38,7 @@ from zmqagents.runtime.durable.parts import lifetime_s
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.store.storage import Swap
 from zmqagents.runtime.identities import without_uuids
-from zmqagents.runtime.limits.pool import Contender
+from zmqagents.runtime.limits.pool import Ticket
 from zmqagents.runtime.tasks import Tasks
 
 logger = Log()
@@ -149,8 +149,8 @@ class Dormancy:
         self._task = jobs.tasks.spawn(self._run_attempt(job), jobs.tasks.context)
 
     @property
-    def _contender(self) -> Contender | None:
-        return cast("Contender | None", self._handler.running.contender)
+    def _ticket(self) -> Ticket | None:
+        return cast("Ticket | None", self._handler.running.ticket)
 
     async def _run_attempt(self, job: DurableMessage) -> DurableMessage | None:
         try:
@@ -197,7 +197,7 @@ class Dormancy:
     def _is_alone(self) -> bool:
         """Return whether no other message uses or awaits the job's agent, or waits for a slot."""
         agent, runs = self._handler.agent, self._handler.running.runs
-        if (contender := self._contender) is not None and not contender.pool.allows_dormancy(contender):
+        if (ticket := self._ticket) is not None and not ticket.pool.allows_dormancy(ticket):
             return False
         if agent in self._jobs.catalog.dormant or self._jobs.catalog.is_activating(agent):
             return False
@@ -234,8 +234,8 @@ class Dormancy:
         self._jobs.catalog.usage.mark(handler.agent)
         self._jobs.catalog.dormant[handler.agent] = self.evict
         self._is_out_of_the_way.clear()
-        if (contender := self._contender) is not None:
-            contender.pool.begin_dormancy(contender, self.evict)
+        if (ticket := self._ticket) is not None:
+            ticket.pool.begin_dormancy(ticket, self.evict)
         self._timer = asyncio.get_running_loop().call_later(self._stay_s(), self.evict)
         self._is_stored.clear()
         self._has_stopped.set()
@@ -289,8 +289,8 @@ class Dormancy:
         self._record.message = self._steps.journal.job = job
         self._jobs.discard(self)
         self._release_agent()
-        if (contender := self._contender) is not None:
-            contender.pool.end_dormancy(contender)
+        if (ticket := self._ticket) is not None:
+            ticket.pool.end_dormancy(ticket)
         self._has_stopped.clear()
         self._is_stored.clear()
 

@@ -224,14 +224,14 @@ async def test_message_for_its_agent_finds_the_handler_ended(start_host, cls, ki
     assert (seen, await job.result(), calls["patient"]) == ([0], "7", 3)
 
 
-async def test_contender_for_its_slot_finds_the_handler_ended(host):
+async def test_ticket_for_its_slot_finds_the_handler_ended(host):
     job = await dormant(host)
     assert await at_once(host.send_message(script(look), AgentId("soloist", "other"))) == "0"
     await job.signal("go", 7)
     assert await job.result() == "7"
 
 
-async def test_each_contender_evicts_only_one_dormant_job(start_host):
+async def test_each_ticket_evicts_only_one_dormant_job(start_host):
     host = await start_host(Actor, concurrency={"actor": {"per_process": 3}})
     for number in range(3):
         await dormant(host, agent=AgentId("actor", str(number)))
