@@ -192,8 +192,8 @@ MESSAGE = RecordKind("message/", (PENDING, BLOCKED, BACKLOG, FINISHED, DEAD, OWN
 """Records that hold a job, a reminder or a stored event; see ``key_of``."""
 POSITION = RecordKind("position/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
 """Index records that list an agent's jobs by submission time; see ``position_of``. An import rebuilds them."""
-TALLY = RecordKind("tally/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
-"""Index records that each count one job towards its user's quotas; see ``jobs/tally.py``.
+QUOTA_RECORD = RecordKind("tally/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
+"""Index records that each count one job towards its user's quotas; see ``jobs/quota_index.py``.
 
 After a job finishes, its size is added to the user's total of stored bytes. Its index record is then deleted.
 
@@ -251,7 +251,7 @@ TOTAL = RecordKind(f"{INTERNAL}total/", (TOTALS,), Owner.TYPE, is_exported=False
 # Messages come before journals and receipts, or a running attempt could write those again.
 KINDS = (
     POSITION,
-    TALLY,
+    QUOTA_RECORD,
     MESSAGE,
     JOURNAL,
     RECEIPT,
@@ -302,7 +302,7 @@ SUMMARY_INDEX = "summaries/"
 LINKS = "@links/"
 """The made-up agent type of *links*: index records that lead from a subject to its messages at other agents.
 
-A *subject* is a user's key prefix, or a conversation's key. Links are stored as tallies of the agent ``LINKS +
+A *subject* is a user's key prefix, or a conversation's key. Links are stored as quota records of the agent ``LINKS +
 subject``, so that earlier releases purge them with their messages, and delete them with their user.
 """
 PIN_LINKS = "@pins/"
@@ -346,17 +346,17 @@ def checksum_of(key: str) -> str:
 
 def pin_links_of(key: str) -> str:
     """Return the key prefix of the links to a job's pins, given the job's key."""
-    return f"{TALLY.of(PIN_LINKS + MESSAGE.agent_in(key).partition('/')[2])}{checksum_of(key)}/"
+    return f"{QUOTA_RECORD.of(PIN_LINKS + MESSAGE.agent_in(key).partition('/')[2])}{checksum_of(key)}/"
 
 
-def tally_of(agent: AgentKey, job_id: str) -> str:
+def quota_key_of(agent: AgentKey, job_id: str) -> str:
     """Return the key of the index record that counts a job towards its user's quotas."""
-    return TALLY.of(agent) + job_id
+    return QUOTA_RECORD.of(agent) + job_id
 
 
-def job_key_of_tally(key: str) -> str:
-    """Return the key of a job's record, given the key of the job's ``TALLY`` index record."""
-    agent, _, job_id = key.removeprefix(TALLY.prefix).partition("\x1f")
+def job_key_of_quota_record(key: str) -> str:
+    """Return the key of a job's record, given the key of the job's ``QUOTA_RECORD`` index record."""
+    agent, _, job_id = key.removeprefix(QUOTA_RECORD.prefix).partition("\x1f")
     return f"{MESSAGE.prefix}{agent}\x1fjob\x1f{job_id}"
 
 

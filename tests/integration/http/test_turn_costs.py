@@ -29,7 +29,7 @@ from zmqagents.http.turns import MaskedConversation, masked_response
 from zmqagents.runtime.activations import state_manager
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.durable import parts
-from zmqagents.runtime.durable.jobs.tally import MIN_FINISHED
+from zmqagents.runtime.durable.jobs.quota_index import MIN_FINISHED
 from zmqagents.runtime.durable.scheduler import scheduler, watchers
 from zmqagents.runtime.durable.store import storage
 from zmqagents.state.engine import size_of

@@ -27,13 +27,13 @@ from zmqagents.conversations.hosting import taker
 from zmqagents.http import quotas, user_key
 from zmqagents.runtime.durable.hosts import backfill, heartbeats
 from zmqagents.runtime.durable.hosts.heartbeats import StoreHeartbeat, _record_of
-from zmqagents.runtime.durable.jobs.tally import MIN_FINISHED
+from zmqagents.runtime.durable.jobs.quota_index import MIN_FINISHED
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.scheduler import watchers
 from zmqagents.runtime.inspection.summaries import LATEST_STATES, SUMMARIZE_STATES
 from zmqagents.runtime.inspection.summary_index import MIN_COUNTED
 from zmqagents.runtime.operations.requests import Operations
-from zmqagents.runtime.schema import POSITIONS, TALLY, job_key_of_tally, summary_keys_of
+from zmqagents.runtime.schema import POSITIONS, QUOTA_RECORD, job_key_of_quota_record, summary_keys_of
 from zmqagents.state.reads import ListQueue
 from zmqagents.state.records import Transaction, Write
 from zmqagents.state.sqlite import SqliteStore
@@ -363,10 +363,10 @@ async def test_deleted_bytes_are_free_at_once_and_growth_by_python_counts(serve,
 async def test_tally_is_purged_with_its_job_and_no_earlier(worker, stored):
     await fill(worker, [0])
     store = registry_of(worker).store
-    [tally] = await store.list_records(TALLY.prefix, "", 10)
+    [tally] = await store.list_records(QUOTA_RECORD.prefix, "", 10)
     await purge(store, POSITIONS, tally.due_ms)
     assert stored("tally/"), "its bytes still count"
-    await store.transact([Transaction([Write(job_key_of_tally(tally.key), None, None)])])
+    await store.transact([Transaction([Write(job_key_of_quota_record(tally.key), None, None)])])
     await purge(store, POSITIONS, 2 * tally.due_ms)
     assert not stored("tally/")
 

@@ -5,7 +5,7 @@ import pytest
 from zmqagents import User
 from zmqagents.conversations import Decision, InputRequest, TurnInput
 from zmqagents.conversations.admission import (
-    AnswerTally,
+    AnswerSet,
     CollectAnswers,
     EarlierWork,
     FailedAnswer,
@@ -117,15 +117,15 @@ def test_edited_arguments_need_an_adapter_that_applies_them():
 
 
 def test_answers_are_collected_while_one_is_missing():
-    tally = AnswerTally(TurnInput(answers={"r": True}), missing=(InputRequest("other"),))
-    assert admit(ASKING, answer(True), EarlierWork(tally=tally)) == CollectAnswers(tally)
+    answer_set = AnswerSet(TurnInput(answers={"r": True}), missing=(InputRequest("other"),))
+    assert admit(ASKING, answer(True), EarlierWork(answer_set=answer_set)) == CollectAnswers(answer_set)
 
 
-def test_complete_tally_runs_and_never_works_for_the_approver():
+def test_complete_answer_set_runs_and_never_works_for_the_approver():
     anonymous = Transcript(1, [ASKS], Asking(**{**OPEN, "user": None}))
-    tally = AnswerTally(TurnInput(answers={"r": True, "other": False}))
-    start = admit(anonymous, answer(True), EarlierWork(tally=tally)).start
-    assert (start.given, start.user) == (tally.given, None)
+    answer_set = AnswerSet(TurnInput(answers={"r": True, "other": False}))
+    start = admit(anonymous, answer(True), EarlierWork(answer_set=answer_set)).start
+    assert (start.given, start.user) == (answer_set.given, None)
 
 
 @WAITING

@@ -16,7 +16,7 @@ from autogen_core import AgentId, AgentRuntime
 
 from zmqagents._logging import Log
 from zmqagents.conversations.admission import (
-    AnswerTally,
+    AnswerSet,
     TurnStart,
     checked_answers,
     editable_requests,
@@ -102,7 +102,7 @@ class Approvers:
 
     # -- answers -------------------------------------------------------------------------------------------------------
 
-    async def bind(self, given: TurnInput, transcript: Transcript) -> AnswerTally:
+    async def bind(self, given: TurnInput, transcript: Transcript) -> AnswerSet:
         """Bind the approvers' decisions to the running turn, and return all answers so far.
 
         Raises:
@@ -116,23 +116,23 @@ class Approvers:
         while True:  # until no approver has changed a record in between
             stored = await self._stored(transcript)
             standing = await self._inbox.standing(stored, answers, run)
-            tally = self._tally(given, transcript, standing)
-            if await self._inbox.bind(standing, run, is_complete=not tally.missing):
-                return tally
+            answer_set = self._answer_set(given, transcript, standing)
+            if await self._inbox.bind(standing, run, is_complete=not answer_set.missing):
+                return answer_set
 
-    async def bound_to(self, turn_id: str, given: TurnInput, transcript: Transcript) -> AnswerTally:
+    async def bound_to(self, turn_id: str, given: TurnInput, transcript: Transcript) -> AnswerSet:
         """Return the answers bound to a cancelled turn, for a replay that starts no tool. No record changes."""
         self._answers_in(given, transcript)
-        tally = self._tally(given, transcript, self._inbox.bound_to(turn_id, await self._stored(transcript)))
-        if tally.missing:  # it was cancelled before it had bound every decision, so no tool has run
+        answer_set = self._answer_set(given, transcript, self._inbox.bound_to(turn_id, await self._stored(transcript)))
+        if answer_set.missing:  # it was cancelled before it had bound every decision, so no tool has run
             raise InvalidAnswerError(f"turn {turn_id!r} was cancelled before all of its requests were answered")
-        return tally
+        return answer_set
 
-    async def declined(self, transcript: Transcript) -> AnswerTally:
+    async def declined(self, transcript: Transcript) -> AnswerSet:
         """Return the answers at the deadline: those that were collected, and a refusal of every other approval."""
         standing = [request for request in await self._stored(transcript) if request.approval.stage == "collected"]
         defaults = {asked["id"]: DECLINE for asked in transcript.asked if asked.get("kind") == "approval"}
-        return self._tally(TurnInput(), transcript, standing, defaults)
+        return self._answer_set(TurnInput(), transcript, standing, defaults)
 
     def _answers_in(self, given: TurnInput, transcript: Transcript) -> Mapping[str, Any]:
         answers = given.answers
@@ -156,13 +156,13 @@ class Approvers:
             # If another writer has filed one meanwhile, this fails, and the next read finds that record.
             await self._inbox.write([self._filing(request, transcript) for request in unfiled])
 
-    def _tally(
+    def _answer_set(
         self,
         given: TurnInput,
         transcript: Transcript,
         standing: Sequence[OpenRequest],
         defaults: Mapping[str, Any] | None = None,
-    ) -> AnswerTally:
+    ) -> AnswerSet:
         guarded = {request.id for request in self.guarded_in(transcript)}
         own = {name: answer for name, answer in (given.answers or {}).items() if name not in guarded}
         collected = {**transcript.collected, **own}
@@ -180,7 +180,7 @@ class Approvers:
                 decision = decisions.get(approval.name, Decision())
                 when = time_of(approval.verdict.decided_ms)
                 decisions[approval.name] = replace(decision, user=approval.verdict.user, time=when)
-        return AnswerTally(
+        return AnswerSet(
             given=replace(checked, decisions=decisions),
             missing=tuple(request for request in requests if request.id not in answers),
             collected=collected,

@@ -54,8 +54,8 @@ from zmqagents.runtime.schema import (
     PIN,
     PIN_LINKS,
     POSITION,
+    QUOTA_RECORD,
     RECEIPT,
-    TALLY,
     USAGE,
     WAIT_APPROVAL,
     AgentInKey,
@@ -148,7 +148,7 @@ async def delete_agent(
         The names of the deleted reminders that were stored as rows.
     """
     own = MESSAGE.of(agent)
-    pin_links = [TALLY.of(PIN_LINKS + agent.partition("/")[2])]
+    pin_links = [QUOTA_RECORD.of(PIN_LINKS + agent.partition("/")[2])]
     # Pins go before their jobs: a repeat after an interruption looks for pins only if it still finds messages.
     if records is not None and await records.store.list_records(own, "", 1):
         await delete_pins(records.store, pin_links, lambda key: key.startswith(own))
@@ -207,7 +207,7 @@ async def _delete_reports(records: MessageStore, agent: AgentKey) -> None:
     A report or an event that is still on its way stays, since ``publish_to`` promises it to the subscribers.
     """
     store = records.store
-    keys = targets_of(await records_under(store, TALLY.of(LINKS + agent.partition("/")[2])))
+    keys = targets_of(await records_under(store, QUOTA_RECORD.of(LINKS + agent.partition("/")[2])))
     if not await has_all_links(store):
         keys.update(record.key for record in await records_under(store, MESSAGE.of(reporter_of(agent))))
         keys.update(
@@ -371,7 +371,7 @@ async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) ->
     for (record, owner), stored in zip(owned, jobs, strict=True):
         job = None if stored is None else message_of(stored)
         is_mailbox = record.key.startswith(JOURNAL.prefix)
-        is_position = record.key.startswith((POSITION.prefix, TALLY.prefix))
+        is_position = record.key.startswith((POSITION.prefix, QUOTA_RECORD.prefix))
         is_child = record.key.startswith(MESSAGE.prefix)
         is_in_use = job is not None and (is_position or job.is_pending or (is_child and allows(job, Retried)))
         # A new job that reuses the id shares the journal's keys, so the mailbox must stay even if its owner differs.

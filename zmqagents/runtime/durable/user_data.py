@@ -43,8 +43,8 @@ from zmqagents.runtime.schema import (
     MESSAGE,
     NOTICE,
     PIN_LINKS,
+    QUOTA_RECORD,
     REMINDER_ROWS,
-    TALLY,
     AgentInKey,
     approval_prefix_of,
     journal_of,
@@ -88,7 +88,7 @@ async def keys_of_user(store: RecordStore, user_id: str) -> list[str] | None:
         return None
     prefix = user_prefix(user_id)
     own = {key async for key in _keys_with(store.list_records, MESSAGE.prefix, prefix, PAGE)}
-    return sorted(own | targets_of(await records_under(store, TALLY.of_agents(LINKS + prefix))))
+    return sorted(own | targets_of(await records_under(store, QUOTA_RECORD.of_agents(LINKS + prefix))))
 
 
 class UserDeletion:
@@ -171,7 +171,7 @@ class UserDeletion:
         """Delete and count the user's messages at other agents, and delete the links to all the user's messages."""
         store = self._store
         # Listed first: a link that is written later may lead to a message that this pass misses.
-        links = await records_under(store, TALLY.of_agents(LINKS + self._prefix))
+        links = await records_under(store, QUOTA_RECORD.of_agents(LINKS + self._prefix))
         deleted: list[DurableMessage] = []
         if (keys := await keys_of_user(store, self._user_id)) is not None:
             deleted += await self._delete_among(records, sorted({*keys, *self._children}))
@@ -229,7 +229,7 @@ class UserDeletion:
 
     async def _delete_references(self, records: MessageStore) -> int:
         """Delete and count the pins, notices and backlog markers of the user's agents and jobs."""
-        links = [TALLY.of_agents(PIN_LINKS + self._prefix), *map(pin_links_of, sorted(self._messages))]
+        links = [QUOTA_RECORD.of_agents(PIN_LINKS + self._prefix), *map(pin_links_of, sorted(self._messages))]
         count = await delete_pins(self._store, links, self._is_own_message)
         # There are few notices, since they last for seconds.
         async for page in by_prefix(self._store.list_records, NOTICE.prefix):

@@ -3,7 +3,7 @@
 A user's runs are the jobs of her own agents, and those that run for her at shared agents. The former have her prefix in
 their keys, so a search goes straight to them. Only its body names a job's user, so the latter take a scan.
 
-The index in ``jobs/tally.py`` can't serve, since it drops finished jobs.
+The index in ``jobs/quota_index.py`` can't serve, since it drops finished jobs.
 """
 
 from __future__ import annotations

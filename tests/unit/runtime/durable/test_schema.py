@@ -59,7 +59,7 @@ async def books(wired, data):
     host = wired.make(state=MemoryRecordStore(data))
     await ExpiringBook.register(host, "book", ExpiringBook)
     await host.start()
-    kinds = set(owned_by_agents()) - {schema.POSITION, schema.TALLY}  # only the built-in stores index jobs
+    kinds = set(owned_by_agents()) - {schema.POSITION, schema.QUOTA_RECORD}  # only the built-in stores index jobs
     for agent in (ANN, ANNA):
         assert await fill(host, agent) == [1]
         await eventually(lambda: {kind_of(key) for key in owned_keys(data, agent)} == kinds)  # noqa: B023

@@ -3,7 +3,7 @@
 Job keys don't sort by age, so each job is stored with a *position*: an index record whose key sorts by submission time.
 A listing reads a page of positions, and then the headers of those jobs.
 
-Unfinished jobs have faster sources: the home's memory (``UnfinishedJobs``) for one agent, and ``JobTally`` for one
+Unfinished jobs have faster sources: the home's memory (``UnfinishedJobs``) for one agent, and ``QuotaIndex`` for one
 user. Other listings scan all job headers if they span several agents, filter by a rare state, or reach jobs that an
 earlier release stored without a position.
 
@@ -23,7 +23,7 @@ from msgspec import Struct
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.durable.core.message import DurableMessage, JobState, Kind
-from zmqagents.runtime.durable.jobs.tally import JobTally
+from zmqagents.runtime.durable.jobs.quota_index import QuotaIndex
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.storage import PAGE, START, messages_in
 from zmqagents.runtime.schema import (
@@ -85,9 +85,9 @@ class JobFinder:
         self._scheduler = scheduler
         self._records = scheduler.storage
         store = self._records.store
-        self._tally: JobTally | None = None
+        self._quota_index: QuotaIndex | None = None
         if isinstance(store, GroupCommit) and self._records.has_index:
-            self._tally = JobTally(self._view, store, self._tasks)
+            self._quota_index = QuotaIndex(self._view, store, self._tasks)
 
     async def newest(self, request: JobsRequest, count: int) -> list[DurableMessage]:
         """Return at most ``count`` jobs that match the request, newest first."""
@@ -164,7 +164,7 @@ class JobFinder:
             await self._unindexed_until_ms()
 
     async def _unfinished_by_prefix(self, request: JobsRequest) -> list[DurableMessage] | None:
-        jobs = None if self._tally is None else await self._tally.unfinished(request.agent)
+        jobs = None if self._quota_index is None else await self._quota_index.unfinished(request.agent)
         return await self._queued(request) if jobs is None else request.select(jobs)
 
     async def _queued(self, request: JobsRequest) -> list[DurableMessage] | None:
