@@ -14,18 +14,18 @@ namespace ZmqAgents.Links
     }
 
     /// <summary>What to do after a HELLO or WELCOME.</summary>
-    internal enum Greeted
+    internal enum HandshakeOutcome
     {
         /// <summary>It belongs to an earlier session.</summary>
         Ignore,
 
         /// <summary>The peer refers to an earlier session of ours: respond with our own HELLO.</summary>
-        Greet,
+        SendHello,
 
         /// <summary>The link is up, and unacknowledged frames will be retransmitted.</summary>
         Adopted,
 
-        /// <summary>The peer has lost the link: reset it, then process the greeting again.</summary>
+        /// <summary>The peer has lost the link: reset it, then process the handshake again.</summary>
         ResetFirst,
     }
 
@@ -164,48 +164,48 @@ namespace ZmqAgents.Links
         };
 
         /// <summary>Records that a HELLO is being sent.</summary>
-        public void Greeting() => _helloIsOut = true;
+        public void HelloSent() => _helloIsOut = true;
 
         /// <summary>
-        /// On <see cref="Greeted.ResetFirst"/>, reset the link, then call this again with known session 0.
+        /// On <see cref="HandshakeOutcome.ResetFirst"/>, reset the link, then call this again with known session 0.
         /// </summary>
-        public Greeted Hello(long session, long knownSession)
+        public HandshakeOutcome Hello(long session, long knownSession)
         {
             if (knownSession != 0 && knownSession != Session)
             {
-                return Greeted.Greet;
+                return HandshakeOutcome.SendHello;
             }
             if (session < PeerSession || session == 0)
             {
-                return Greeted.Ignore;
+                return HandshakeOutcome.Ignore;
             }
             if (knownSession == 0 && session <= _outlived && session != PeerSession)
             {
-                return Greeted.Greet; // its frames were delivered before the last reset, and may be resent
+                return HandshakeOutcome.SendHello; // its frames were delivered before the last reset, and may be resent
             }
             if (IsUp && session > PeerSession)
             {
-                return Greeted.ResetFirst;
+                return HandshakeOutcome.ResetFirst;
             }
             Adopt(session);
-            return Greeted.Adopted;
+            return HandshakeOutcome.Adopted;
         }
 
-        /// <summary>On <see cref="Greeted.ResetFirst"/>, reset the link and greet.</summary>
-        public Greeted Welcome(long session, long knownSession)
+        /// <summary>On <see cref="HandshakeOutcome.ResetFirst"/>, reset the link and send HELLO.</summary>
+        public HandshakeOutcome Welcome(long session, long knownSession)
         {
             // Whatever its known session, or two ends whose resets have crossed would keep resetting each other.
             if (IsUp && session > PeerSession)
             {
-                return Greeted.ResetFirst;
+                return HandshakeOutcome.ResetFirst;
             }
             if (knownSession != Session || session == 0 || session < PeerSession
                 || (IsUp && !_helloIsOut && session == PeerSession))
             {
-                return Greeted.Ignore;
+                return HandshakeOutcome.Ignore;
             }
             Adopt(session);
-            return Greeted.Adopted;
+            return HandshakeOutcome.Adopted;
         }
 
         /// <summary>

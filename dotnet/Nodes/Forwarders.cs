@@ -50,7 +50,7 @@ namespace ZmqAgents.Nodes
 
         public bool Owns(Connection connection) => connection != null && _all.ContainsKey(connection);
 
-        /// <summary>Stops greeting a node that has refused us, until it has detached.</summary>
+        /// <summary>Stops sending HELLO to a node that has refused us, until it has detached.</summary>
         public void Shun(NodeId id) => _shunned.Add(id);
 
         /// <summary>Finds a forwarder to which the peer is attached.</summary>
@@ -184,7 +184,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Greets the attached nodes that are not members yet.</summary>
+        /// <summary>Sends HELLO to the attached nodes that are not members yet.</summary>
         private void Meet(Forwarder forwarder)
         {
             _meetAt = _node.Now + MeetEvery;

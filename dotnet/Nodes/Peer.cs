@@ -41,9 +41,9 @@ namespace ZmqAgents.Nodes
         public Connection Path => UsesDialled ? Dialled : IsAccepted ? null : Forwarded;
 
         /// <summary>The timer that repeats HELLO; null if none is outstanding.</summary>
-        public Timers.Timer Greeting { get; set; }
+        public Timers.Timer HelloTimer { get; set; }
 
-        public double GreetingWait { get; set; }
+        public double HelloWait { get; set; }
 
         /// <summary>The version of our record that was last sent to it.</summary>
         public long ToldVersion { get; set; }

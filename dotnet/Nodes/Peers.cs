@@ -7,11 +7,11 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Nodes
 {
-    /// <summary>Greets peers, and transmits the frames of their links (SPEC.md section 4).</summary>
+    /// <summary>Sends HELLO to peers, and transmits the frames of their links (SPEC.md section 4).</summary>
     internal sealed class Peers
     {
-        private const double GreetAgain = 0.5;
-        private const double GreetAgainMost = 8;
+        private const double HelloAgain = 0.5;
+        private const double HelloAgainMost = 8;
 
         private readonly Node _node;
         private readonly Dictionary<NodeId, Peer> _peers = new Dictionary<NodeId, Peer>();
@@ -76,7 +76,7 @@ namespace ZmqAgents.Nodes
         }
 
         /// <summary>Sends HELLO. With <paramref name="forget"/>, it names no session to resume.</summary>
-        public void Greet(Peer peer, bool forget = false)
+        public void SendHello(Peer peer, bool forget = false)
         {
             if (!peer.HasPath)
             {
@@ -90,30 +90,30 @@ namespace ZmqAgents.Nodes
                 KnownSession = forget ? 0 : peer.Link.PeerSession,
                 Payload = _node.OwnEncoded,
             };
-            peer.Link.Greeting();
+            peer.Link.HelloSent();
             peer.ToldVersion = _node.Own.Version;
             Direct(peer, peer.Path, hello);
-            GreetLater(peer);
+            SendHelloLater(peer);
         }
 
         /// <summary>Sends HELLO on a new path.</summary>
-        public void GreetAnew(Peer peer)
+        public void SendHelloAnew(Peer peer)
         {
-            peer.GreetingWait = 0;
-            Greet(peer);
+            peer.HelloWait = 0;
+            SendHello(peer);
         }
 
-        public void GreetLater(Peer peer)
+        public void SendHelloLater(Peer peer)
         {
-            StopGreeting(peer);
-            peer.GreetingWait = Math.Min(Math.Max(2 * peer.GreetingWait, GreetAgain), GreetAgainMost);
-            peer.Greeting = _node.Timers.Set(_node.Now + peer.GreetingWait, () => Greet(peer));
+            StopHellos(peer);
+            peer.HelloWait = Math.Min(Math.Max(2 * peer.HelloWait, HelloAgain), HelloAgainMost);
+            peer.HelloTimer = _node.Timers.Set(_node.Now + peer.HelloWait, () => SendHello(peer));
         }
 
-        public void StopGreeting(Peer peer)
+        public void StopHellos(Peer peer)
         {
-            _node.Timers.Cancel(peer.Greeting);
-            peer.Greeting = null;
+            _node.Timers.Cancel(peer.HelloTimer);
+            peer.HelloTimer = null;
         }
 
         /// <summary>Sends control frames immediately, on the given path.</summary>
@@ -128,7 +128,7 @@ namespace ZmqAgents.Nodes
             peer.Done.Clear();
             peer.Controls.Clear();
             peer.IsPulled = peer.HasTold = false;
-            StopGreeting(peer);
+            StopHellos(peer);
             _node.Traffic.LinkLost(peer, saidBye ? left.Item1.Concat(left.Item2).ToList() : left.Item2);
         }
 
@@ -148,7 +148,7 @@ namespace ZmqAgents.Nodes
             peer.LostAt = peer.HasPath ? double.PositiveInfinity : Math.Min(peer.LostAt, _node.Now);
             if (peer.HasPath && isNew)
             {
-                GreetAnew(peer);
+                SendHelloAnew(peer);
             }
         }
 

@@ -66,17 +66,17 @@ namespace ZmqAgents.Nodes
                 _node.Peers.PathChanged(peer, isNew: !hadPath && !(envelope.Frames[0] is Hello));
             }
             var first = envelope.Frames[0];
-            bool greets = first is Hello || first is Welcome || first is Bye;
+            bool hasHandshake = first is Hello || first is Welcome || first is Bye;
             var link = peer.Link;
             bool wasUp = link.IsUp;
-            if (!wasUp && envelope.Session != 0 && !greets && _node.Table.Find(peer.Id) == null)
+            if (!wasUp && envelope.Session != 0 && !hasHandshake && _node.Table.Find(peer.Id) == null)
             {
-                return;  // the greeting with its record was lost, and will be repeated
+                return;  // the handshake with its record was lost, and will be repeated
             }
             long number;
             var fresh = link.Receive(envelope, _node.Now, out number);
             _node.Peers.Touch(peer);
-            SeeToGreeting(peer, envelope, wasUp, greets);
+            CheckHandshake(peer, envelope, wasUp, hasHandshake);
             if (envelope.First > 0)
             {
                 foreach (var frame in fresh)
@@ -91,26 +91,26 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Greets the peer if the two ends disagree about the link's state.</summary>
-        private void SeeToGreeting(Peer peer, Envelope envelope, bool wasUp, bool greets)
+        /// <summary>Sends HELLO to the peer if the two ends disagree about the link's state.</summary>
+        private void CheckHandshake(Peer peer, Envelope envelope, bool wasUp, bool hasHandshake)
         {
             var link = peer.Link;
             if (link.IsUp && !wasUp)  // it counted as a WELCOME
             {
-                _node.Peers.StopGreeting(peer);
+                _node.Peers.StopHellos(peer);
                 _node.Sync.LinkUp(peer);
             }
-            else if (peer.Greeting != null || !peer.HasPath)
+            else if (peer.HelloTimer != null || !peer.HasPath)
             {
                 return;
             }
             else if (!link.IsUp && envelope.First > 0)
             {
-                _node.Peers.Greet(peer, forget: true);
+                _node.Peers.SendHello(peer, forget: true);
             }
-            else if (link.IsUp && envelope.Session > link.PeerSession && !greets)
+            else if (link.IsUp && envelope.Session > link.PeerSession && !hasHandshake)
             {
-                _node.Peers.Greet(peer);
+                _node.Peers.SendHello(peer);
             }
         }
 
@@ -161,21 +161,21 @@ namespace ZmqAgents.Nodes
             {
                 peer.IsAccepted = false;  // it would have used its own connection to our ROUTER
             }
-            var greeted = peer.Link.Hello(envelope.Session, frame.KnownSession);
-            if (greeted == Greeted.ResetFirst)
+            var outcome = peer.Link.Hello(envelope.Session, frame.KnownSession);
+            if (outcome == HandshakeOutcome.ResetFirst)
             {
                 _node.Peers.Reset(peer);
-                greeted = peer.Link.Hello(envelope.Session, 0);
+                outcome = peer.Link.Hello(envelope.Session, 0);
             }
-            if (greeted == Greeted.Greet)
+            if (outcome == HandshakeOutcome.SendHello)
             {
-                _node.Peers.Greet(peer, forget: true);
+                _node.Peers.SendHello(peer, forget: true);
             }
-            if (greeted != Greeted.Adopted)
+            if (outcome != HandshakeOutcome.Adopted)
             {
                 return;
             }
-            _node.Peers.StopGreeting(peer);
+            _node.Peers.StopHellos(peer);
             peer.ToldVersion = _node.Own.Version;
             _node.Peers.Direct(peer, by, new Welcome
             {
@@ -212,15 +212,15 @@ namespace ZmqAgents.Nodes
         private void Welcome(Peer peer, Envelope envelope, Welcome frame)
         {
             _node.Sync.Introduced(peer.Id, frame.Payload);
-            var greeted = peer.Link.Welcome(envelope.Session, frame.KnownSession);
-            if (greeted == Greeted.ResetFirst)
+            var outcome = peer.Link.Welcome(envelope.Session, frame.KnownSession);
+            if (outcome == HandshakeOutcome.ResetFirst)
             {
                 _node.Peers.Reset(peer);
-                _node.Peers.Greet(peer);
+                _node.Peers.SendHello(peer);
             }
-            if (greeted == Greeted.Adopted)
+            if (outcome == HandshakeOutcome.Adopted)
             {
-                _node.Peers.StopGreeting(peer);
+                _node.Peers.StopHellos(peer);
                 _node.Sync.LinkUp(peer);
             }
         }
@@ -259,7 +259,7 @@ namespace ZmqAgents.Nodes
             _node.Peers.Reset(peer, saidBye: !isFinal);
             if (!isFinal)
             {
-                _node.Peers.GreetLater(peer);
+                _node.Peers.SendHelloLater(peer);
             }
         }
 
@@ -321,7 +321,7 @@ namespace ZmqAgents.Nodes
             }
             var peer = _node.Peers.Get(envelope.Source);
             peer.IsAccepted = by == null;
-            _node.Peers.Greet(peer, forget: true);
+            _node.Peers.SendHello(peer, forget: true);
             return null;
         }
 
@@ -343,7 +343,7 @@ namespace ZmqAgents.Nodes
                     _node.Peers.Direct(peer, peer.Path, new Bye { Code = (long)error.Code, Text = error.Message });
                 }
                 _node.Peers.Reset(peer);
-                _node.Peers.GreetLater(peer);
+                _node.Peers.SendHelloLater(peer);
             }
             else if (_node.Table.Find(author) == null)
             {

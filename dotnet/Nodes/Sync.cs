@@ -75,7 +75,7 @@ namespace ZmqAgents.Nodes
         /// <summary>The record of a member, or of the one that was lost last; null if unknown.</summary>
         public Record LastRecordOf(NodeId id) => _node.Table.Find(id) ?? (_lastGone?.NodeId == id ? _lastGone : null);
 
-        /// <summary>A greeting carries the sender's record.</summary>
+        /// <summary>A handshake carries the sender's record.</summary>
         public void Introduced(NodeId id, ArraySegment<byte> record)
         {
             Fields.Check(Record.Decode(record).NodeId == id, "a greeting carries the sender's own record");

@@ -1,6 +1,6 @@
 namespace ZmqAgents.Wire
 {
-    /// <summary>Greets a peer, and carries the sender's record.</summary>
+    /// <summary>Begins a handshake, and carries the sender's record.</summary>
     internal sealed class Hello : Frame
     {
         public long Lowest;

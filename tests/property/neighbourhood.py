@@ -18,7 +18,7 @@ from tests.simulation.steered import lowered
 from tests.unit.protocol.builders import make_record
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
-from zmqagents.protocol.link.link import Greeting, Link
+from zmqagents.protocol.link.link import HandshakeOutcome, Link
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import (
@@ -191,12 +191,12 @@ class Member:
 
     def _welcome(self, session, known_session):
         outcome = self.link.hello(session, known_session)
-        if outcome is Greeting.RESET_FIRST:
+        if outcome is HandshakeOutcome.RESET_FIRST:
             self.reset()
             outcome = self.link.hello(session, 0)
-        if outcome is Greeting.GREET:
+        if outcome is HandshakeOutcome.SEND_HELLO:
             self._greet(0)
-        elif outcome is Greeting.ADOPTED:
+        elif outcome is HandshakeOutcome.ADOPTED:
             self.send(f.Welcome(1, "default", session, encode_record(self.record)))
 
 

@@ -10,7 +10,7 @@ from hypothesis.stateful import initialize, invariant, precondition, rule
 
 from tests.property.machines import Machine, assert_seen, walk
 from zmqagents.protocol.link.fragments import FragmentLimits, Reassembler
-from zmqagents.protocol.link.link import Greeting, Link, LinkLimits, LinkStatus
+from zmqagents.protocol.link.link import HandshakeOutcome, Link, LinkLimits, LinkStatus
 from zmqagents.protocol.link.windows import weight_bytes
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import decode_envelope, encode_envelope
@@ -22,7 +22,7 @@ PIECES = FragmentLimits(
 LIMITS = LinkLimits(
     window_frames=4, window_bytes=1_200, batch_frames=2, batch_bytes=700, ack_frames=3, fragments=PIECES
 )
-GREET_AGAIN_S = 0.5
+HELLO_AGAIN_S = 0.5
 HEALED_WITHIN_S = 60.0
 CROSSINGS = 12
 
@@ -59,7 +59,7 @@ class Side:
         self.link.path_usable()
         known = 0 if forget else self.link.peer_session
         self._control(f.Hello(1, 1, "", known, b""))
-        self.greet_at_s = now_s + GREET_AGAIN_S
+        self.greet_at_s = now_s + HELLO_AGAIN_S
 
     def close(self) -> None:
         """End the link because of something illegal, tell why, and greet later."""
@@ -105,7 +105,7 @@ class Side:
             elif isinstance(frame, f.Bye):
                 if self.link.status is LinkStatus.UP and envelope.session == self.link.peer_session:
                     self.reset(certain=True)
-                    self.greet_at_s = now_s + GREET_AGAIN_S
+                    self.greet_at_s = now_s + HELLO_AGAIN_S
             elif isinstance(frame, f.Ping):
                 self._control(f.Pong(frame.token))
             elif envelope.ack_session == self.link.session:
@@ -113,21 +113,21 @@ class Side:
 
     def _hello(self, session: int, frame: f.Hello, now_s: float) -> None:
         outcome = self.link.hello(session, frame.known_session)
-        if outcome is Greeting.RESET_FIRST:
+        if outcome is HandshakeOutcome.RESET_FIRST:
             self.reset()
             outcome = self.link.hello(session, 0)
-        if outcome is Greeting.GREET:
+        if outcome is HandshakeOutcome.SEND_HELLO:
             self.greet(now_s, forget=True)
-        elif outcome is Greeting.ADOPTED:
+        elif outcome is HandshakeOutcome.ADOPTED:
             self._control(f.Welcome(1, "", session, b""))
             self.greet_at_s = None
 
     def _welcome(self, session: int, frame: f.Welcome, now_s: float) -> None:
         outcome = self.link.welcome(session, frame.known_session)
-        if outcome is Greeting.RESET_FIRST:
+        if outcome is HandshakeOutcome.RESET_FIRST:
             self.reset()
             self.greet(now_s)
-        elif outcome is Greeting.ADOPTED:
+        elif outcome is HandshakeOutcome.ADOPTED:
             self.greet_at_s = None
 
     def _answer(self, frame: f.Frame, ack: int) -> None:
@@ -238,7 +238,7 @@ class LinkMachine(Machine):
     def link_is_closed_with_bye(self, side: int) -> None:
         one = self.sides[side] if self.sides[side].link.status is LinkStatus.UP else self.sides[1 - side]
         one.close()
-        one.greet_at_s = self.now_s + GREET_AGAIN_S
+        one.greet_at_s = self.now_s + HELLO_AGAIN_S
 
     @rule(side=sides_, count=st.integers(1, 6), size_bytes=st.sampled_from(SIZES), index=st.sampled_from([0, -1]))
     def lost_envelope_is_sent_again(self, side: int, count: int, size_bytes: int, index: int) -> None:

@@ -30,7 +30,7 @@ from zmqagents.protocol.causality.order import CausalOrder
 from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.link.calls import PendingCalls, ServedCalls
 from zmqagents.protocol.link.events import EventOutbox, Receipt
-from zmqagents.protocol.link.link import Greeting, Link
+from zmqagents.protocol.link.link import HandshakeOutcome, Link
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness import failure_detector as detector
 from zmqagents.protocol.members.membership import Membership
@@ -104,11 +104,11 @@ def forget_what_is_unacknowledged(original: Function) -> Function:
 
 
 def adopt_without_reset(original: Function) -> Function:
-    def hello(self: Link, session: int, known_session: int) -> Greeting:
-        outcome: Greeting = original(self, session, known_session)
-        if outcome is Greeting.RESET_FIRST:
+    def hello(self: Link, session: int, known_session: int) -> HandshakeOutcome:
+        outcome: HandshakeOutcome = original(self, session, known_session)
+        if outcome is HandshakeOutcome.RESET_FIRST:
             self._adopt(session)
-            return Greeting.ADOPTED
+            return HandshakeOutcome.ADOPTED
         return outcome
 
     return hello

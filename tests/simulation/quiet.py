@@ -17,7 +17,7 @@ from tests.simulation.network import Network
 from tests.simulation.shell import Dialler, PathEvents
 from tests.unit.protocol.builders import make_record, reply
 from zmqagents.errors import WireCode
-from zmqagents.protocol.connections.greeting import Greeter
+from zmqagents.protocol.connections.handshake import Handshaker
 from zmqagents.protocol.effects import CallEnded, CallFailure
 from zmqagents.protocol.link.calls import Adoption
 from zmqagents.protocol.link.events import Origin, Sent
@@ -63,7 +63,7 @@ class QuietMember(Dialler):
         hosted = {"clerk": HostedType("by_key", 1)}
         record = replace(record, node_id=identity, types=hosted, started_ms=started_ms, quiet=1)
         self._state = NodeState(record, NodeLimits(), self.now_s, on_link_lost=self._link_lost)
-        self._greeter = Greeter(self._state)
+        self._handshaker = Handshaker(self._state)
         self._peers = self._state.peers
         self.membership, self.directory = self._state.membership, self._state.directory
         self.agents: dict[AgentKey, NodeId | None] = {}
@@ -116,7 +116,7 @@ class QuietMember(Dialler):
 
     def _look(self) -> None:
         now_s = self.now_s
-        self._greeter.greet_again(now_s)
+        self._handshaker.repeat_hellos(now_s)
         has_asked = all(peer.sync.is_done for peer in self._peers.values()) and self._answered_s > self.started_s
         if self.record.phase is Phase.JOINING and (has_asked or now_s - self.started_s >= JOINS_WITHIN_S):
             self._publish(phase=Phase.ACTIVE)
@@ -214,7 +214,7 @@ class QuietMember(Dialler):
             self._ask_who(path)
         else:
             peer.dialled_up = True
-            self._greeter.greet_anew(peer, path, now_s)
+            self._handshaker.send_hello_anew(peer, path, now_s)
 
     def _ask_who(self, path: int) -> None:
         self._asked_s[path] = self.now_s
@@ -226,7 +226,7 @@ class QuietMember(Dialler):
             peer.dialled_up = False
             self._pull_at_s = now_s
             if peer.path is not None:
-                self._greeter.greet(peer, peer.path, now_s)
+                self._handshaker.send_hello(peer, peer.path, now_s)
 
     path_refused = path_down
 
@@ -237,7 +237,7 @@ class QuietMember(Dialler):
             if peer.dialled is not None:
                 self._hang_up(peer)
             peer.dialled, peer.dialled_up = path, True
-            self._greeter.greet_anew(peer, path, self.now_s)
+            self._handshaker.send_hello_anew(peer, path, self.now_s)
 
     def _mistaken(self, path: int, source: NodeId) -> None:
         """Another process has a peer's port: ask who it is."""
@@ -315,8 +315,8 @@ class QuietMember(Dialler):
         fresh = link.receive(envelope, now_s)
         if link.up and not was_up:
             self._opened(peer)
-        elif not greets and peer.greeting.due_s is None and (not link.up or envelope.session > link.peer_session):
-            self._greeter.greet(peer, path, now_s, forget=not link.up)
+        elif not greets and peer.hello_timer.due_s is None and (not link.up or envelope.session > link.peer_session):
+            self._handshaker.send_hello(peer, path, now_s, forget=not link.up)
         for number, data in fresh:
             self._data(peer, number, data)
         if not envelope.first:
@@ -325,7 +325,7 @@ class QuietMember(Dialler):
 
     def _opened(self, peer: Peer) -> None:
         """The link is up."""
-        peer.greeting.due_s = None
+        peer.hello_timer.due_s = None
         record = self.membership.get(peer.node_id)
         peer.sync.is_done = record is not None and record.quiet > 0
         if not peer.sync.is_done:
@@ -335,7 +335,7 @@ class QuietMember(Dialler):
         now_s, link = self.now_s, peer.link
         if isinstance(frame, f.Hello | f.Welcome):
             self._merge(frame.payload)
-            take = self._greeter.hello if isinstance(frame, f.Hello) else self._greeter.welcome
+            take = self._handshaker.hello if isinstance(frame, f.Hello) else self._handshaker.welcome
             if take(peer, path, envelope.session, frame, now_s):  # type: ignore[arg-type]  # each its own
                 self._opened(peer)
         elif isinstance(frame, f.Ping):
@@ -349,7 +349,7 @@ class QuietMember(Dialler):
             peer.said_bye = True
             if frame.code:
                 self._state.reset_link(peer)
-                self._greeter.greet_later(peer, now_s)
+                self._handshaker.send_hello_later(peer, now_s)
             else:
                 self._forget(peer.node_id)
         elif isinstance(frame, f.SyncPull):

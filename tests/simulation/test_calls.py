@@ -171,7 +171,7 @@ def test_event_that_is_sent_again_after_a_reset_is_handled_once_and_finished_by_
     assert a.node.unfinished_events == 1
     [(_, _, old)] = b.listening
     a.do(lambda: a.node._state.reset_link(a.node._state.peers[b.node_id]))
-    a.do(lambda: a.node._greeter.greet_later(a.node._state.peers[b.node_id], network.now_s))
+    a.do(lambda: a.node._handshaker.send_hello_later(a.node._state.peers[b.node_id], network.now_s))
     network.run(2.0)
     assert (b.heard, a.node.unfinished_events) == ([(a.node_id, "old")], 1)
     b.do(lambda: b.node.event_done(a.node_id, old, agent_at(b.node_id)))

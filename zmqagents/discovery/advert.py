@@ -6,7 +6,7 @@ interface beyond loopback: with two, nobody knows which one it belongs to. Host 
 must not cause DNS queries.
 
 Anybody on the link can send such records. Malformed ones are dropped and counted. The others are still only hints,
-which are checked when the peer is greeted. Only addresses on this host's own networks are used; otherwise one packet
+which are checked in the handshake. Only addresses on this host's own networks are used; otherwise one packet
 could make a whole cluster connect to any address on the internet.
 """
 

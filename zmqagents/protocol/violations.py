@@ -17,7 +17,7 @@ GAP_TOKEN = 2**32 - 3
 """The token of the PING behind a repeated report of a gap."""
 MAX_GAP_REPORTS = 5  # that the peer has read, and ignored; a forwarder may drop a retransmission or two
 MAX_STALLS = 5  # a direct connection loses nothing while it lasts
-STALE_S = 3.0  # the envelopes of an earlier session arrive together, around the greeting of the current one
+STALE_S = 3.0  # the envelopes of an earlier session arrive together, around the handshake of the current one
 
 
 def check_dropped(state: NodeState, peer: Peer, envelope: f.Envelope, delivered: int, now_s: float) -> None:
@@ -77,11 +77,11 @@ def check_response(state: NodeState, peer: Peer, frame: f.Reply | f.Error) -> No
 
 def check_ignored_welcome(peer: Peer, session: int, frame: f.Welcome, now_s: float) -> None:
     """Record a WELCOME that a down link has ignored; raise RemoteProtocolError unless it may just be late."""
-    link, greeting = peer.link, peer.greeting
-    if greeting.ignored is None or greeting.ignored[0] != link.session:
-        greeting.ignored = link.session, now_s
+    link, hello_timer = peer.link, peer.hello_timer
+    if hello_timer.ignored is None or hello_timer.ignored[0] != link.session:
+        hello_timer.ignored = link.session, now_s
     was_never_ours = not 0 < frame.known_session <= link.session
-    if not session or was_never_ours or now_s - greeting.ignored[1] >= STALE_S:
+    if not session or was_never_ours or now_s - hello_timer.ignored[1] >= STALE_S:
         raise RemoteProtocolError(
             WireCode.BAD_FIELD,
             f"a WELCOME with session {session} and known session {frame.known_session}, in response to a HELLO with"

@@ -20,7 +20,7 @@ namespace ZmqAgents.Tests
                 var b = new End();
                 a.Meet(b);
                 b.Meet(a);
-                a.Link.Greeting();
+                a.Link.HelloSent();
                 b.Link.Hello(a.Link.Session, 0);
                 a.Link.Welcome(b.Link.Session, a.Link.Session);
                 int sent = 0;
@@ -47,7 +47,7 @@ namespace ZmqAgents.Tests
         public static void ResetReportsUnsentFrames()
         {
             var link = new Link(NodeId.Make(0), NodeId.Make(0), 1);
-            link.Greeting();
+            link.HelloSent();
             link.Welcome(7, 1);
             link.Send(new Cancel { CallId = 1 }, 1);
             link.Transmit(0);
@@ -62,21 +62,21 @@ namespace ZmqAgents.Tests
         public static void GreetingOfAnEarlierSessionIsNotAdopted()
         {
             var link = new Link(NodeId.Make(0), NodeId.Make(0), 1);
-            Expect.Equal(Greeted.Adopted, link.Hello(5, 0));
-            Expect.Equal(Greeted.Ignore, link.Hello(4, 0));
-            Expect.Equal(Greeted.ResetFirst, link.Hello(6, 0));
+            Expect.Equal(HandshakeOutcome.Adopted, link.Hello(5, 0));
+            Expect.Equal(HandshakeOutcome.Ignore, link.Hello(4, 0));
+            Expect.Equal(HandshakeOutcome.ResetFirst, link.Hello(6, 0));
             link.Reset(2);
-            Expect.Equal(Greeted.Greet, link.Hello(5, 0));
-            Expect.Equal(Greeted.Greet, link.Hello(6, 1));
-            Expect.Equal(Greeted.Adopted, link.Hello(6, 2));
+            Expect.Equal(HandshakeOutcome.SendHello, link.Hello(5, 0));
+            Expect.Equal(HandshakeOutcome.SendHello, link.Hello(6, 1));
+            Expect.Equal(HandshakeOutcome.Adopted, link.Hello(6, 2));
         }
 
         public static void WelcomeOfANewerSessionResetsWhateverItsKnownSession()
         {
             var link = new Link(NodeId.Make(0), NodeId.Make(0), 2);
             link.Hello(5, 0);
-            Expect.Equal(Greeted.Ignore, link.Welcome(5, 1));
-            Expect.Equal(Greeted.ResetFirst, link.Welcome(6, 1));
+            Expect.Equal(HandshakeOutcome.Ignore, link.Welcome(5, 1));
+            Expect.Equal(HandshakeOutcome.ResetFirst, link.Welcome(6, 1));
         }
 
         private sealed class End

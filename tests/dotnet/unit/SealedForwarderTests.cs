@@ -160,7 +160,7 @@ namespace ZmqAgents.Tests
             var ann = await Joined(forwarder);
             var node = forwarder.Node;
             int before = forwarder.Received.Count;
-            Parallel.For(0, 500, _ => node.Post(() => node.Peers.Greet(node.Peers.Find(ann.Id))));
+            Parallel.For(0, 500, _ => node.Post(() => node.Peers.SendHello(node.Peers.Find(ann.Id))));
             await forwarder.Until(() => forwarder.Received.Count >= before + 500);
             var messages = forwarder.Received.Where(SealedMessage.IsMarked);
             var forAnn = messages.Where(parts => SealedMessage.Read(parts).Destination == ann.Id);

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from zmqagents.protocol.connections.greeting import VERSIONS
+from zmqagents.protocol.connections.handshake import VERSIONS
 from zmqagents.runtime.cluster.membership import PeerInfo
 
 USUAL: dict[str, Any] = {

@@ -22,7 +22,7 @@ from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.interfaces import Choice, LocalAddress, NetworkInterface
 from zmqagents.keys import make_key
-from zmqagents.protocol.connections.greeting import VERSIONS
+from zmqagents.protocol.connections.handshake import VERSIONS
 from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
 from zmqagents.runtime.telemetry.stats import Stats
 

@@ -19,7 +19,7 @@ from zmqagents.protocol.wire.records import encode_record
 SPEC = Path(__file__).parents[3] / "zmqagents" / "protocol" / "SPEC.md"
 OWN, PEER, OTHER = node_id("own"), node_id("peer"), node_id("other")
 RECORD = encode_record(make_record("peer"))
-STATES = ("stranger", "known", "IDLE", "GREETING", "UP")
+STATES = ("stranger", "known", "IDLE", "HANDSHAKING", "UP")
 FRAMES: list[Any] = [
     f.Hello(1, 1, "default", 0, RECORD),
     f.Welcome(1, "default", 0, RECORD),
@@ -72,9 +72,9 @@ class Wire:
         elif state != "stranger":
             self.say(f.Hello(1, 1, "default", 0, RECORD))
             self.hear()
-        if state in ("IDLE", "GREETING"):
+        if state in ("IDLE", "HANDSHAKING"):
             self.say(f.Bye(WireCode.TOO_LARGE, ""))
-        if state == "GREETING":
+        if state == "HANDSHAKING":
             self.node.tick(101.0)
         self.hear()
         self.node.take_effects()

@@ -12,7 +12,7 @@ from tests.unit.protocol.builders import event, make_record, node_id, reply, req
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.connections.discovered import CROWD
-from zmqagents.protocol.connections.greeting import PROBE_TOKEN
+from zmqagents.protocol.connections.handshake import PROBE_TOKEN
 from zmqagents.protocol.link.events import EventLimits
 from zmqagents.protocol.link.link import LinkLimits
 from zmqagents.protocol.liveness.failure_detector import VERIFY_EVERY_S

@@ -16,7 +16,7 @@ from enum import Enum, auto
 from msgspec import Struct
 
 from zmqagents.protocol.connections.data_connections import DataConnection, DataConnections
-from zmqagents.protocol.connections.greeting import Greeter
+from zmqagents.protocol.connections.handshake import Handshaker
 from zmqagents.protocol.connections.seeds import Seeds
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeState
@@ -73,9 +73,9 @@ class Candidate(Struct, eq=False):
 class Candidates:
     """The candidates of one node."""
 
-    def __init__(self, state: NodeState, greeter: Greeter, data: DataConnections, seeds: Seeds) -> None:
+    def __init__(self, state: NodeState, handshaker: Handshaker, data: DataConnections, seeds: Seeds) -> None:
         self._state = state
-        self._greeter = greeter
+        self._handshaker = handshaker
         self._data = data
         self._seeds = seeds
         self._nodes: dict[Reason, dict[NodeId, Candidate]] = {reason: {} for reason in Reason}
@@ -160,7 +160,7 @@ class Candidates:
             self._data.close(peer.dialled)
         self._postpone(self._forwarded(peer.node_id, now_s), now_s)
         if peer.path is not None and peer.path != was:
-            self._greeter.greet(peer, peer.path, now_s)
+            self._handshaker.send_hello(peer, peer.path, now_s)
 
     def hurry(self, node_id: NodeId, now_s: float) -> None:
         """Make the next attempt for a forwarded member due: its PUB could be reached."""
@@ -259,7 +259,7 @@ class Candidates:
         self._data.assign(connection, peer)
         connection.dial.meets()
         if connection.dial.up:
-            self._greeter.greet_anew(peer, path, now_s)
+            self._handshaker.send_hello_anew(peer, path, now_s)
 
     def failed(self, connection: DataConnection, now_s: float, *, soon: bool = False) -> None:
         """Close an attempt that has not found its node."""

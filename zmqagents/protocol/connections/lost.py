@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from zmqagents.protocol.connections.candidates import Reason
 from zmqagents.protocol.connections.dialling import ConnectionManager
-from zmqagents.protocol.connections.greeting import Greeter
+from zmqagents.protocol.connections.handshake import Handshaker
 from zmqagents.protocol.connections.idle import IdleConnections
 from zmqagents.protocol.connections.redundant import RedundantConnections
 from zmqagents.protocol.link.peer import Peer
@@ -27,19 +27,19 @@ class LostConnections:
     def __init__(
         self,
         state: NodeState,
-        greeter: Greeter,
+        handshaker: Handshaker,
         dialling: ConnectionManager,
         declare_dead: Callable[[NodeId, float], None],
     ) -> None:
         self._state = state
-        self._greeter = greeter
+        self._handshaker = handshaker
         self._dialling = dialling
         self._data = dialling.data
         self._gossip = dialling.gossip
         self.declare_dead = declare_dead
         self.detector = FailureDetector(state, dialling, declare_dead)
         self.overload = OverloadDetector(state, dialling.dialled, self.detector.is_busy)
-        self.redundant = RedundantConnections(state, greeter, dialling)
+        self.redundant = RedundantConnections(state, handshaker, dialling)
         self.idle = IdleConnections(state, dialling)
 
     # -- connections that we have dialled ----------------------------------------------------------------------
@@ -52,7 +52,7 @@ class LostConnections:
             return
         peer = self._data.down(connection, now_s)
         if peer is not None and peer.path is not None:
-            self._greeter.greet(peer, peer.path, now_s)
+            self._handshaker.send_hello(peer, peer.path, now_s)
 
     def path_refused(self, path: int, now_s: float) -> None:
         """Handle a refused data connection: dial the peer's next endpoint, or check whether the peer is dead."""
@@ -127,7 +127,7 @@ class LostConnections:
             self.detector.accepted_lost(peer)
             self.redundant.redial(peer, now_s)
             if was and (peer.dialled_up or peer.forwarded is not None):
-                self._greeter.greet_at_once(peer, now_s)
+                self._handshaker.send_hello_now(peer, now_s)
 
     # -- time --------------------------------------------------------------------------------------------------
 

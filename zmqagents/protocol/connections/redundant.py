@@ -18,7 +18,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from zmqagents.protocol.connections.dialling import ConnectionManager
-from zmqagents.protocol.connections.greeting import Greeter
+from zmqagents.protocol.connections.handshake import Handshaker
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
@@ -41,9 +41,9 @@ class _IdlePair(Struct):
 class RedundantConnections:
     """The redundant connections of one node."""
 
-    def __init__(self, state: NodeState, greeter: Greeter, dialling: ConnectionManager) -> None:
+    def __init__(self, state: NodeState, handshaker: Handshaker, dialling: ConnectionManager) -> None:
         self._state = state
-        self._greeter = greeter
+        self._handshaker = handshaker
         self._dialling = dialling
         self._idle: dict[NodeId, _IdlePair] = {}
 
@@ -73,7 +73,7 @@ class RedundantConnections:
         del self._idle[peer.node_id]
         self._dialling.data.close(own)
         peer.closed_redundant = True
-        self._greeter.greet(peer, path, now_s)
+        self._handshaker.send_hello(peer, path, now_s)
 
     def redial(self, peer: Peer, now_s: float) -> None:
         """Dial the peer again if our connection was closed as redundant."""

@@ -14,7 +14,7 @@ from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import decode_envelope
 
-MAX_FRAMES = 4  # a forwarder needs two, and each ROSTER can cause greetings
+MAX_FRAMES = 4  # a forwarder needs two, and each ROSTER can cause handshakes
 
 _BYE_TEXTS: dict[int, str] = {
     WireCode.FULL: "it has reached its limit of attached nodes (--max-peers)",

@@ -14,7 +14,7 @@ from zmqagents.protocol.wire.ids import NodeId, PathId, short
 
 
 class HelloTimer(Struct):
-    """When HELLO is repeated; maintained by ``connections/greeting.py``."""
+    """When HELLO is repeated; maintained by ``connections/handshake.py``."""
 
     due_s: float | None = None
     """When the next HELLO is due; None if no response is awaited."""
@@ -120,8 +120,8 @@ class Peer(Struct):
     """The mistake for which its link was closed, until that is up again."""
     has_wrong_clock: bool = False
     """Whether a seal of it was refused for its age before it was a member. Nothing waits for its record then."""
-    bad_greeting: str = ""
-    """What was wrong with its greeting, if that keeps the link down."""
+    bad_handshake: str = ""
+    """What was wrong with its handshake, if that keeps the link down."""
 
     # What was last received from it, and sent to it.
     heard_s: float = 0.0
@@ -136,7 +136,7 @@ class Peer(Struct):
     """The version at which others report it dead, while we are connected to it; 0 if nobody does."""
 
     # State that belongs to a single component.
-    greeting: HelloTimer = field(default_factory=HelloTimer)
+    hello_timer: HelloTimer = field(default_factory=HelloTimer)
     liveness: LivenessState = field(default_factory=LivenessState)
     sync: SyncProgress = field(default_factory=SyncProgress)
 
@@ -158,7 +158,7 @@ class Peer(Struct):
     @property
     def is_cut_off(self) -> bool:
         """Whether messages for it can't leave, and are not expected to soon."""
-        return (self.unreachable and self.path is None) or (bool(self.bad_greeting) and not self.link.up)
+        return (self.unreachable and self.path is None) or (bool(self.bad_handshake) and not self.link.up)
 
     @property
     def awaited(self) -> bool:

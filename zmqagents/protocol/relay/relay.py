@@ -229,7 +229,8 @@ class Relay:
             self._records.learn(sender, parts)
         except RemoteProtocolError as error:
             self._events.append(RuleViolated(sender, f"its record is not kept for newcomers: {error}"))
-        if is_first and sender in self._records.nodes:  # it may block before it greets those that have just attached
+        # It may block before it sends HELLO to those that have just attached.
+        if is_first and sender in self._records.nodes:
             for receiver, node in self._nodes.items():
                 if node.reads_gossip:
                     self._repeat_records([sender], receiver)

@@ -19,7 +19,7 @@ from zmqagents.runtime.events.subscriptions import UNSUBSCRIBE
 from zmqagents.runtime.operations.requests import Operations
 
 RESPONSE_S = 2.0  # above the failure detector's ASLEEP_S, so that a peer which misses it knows that it has stalled
-READING_S = 0.05  # after a stall, for the greetings and heartbeats that wait in the sockets
+READING_S = 0.05  # after a stall, for the handshakes and heartbeats that wait in the sockets
 
 _REQUEST = replace(UNSUBSCRIBE, background=True, detached=True)
 _NO_SUBSCRIPTION = ("", True)  # costs the peer one lookup, and changes nothing

@@ -13,7 +13,7 @@ import zmq.backend
 
 from zmqagents._logging import Log
 from zmqagents._platform.readiness import SocketWatch
-from zmqagents.protocol.wire.codec import is_greeting, is_header
+from zmqagents.protocol.wire.codec import is_handshake, is_header
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.protocol.wire.ids import NODE_ID_BYTES
 from zmqagents.transport.base import MAX_PARTS
@@ -218,11 +218,11 @@ class RouterReader(Reader):
         """Report a message whose routing id is not a node id, unless a reconnection explains that.
 
         When a peer reconnects, libzmq gives its old connection a generated id, under which the unread messages then
-        arrive. The link retransmits what they held. A greeting is reported all the same, since a peer that has set no
-        routing id never gets further.
+        arrive. The link retransmits what they held. A handshake frame is reported all the same, since a peer that has
+        set no routing id never gets further.
         """
         text = f"a message from a peer whose routing id is not a node id: {sender[:NODE_ID_BYTES].hex()}"
-        if sender.startswith(b"\0") and is_header(first_part) and not is_greeting([first_part]):
+        if sender.startswith(b"\0") and is_header(first_part) and not is_handshake([first_part]):
             logger.debug("stale-message-dropped", "dropped %s", text)
         else:
             self._on_invalid(text)

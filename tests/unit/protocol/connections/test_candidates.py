@@ -7,7 +7,7 @@ import pytest
 from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.protocol.connections.candidates import RULES, SOON_S, Reason
 from zmqagents.protocol.connections.dialling import ConnectionManager
-from zmqagents.protocol.connections.greeting import Greeter
+from zmqagents.protocol.connections.handshake import Handshaker
 from zmqagents.protocol.connections.seeds import MAX_SEEDS
 from zmqagents.protocol.effects import ClosePath, OpenPath
 from zmqagents.protocol.members.membership import TOMBSTONE_LIFE_S
@@ -25,7 +25,7 @@ class Bench:
     def __init__(self) -> None:
         self.now_s = 100.0
         self.state = NodeState(make_record("own", endpoints=("own",)), NodeLimits(), self.now_s)
-        self.dialling = ConnectionManager(self.state, Greeter(self.state))
+        self.dialling = ConnectionManager(self.state, Handshaker(self.state))
         self.candidates = self.dialling.candidates
         self.open: dict[int, str] = {}
 

@@ -8,7 +8,7 @@ from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.protocol.connections.data_connections import MISTAKEN_RETRY_S
 from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.connections.gossip_connections import SILENT_BEATS
-from zmqagents.protocol.connections.greeting import Greeter
+from zmqagents.protocol.connections.handshake import Handshaker
 from zmqagents.protocol.connections.lost import LostConnections
 from zmqagents.protocol.effects import ClosePath, OpenPath, Subscribe, Unsubscribe
 from zmqagents.protocol.liveness.dial import TRY_S
@@ -26,7 +26,7 @@ class Bench:
         self.now_s = 100.0
         self.state = NodeState(make_record("own", endpoints=own), NodeLimits(), self.now_s)
         self.buried: list[NodeId] = []
-        greeter = Greeter(self.state)
+        greeter = Handshaker(self.state)
         self.dialling = ConnectionManager(self.state, greeter)
         self.lost = LostConnections(
             self.state, greeter, self.dialling, lambda node_id, _now_s: self.buried.append(node_id)

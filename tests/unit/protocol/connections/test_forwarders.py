@@ -10,8 +10,8 @@ from zmqagents.protocol import effects as e
 from zmqagents.protocol.connections.forwarders import (
     ASK_AGAIN_S,
     ASK_LATER_S,
+    MAX_CONTACTED,
     MAX_FORWARDERS,
-    MAX_GREETED,
     MAX_ROSTER,
     SILENT_AFTER_S,
 )
@@ -209,7 +209,7 @@ class TestRoster:
     def test_a_few_are_greeted_in_a_large_cluster_and_newcomers_are_left_to_gossip(self, wire: Wire) -> None:
         wire.up()
         wire.listing(*(node_id(number) for number in range(500)))
-        assert greeted(wire.said()) == MAX_GREETED
+        assert greeted(wire.said()) == MAX_CONTACTED
         wire.change([PEER], [])
         assert greeted(wire.said()) == 0
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.protocol.builders import make_record, node_id, request
 from zmqagents.protocol.connections.dialling import ConnectionManager
-from zmqagents.protocol.connections.greeting import Greeter
+from zmqagents.protocol.connections.handshake import Handshaker
 from zmqagents.protocol.connections.lost import LostConnections
 from zmqagents.protocol.connections.redundant import CALM_S
 from zmqagents.protocol.effects import ClosePath, OpenPath
@@ -27,7 +27,7 @@ class Bench:
     def __init__(self, other: int = LOWER) -> None:
         self.now_s = 100.0
         self.state = NodeState(make_record(OWN), NodeLimits(), self.now_s)
-        greeter = Greeter(self.state)
+        greeter = Handshaker(self.state)
         self.dialling = ConnectionManager(self.state, greeter)
         self.lost = LostConnections(self.state, greeter, self.dialling, lambda _node_id, _now_s: None)
         record = make_record(other, endpoints=(DATA,), gossip_endpoints=(GOSSIP,))

@@ -8,7 +8,7 @@ import pytest
 
 from zmqagents.errors import LocalProtocolError, MessageTooLargeError, RemoteProtocolError, WireCode
 from zmqagents.protocol.link.fragments import CongestionWindow, FragmentLimits
-from zmqagents.protocol.link.link import Greeting, Link, LinkLimits, LinkStatus
+from zmqagents.protocol.link.link import HandshakeOutcome, Link, LinkLimits, LinkStatus
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import MAX_HEADER_BYTES, decode_envelope
 
@@ -23,7 +23,7 @@ def make_link(status: LinkStatus = LinkStatus.UP, **limits: Any) -> Link:
     if status is not LinkStatus.IDLE:
         link.path_usable()
     if status is LinkStatus.UP:
-        assert link.welcome(THEIRS, OURS) is Greeting.ADOPTED
+        assert link.welcome(THEIRS, OURS) is HandshakeOutcome.ADOPTED
     return link
 
 
@@ -71,87 +71,87 @@ class TestGreeting:
     def test_link_is_greeting_once_a_path_is_usable(self) -> None:
         link = make_link(LinkStatus.IDLE)
         link.path_usable()
-        assert link.status is LinkStatus.GREETING
+        assert link.status is LinkStatus.HANDSHAKING
 
     def test_link_sends_no_data_before_it_is_up(self) -> None:
-        for status in (LinkStatus.IDLE, LinkStatus.GREETING):
+        for status in (LinkStatus.IDLE, LinkStatus.HANDSHAKING):
             link = make_link(status)
             send(link, 1)
             assert not link.wants_transmit(NOW_S)
             assert transmit(link) == []
 
     def test_greeting_link_is_up_when_welcome_names_its_session(self) -> None:
-        link = make_link(LinkStatus.GREETING)
-        assert link.welcome(THEIRS, OURS) is Greeting.ADOPTED
+        link = make_link(LinkStatus.HANDSHAKING)
+        assert link.welcome(THEIRS, OURS) is HandshakeOutcome.ADOPTED
         assert (link.status, link.peer_session) == (LinkStatus.UP, THEIRS)
 
     def test_link_ignores_welcome_that_names_another_session(self) -> None:
-        link = make_link(LinkStatus.GREETING)
-        assert link.welcome(THEIRS, OURS - 1) is Greeting.IGNORE
-        assert link.status is LinkStatus.GREETING
+        link = make_link(LinkStatus.HANDSHAKING)
+        assert link.welcome(THEIRS, OURS - 1) is HandshakeOutcome.IGNORE
+        assert link.status is LinkStatus.HANDSHAKING
         assert link.counters.stale_envelopes == 1
 
-    @pytest.mark.parametrize("status", [LinkStatus.IDLE, LinkStatus.GREETING])
+    @pytest.mark.parametrize("status", [LinkStatus.IDLE, LinkStatus.HANDSHAKING])
     def test_link_is_up_when_hello_comes(self, status: LinkStatus) -> None:
         link = make_link(status)
-        assert link.hello(THEIRS, 0) is Greeting.ADOPTED
+        assert link.hello(THEIRS, 0) is HandshakeOutcome.ADOPTED
         assert (link.status, link.peer_session) == (LinkStatus.UP, THEIRS)
 
     def test_up_link_sends_unacknowledged_again_when_hello_repeats_its_session(self) -> None:
         link = make_link()
         send(link, 3)
         transmit(link)
-        assert link.hello(THEIRS, OURS) is Greeting.ADOPTED
+        assert link.hello(THEIRS, OURS) is HandshakeOutcome.ADOPTED
         assert numbers_in(transmit(link)) == [1, 2, 3]
 
     def test_up_link_is_reset_when_hello_has_a_newer_session(self) -> None:
         link = make_link()
         send(link, 2)
-        assert link.hello(THEIRS + 1, 0) is Greeting.RESET_FIRST
+        assert link.hello(THEIRS + 1, 0) is HandshakeOutcome.RESET_FIRST
         link.reset(OURS + 1)
-        assert link.hello(THEIRS + 1, 0) is Greeting.ADOPTED
+        assert link.hello(THEIRS + 1, 0) is HandshakeOutcome.ADOPTED
         assert (link.session, link.peer_session, link.status) == (OURS + 1, THEIRS + 1, LinkStatus.UP)
 
     def test_up_link_is_reset_when_welcome_has_a_newer_session(self) -> None:
         link = make_link()
-        assert link.welcome(THEIRS + 1, OURS) is Greeting.RESET_FIRST
+        assert link.welcome(THEIRS + 1, OURS) is HandshakeOutcome.RESET_FIRST
 
     def test_link_ignores_hello_of_an_older_session(self) -> None:
         link = make_link()
-        assert link.hello(THEIRS - 1, 0) is Greeting.IGNORE
+        assert link.hello(THEIRS - 1, 0) is HandshakeOutcome.IGNORE
         assert link.peer_session == THEIRS
         assert link.counters.stale_envelopes == 1
 
     def test_link_greets_peer_that_refers_to_an_earlier_session(self) -> None:
         link = make_link(LinkStatus.IDLE)
-        assert link.hello(THEIRS, OURS - 1) is Greeting.GREET
+        assert link.hello(THEIRS, OURS - 1) is HandshakeOutcome.SEND_HELLO
         assert link.status is LinkStatus.IDLE
 
     def test_link_greets_peer_whose_session_was_adopted_before_a_reset(self) -> None:
         link = make_link()
         link.reset(OURS + 1)
-        assert link.hello(THEIRS, 0) is Greeting.GREET
-        assert link.hello(THEIRS, OURS + 1) is Greeting.ADOPTED, "it names our session, so it is no old one"
+        assert link.hello(THEIRS, 0) is HandshakeOutcome.SEND_HELLO
+        assert link.hello(THEIRS, OURS + 1) is HandshakeOutcome.ADOPTED, "it names our session, so it is no old one"
 
     def test_up_link_sends_again_after_the_first_response_on_a_new_path_only(self) -> None:
         link = make_link()
         send(link, 2)
         transmit(link)
         link.path_usable()
-        assert link.welcome(THEIRS, OURS) is Greeting.ADOPTED
+        assert link.welcome(THEIRS, OURS) is HandshakeOutcome.ADOPTED
         assert numbers_in(transmit(link)) == [1, 2]
-        assert link.welcome(THEIRS, OURS) is Greeting.IGNORE
+        assert link.welcome(THEIRS, OURS) is HandshakeOutcome.IGNORE
         assert transmit(link) == []
 
     def test_greeting_link_is_up_when_an_envelope_acknowledges_its_session(self) -> None:
-        link = make_link(LinkStatus.GREETING)
+        link = make_link(LinkStatus.HANDSHAKING)
         assert receive(link, 1) == [1]
         assert (link.status, link.peer_session) == (LinkStatus.UP, THEIRS)
 
     def test_greeting_link_stays_so_when_an_envelope_acknowledges_another_session(self) -> None:
-        link = make_link(LinkStatus.GREETING)
+        link = make_link(LinkStatus.HANDSHAKING)
         assert receive(link, 1, ack_session=OURS - 1) == []
-        assert link.status is LinkStatus.GREETING
+        assert link.status is LinkStatus.HANDSHAKING
 
     @pytest.mark.parametrize("session", [THEIRS - 1, THEIRS + 1])
     def test_up_link_drops_and_counts_data_of_another_session(self, session: int) -> None:

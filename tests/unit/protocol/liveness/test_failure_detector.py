@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.protocol.builders import make_record, node_id, request
 from zmqagents.protocol.connections.dialling import ConnectionManager
-from zmqagents.protocol.connections.greeting import Greeter
+from zmqagents.protocol.connections.handshake import Handshaker
 from zmqagents.protocol.connections.lost import LostConnections
 from zmqagents.protocol.effects import CallEnded, CallFailure
 from zmqagents.protocol.link.peer import Peer
@@ -28,7 +28,7 @@ class Bench:
         self.now_s = 100.0
         self.state = NodeState(make_record("own"), NodeLimits(), self.now_s)
         self.buried: list[NodeId] = []
-        greeter = Greeter(self.state)
+        greeter = Handshaker(self.state)
         self.dialling = ConnectionManager(self.state, greeter)
         self.lost = LostConnections(
             self.state, greeter, self.dialling, lambda node_id, _now_s: self.buried.append(node_id)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tests.unit.protocol.builders import make_record, node_id, request
 from zmqagents.protocol import effects as e
-from zmqagents.protocol.link.link import Greeting
+from zmqagents.protocol.link.link import HandshakeOutcome
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.suspicion import (
     HELPERS,
@@ -45,7 +45,7 @@ class Bench:
         peer = self.state.peer(node_id(name))
         peer.dialled, peer.dialled_up, peer.heard_s = 1, True, self.now_s
         peer.link.path_usable()
-        assert peer.link.hello(1, 0) is Greeting.ADOPTED
+        assert peer.link.hello(1, 0) is HandshakeOutcome.ADOPTED
         return peer
 
     def _dial(self, peer: Peer, endpoints: tuple[str, ...], now_s: float) -> None:

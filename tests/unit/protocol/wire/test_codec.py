@@ -461,7 +461,7 @@ def test_decoder_does_not_show_a_hostile_value_when_it_refuses_it() -> None:
     assert "x" * 60 not in str(caught.value)
 
 
-@pytest.mark.parametrize(("kind", "is_greeting"), [(1, True), (2, True), (4, False), (99, False)])
-def test_undecodable_frame_is_a_greeting_only_by_its_kind(kind: int, is_greeting: bool) -> None:
+@pytest.mark.parametrize(("kind", "is_handshake"), [(1, True), (2, True), (4, False), (99, False)])
+def test_undecodable_frame_is_a_greeting_only_by_its_kind(kind: int, is_handshake: bool) -> None:
     header = msgpack.packb([1, b"a" * 16, b"b" * 16, 1, 0, 0, 0, [[kind, "wrong"]]])
-    assert codec.is_greeting([header]) == is_greeting
+    assert codec.is_handshake([header]) == is_handshake

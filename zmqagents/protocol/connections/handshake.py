@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.effects import PeerRefused
-from zmqagents.protocol.link.link import Greeting
+from zmqagents.protocol.link.link import HandshakeOutcome
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.violations import check_ignored_welcome
@@ -21,22 +21,22 @@ VERSIONS = f.VERSIONS
 REFUSALS = (WireCode.VERSION_MISMATCH, WireCode.WRONG_CLUSTER)
 """Permanent refusals: HELLO is not repeated until the peer has a new path."""
 
-GREET_AGAIN_S = 0.5  # a HELLO can only be lost with its path, so this is for a peer that is slow to start reading
-GREET_AGAIN_MAX_S = 8.0  # the wait doubles: each HELLO to a busy peer costs a record now, and a WELCOME when it wakes
+HELLO_AGAIN_S = 0.5  # a HELLO can only be lost with its path, so this is for a peer that is slow to start reading
+HELLO_AGAIN_MAX_S = 8.0  # the wait doubles: each HELLO to a busy peer costs a record now, and a WELCOME when it wakes
 
 # A node that can't decode our HELLO may drop it silently, and then looks like a busy one. A PING sent behind the HELLO
 # distinguishes them: a busy node responds to neither, or to both in order.
-PROBE_FROM_S = 4 * GREET_AGAIN_S  # the backoff after the third HELLO on one path
+PROBE_FROM_S = 4 * HELLO_AGAIN_S  # the backoff after the third HELLO on one path
 PROBE_TOKEN = 2**32 - 1  # other PINGs to ANYONE carry the number of their path
 
 
-class Greeter:
+class Handshaker:
     """Sends and handles the handshakes of one node."""
 
     def __init__(self, state: NodeState) -> None:
         self._state = state
 
-    def greet(self, peer: Peer, path: PathId, now_s: float, *, forget: bool = False) -> None:
+    def send_hello(self, peer: Peer, path: PathId, now_s: float, *, forget: bool = False) -> None:
         """Send HELLO on ``path``; with ``forget``, without a session to resume."""
         state = self._state
         known = 0 if forget else peer.link.peer_session
@@ -45,33 +45,33 @@ class Greeter:
         peer.link.path_usable()
         state.send_on_link(path, peer, hello)
         peer.announced_version = own.version
-        self.greet_later(peer, now_s)
+        self.send_hello_later(peer, now_s)
 
-    def greet_anew(self, peer: Peer, path: PathId, now_s: float) -> None:
+    def send_hello_anew(self, peer: Peer, path: PathId, now_s: float) -> None:
         """Send HELLO on a new path, with the backoff reset."""
-        peer.greeting.wait_s = 0.0
-        self.greet(peer, path, now_s)
+        peer.hello_timer.wait_s = 0.0
+        self.send_hello(peer, path, now_s)
 
-    def greet_later(self, peer: Peer, now_s: float) -> None:
+    def send_hello_later(self, peer: Peer, now_s: float) -> None:
         """Schedule the next HELLO, with exponential backoff; none is sent if there is no path then."""
-        peer.greeting.wait_s = min(max(2 * peer.greeting.wait_s, GREET_AGAIN_S), GREET_AGAIN_MAX_S)
-        peer.greeting.due_s = now_s + peer.greeting.wait_s
-        self._state.wake_by(peer.greeting.due_s)
+        peer.hello_timer.wait_s = min(max(2 * peer.hello_timer.wait_s, HELLO_AGAIN_S), HELLO_AGAIN_MAX_S)
+        peer.hello_timer.due_s = now_s + peer.hello_timer.wait_s
+        self._state.wake_by(peer.hello_timer.due_s)
 
-    def greet_at_once(self, peer: Peer, now_s: float) -> None:
+    def send_hello_now(self, peer: Peer, now_s: float) -> None:
         """Send HELLO with the next tick, due now."""
-        peer.greeting.wait_s, peer.greeting.due_s = 0.0, now_s
+        peer.hello_timer.wait_s, peer.hello_timer.due_s = 0.0, now_s
         self._state.wake_by(now_s)
 
     def hello(self, peer: Peer, path: PathId, session: int, frame: f.Hello, now_s: float) -> bool:
         """Handle a HELLO that has passed ``check``, and respond on ``path``. True if that brought the link up."""
         outcome = peer.link.hello(session, frame.known_session)
-        if outcome is Greeting.RESET_FIRST:
+        if outcome is HandshakeOutcome.RESET_FIRST:
             self._state.reset_link(peer)
             outcome = peer.link.hello(session, 0)
-        if outcome is Greeting.GREET:
-            self.greet(peer, path, now_s, forget=True)
-        if outcome is not Greeting.ADOPTED:
+        if outcome is HandshakeOutcome.SEND_HELLO:
+            self.send_hello(peer, path, now_s, forget=True)
+        if outcome is not HandshakeOutcome.ADOPTED:
             return False
         state = self._state
         own = state.membership.own
@@ -79,39 +79,39 @@ class Greeter:
         welcome = f.Welcome(version, own.cluster, peer.link.peer_session, state.membership.own_encoded)
         state.send_on_link(path, peer, welcome)
         peer.announced_version = own.version
-        peer.greeting.due_s = None
+        peer.hello_timer.due_s = None
         return True
 
     def welcome(self, peer: Peer, path: PathId, session: int, frame: f.Welcome, now_s: float) -> bool:
         """Handle a WELCOME. True if that brought the link up. Raises RemoteProtocolError."""
         outcome = peer.link.welcome(session, frame.known_session)
-        if outcome is Greeting.RESET_FIRST:
+        if outcome is HandshakeOutcome.RESET_FIRST:
             self._state.reset_link(peer)
-            self.greet(peer, path, now_s)
+            self.send_hello(peer, path, now_s)
             return False
-        if outcome is Greeting.ADOPTED:
-            peer.greeting.due_s = None
+        if outcome is HandshakeOutcome.ADOPTED:
+            peer.hello_timer.due_s = None
         elif not peer.link.up:
             check_ignored_welcome(peer, session, frame, now_s)
-        return outcome is Greeting.ADOPTED
+        return outcome is HandshakeOutcome.ADOPTED
 
-    def greet_again(self, now_s: float) -> None:
+    def repeat_hellos(self, now_s: float) -> None:
         """Repeat unanswered HELLOs that are due."""
         for peer in self._state.peers.values():
-            if peer.greeting.due_s is None:
+            if peer.hello_timer.due_s is None:
                 continue
             if peer.path is None:
-                peer.greeting.due_s = None
-            elif peer.greeting.due_s <= now_s:
-                self.greet(peer, peer.path, now_s)
+                peer.hello_timer.due_s = None
+            elif peer.hello_timer.due_s <= now_s:
+                self.send_hello(peer, peer.path, now_s)
                 if self.is_unanswered(peer, peer.path):
                     self._state.send_on_path(peer.path, ANYONE, f.Ping(PROBE_TOKEN, 0))
             else:
-                self._state.wake_by(peer.greeting.due_s)
+                self._state.wake_by(peer.hello_timer.due_s)
 
     def is_unanswered(self, peer: Peer, path: PathId) -> bool:
         """Return whether an unidentified peer has ignored several HELLOs on the path that we dialled."""
-        repeated = path == peer.dialled and peer.greeting.wait_s >= PROBE_FROM_S
+        repeated = path == peer.dialled and peer.hello_timer.wait_s >= PROBE_FROM_S
         return repeated and not peer.link.up and self.is_unidentified(peer.node_id)
 
     def is_unidentified(self, node_id: NodeId) -> bool:
@@ -120,7 +120,7 @@ class Greeter:
         return membership.get(node_id) is None and not membership.has_tombstone(node_id)
 
     def refuse_incompatible(self, node_id: NodeId, path: PathId) -> None:
-        """Refuse a node that greets as versions before 0.1.0 did, or ignores our greeting as they do."""
+        """Refuse a node that sends HELLO as versions before 0.1.0 did, or ignores ours as they do."""
         text = "incompatible versions of zmqagents: one can't read the other's greeting; upgrade the older side"
         self.refuse(node_id, path, WireCode.VERSION_MISMATCH, text)
 
