@@ -36,7 +36,7 @@ from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store import storage
 from zmqagents.runtime.identities import agent_id
-from zmqagents.runtime.limits.following import Follower, Lane
+from zmqagents.runtime.limits.following import Follower, MessageKind
 from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.limits.sharing import WorkSharing
@@ -218,7 +218,7 @@ def forget_lost_callers(original):
 
 
 def ignore_hops_of_events(original):
-    return lambda self: None if self.lane is Lane.EVENTS else original(self)
+    return lambda self: None if self.kind is MessageKind.EVENTS else original(self)
 
 
 def add_task_hop(original):

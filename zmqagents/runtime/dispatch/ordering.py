@@ -26,35 +26,35 @@ from zmqagents.runtime.identities import agent_key
 logger = Log()
 
 
-# -- lanes ---------------------------------------------------------------------------------------------------------
+# -- queues --------------------------------------------------------------------------------------------------------
 # Keeps the messages of one agent in order across a step that some of them have to await.
 
 
-class Lanes:
+class AgentQueues:
     """A first-in, first-out queue for each agent. Unlike under a lock, the steps themselves may overlap."""
 
     def __init__(self) -> None:
         self.busy: dict[AgentKey, OrderedDict[asyncio.Event, None]] = {}
-        """The agents that have a message in their lane."""
+        """The agents that have a message in their queue."""
 
     @contextmanager
     def enter(self, key: AgentKey) -> Iterator[asyncio.Event]:
-        """Join the agent's lane. The event is set once all earlier messages have left it."""
-        lane = self.busy.setdefault(key, OrderedDict())
+        """Join the agent's queue. The event is set once all earlier messages have left it."""
+        queue = self.busy.setdefault(key, OrderedDict())
         is_first = asyncio.Event()
-        lane[is_first] = None
-        next(iter(lane)).set()
+        queue[is_first] = None
+        next(iter(queue)).set()
         try:
             yield is_first
         finally:
-            del lane[is_first]
-            if lane:
-                next(iter(lane)).set()
+            del queue[is_first]
+            if queue:
+                next(iter(queue)).set()
             else:
                 del self.busy[key]
 
     async def follow(self, key: AgentKey) -> None:
-        """Wait for the messages that are in the agent's lane now."""
+        """Wait for the messages that are in the agent's queue now."""
         with self.enter(key) as is_first:
             await is_first.wait()
 

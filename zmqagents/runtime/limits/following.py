@@ -1,6 +1,6 @@
 """How queued messages follow their agent to another host, and what keeps it from moving. See ``moving.py``.
 
-A move must lose no message, and change no sender's order. So an agent moves only if all its messages take one lane.
+A move must lose no message, and change no sender's order. So an agent moves only if all its messages are of one kind.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ class SentMessage(Protocol):
         """Whether it is a job or a reminder."""
 
 
-class Lane(Enum):
-    """The way by which a queued message follows its agent to another host. Lanes can overtake each other."""
+class MessageKind(Enum):
+    """How a queued message follows its agent to another host. Different kinds can overtake each other."""
 
     STORED = auto()
     """Jobs and reminders, which their scheduler sends again in order."""
@@ -53,25 +53,25 @@ class Obstacle(Enum):
 
 
 class Follower(NamedTuple):
-    """A queued message, and the lane of its kind."""
+    """A queued message, and its kind."""
 
     message: SentMessage
-    lane: Lane
+    kind: MessageKind
     may_be_refused: bool
     """Whether the next host would apply ``max_queued`` to it."""
 
     def obstacle(self) -> Obstacle | None:
         """Return why it can't follow its agent now, if it can't. Its caller may be lost at any time."""
         message = self.message
-        if self.lane is Lane.STORED:
+        if self.kind is MessageKind.STORED:
             return None
         if self.may_be_refused:
             return Obstacle.MAX_QUEUED
         if message.is_intercepted:
             return Obstacle.INTERCEPTED
-        if self.lane is Lane.EVENTS:
+        if self.kind is MessageKind.EVENTS:
             has_to_stay = message.hops >= FREE_HOPS  # its remaining hops are for hosts that stop
-        elif self.lane is Lane.CALLS:
+        elif self.kind is MessageKind.CALLS:
             has_to_stay = message.hops >= MAX_MOVES or not message.resender
         else:
             has_to_stay = False
@@ -80,30 +80,30 @@ class Follower(NamedTuple):
         return None
 
 
-def lane_of(message: SentMessage, own_id: NodeId, *, is_call: bool) -> Lane:
-    """Return the lane for a message of this kind."""
+def kind_of(message: SentMessage, own_id: NodeId, *, is_call: bool) -> MessageKind:
+    """Return the kind of a message."""
     if message.is_stored:
-        return Lane.STORED
+        return MessageKind.STORED
     if not is_call:
-        return Lane.EVENTS
+        return MessageKind.EVENTS
     if message.resender == own_id:
-        return Lane.OWN_CALL
-    return Lane.CALLS
+        return MessageKind.OWN_CALL
+    return MessageKind.CALLS
 
 
 def obstacle_among(followers: Iterable[Follower | None]) -> Obstacle | None:
     """Return why one agent's messages can't all follow it in order, if they can't. None is one that has to run here."""
-    lane = None
+    kind = None
     for follower in followers:
         if follower is None:
             return Obstacle.TRANSIENT
         obstacle = follower.obstacle()
         if obstacle is not None:
             return obstacle
-        if lane is None:
-            lane = follower.lane
-        elif Lane.OWN_CALL in (lane, follower.lane):
+        if kind is None:
+            kind = follower.kind
+        elif MessageKind.OWN_CALL in (kind, follower.kind):
             return Obstacle.OWN_CALLS
-        elif lane is not follower.lane:
+        elif kind is not follower.kind:
             return Obstacle.MIXED
     return None

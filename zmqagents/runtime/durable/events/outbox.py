@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime.activations.state_manager import StateManager
-from zmqagents.runtime.dispatch.ordering import Lanes
+from zmqagents.runtime.dispatch.ordering import AgentQueues
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.events.records import UNAVAILABLE, EventRecords, EventRequest
 from zmqagents.runtime.durable.store.retries import retrying
@@ -79,7 +79,7 @@ class Outbox:
         self.keys: set[str] = set()
         """The store keys of all events in the outbox."""
         self._by_recipient: dict[AgentKey, OrderedDict[HeldEvent, None]] = {}
-        self._releases = Lanes()
+        self._releases = AgentQueues()
         self._failing: dict[AgentKey, set[HeldEvent]] = {}
         """The events whose writes to the store are being retried, by recipient."""
         self.left_behind: set[tuple[str, AgentKey]] = set()

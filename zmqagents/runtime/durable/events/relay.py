@@ -22,7 +22,7 @@ from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.inbox import base_of
-from zmqagents.runtime.dispatch.ordering import Lanes
+from zmqagents.runtime.dispatch.ordering import AgentQueues
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.transitions import GivenUp
@@ -66,7 +66,7 @@ class EventRelay:
         self._outbox = outbox
         self._payloads = payloads
         self._dead_letters = dead_letters
-        self._order = Lanes()
+        self._order = AgentQueues()
         self._claimed: set[asyncio.Event] = set()
         """One wake-up flag for each stored event that is ready to send, but must wait until earlier events are sent."""
 
