@@ -47,7 +47,7 @@ class _Attempt:
     """What the steps of an attempt share."""
 
     initial: dict[str, dict[Any, list[str | None]]] = dataclasses.field(default_factory=dict)
-    """The ``_digests_of`` each holder's members, before the first step that could change them."""
+    """The ``_digests_of`` each container's members, before the first step that could change them."""
     applied: dict[tuple[object, Any], int] = dataclasses.field(default_factory=dict)
     """The order of each member's last replayed change. Of parallel steps, the last to finish has the changes of all."""
 
@@ -56,7 +56,7 @@ _attempts: WeakKeyDictionary[TurnContext, _Attempt] = WeakKeyDictionary()
 
 
 @dataclasses.dataclass(frozen=True)
-class Holder:
+class Container:
     """An object whose members a step may change."""
 
     value: Any
@@ -89,22 +89,22 @@ class Holder:
 class StepEffects:
     """The changes that one step makes. Create it before the step, also in a replay."""
 
-    def __init__(self, turn: TurnContext, session: AgentSession | None, holders: Mapping[str, Holder]) -> None:
+    def __init__(self, turn: TurnContext, session: AgentSession | None, containers: Mapping[str, Container]) -> None:
         self._turn = turn
         self._attempt = _attempts.setdefault(turn, _Attempt())
-        self._session = Holder({} if session is None else session.state)
-        self._holders = holders
+        self._session = Container({} if session is None else session.state)
+        self._containers = containers
         self._before: dict[str | None, dict[Any, Any]] = {}
         self._lost: list[str] = []
         self._changed_objects = current_changed_objects()
-        for label in holders.keys() - self._attempt.initial.keys():
+        for label in containers.keys() - self._attempt.initial.keys():
             self._attempt.initial[label] = {
-                name: _digests_of(member) for name, member in holders[label].members().items()
+                name: _digests_of(member) for name, member in containers[label].members().items()
             }
 
     def begin(self) -> None:
         """Take a snapshot just before the step runs."""
-        self._before = {label: self._outline(label) for label in (None, *self._holders)}
+        self._before = {label: self._outline(label) for label in (None, *self._containers)}
 
     def lose(self, what: str, error: Exception) -> None:
         """Record that the step's change of ``what`` can't be stored."""
@@ -119,16 +119,16 @@ class StepEffects:
                 _dump_session_member(record, str(name), value)
             except UNSTORABLE as error:
                 self.lose(f"session.state[{name!r}]", error)
-        for label in self._holders:
-            self._dump_holder(record, label)
-        has_own_objects = any(not self._holders[label].is_shared for label in record.get("tokens", ()))
+        for label in self._containers:
+            self._dump_container(record, label)
+        has_own_objects = any(not self._containers[label].is_shared for label in record.get("tokens", ()))
         self._turn.recording.scope().has_changes = bool(changed or dropped or has_own_objects)
         return record | ({"lost": self._lost} if self._lost else {})
 
-    def _dump_holder(self, record: dict[str, Any], label: str) -> None:
+    def _dump_container(self, record: dict[str, Any], label: str) -> None:
         changed, dropped = self._changes(label)
         if changed or dropped:
-            record.setdefault("tokens", {})[label] = self._changed_objects.token_of(self._holders[label].value)
+            record.setdefault("tokens", {})[label] = self._changed_objects.token_of(self._containers[label].value)
         for name in (*changed, *dropped):
             try:
                 value = [_dump_member(changed[name])] if name in changed else []
@@ -147,15 +147,15 @@ class StepEffects:
         for name in (*changed, *record.get("dropped", ())):
             self._apply(id(state.value), state, name, [changed[name]] if name in changed else [], record["order"])
         for label, name, initial, value in record.get("objects", ()):
-            if (holder := self._holders.get(label)) is None:
+            if (container := self._containers.get(label)) is None:
                 continue
-            has_survived = self._changed_objects.has_survived(record.get("tokens", {}).get(label, ""), holder.value)
-            if is_mapped(holder.value, name):
+            has_survived = self._changed_objects.has_survived(record.get("tokens", {}).get(label, ""), container.value)
+            if is_mapped(container.value, name):
                 if not has_survived:
                     warn_of_tool_change(f"a replayed change of {name!r} in {label} is not made again: {ROW_REMEDY}")
             elif initial in self._initial(label, name):
-                self._apply(label, holder, name, checkpoints.load(value), record["order"])
-            elif not has_survived and not holder.is_shared:
+                self._apply(label, container, name, checkpoints.load(value), record["order"])
+            elif not has_survived and not container.is_shared:
                 warn_of_tool_change(
                     f"a replayed step's change of {name!r} in {label} is not made again: the attempt began with"
                     " another value"
@@ -164,27 +164,27 @@ class StepEffects:
     def _initial(self, label: str, name: Any) -> list[str | None]:
         return self._attempt.initial[label].get(name, [None])
 
-    def _apply(self, label: object, holder: Holder, name: Any, value: list[Any], order: int) -> None:
+    def _apply(self, label: object, container: Container, name: Any, value: list[Any], order: int) -> None:
         if self._attempt.applied.get((label, name), 0) <= order:
             self._attempt.applied[label, name] = order
             if value:
-                holder.assign(name, value[0])
+                container.assign(name, value[0])
             else:
-                holder.drop(name)
+                container.drop(name)
 
     def changed_members(self) -> list[Any]:
-        """Return the names of the holders' members that have changed since ``begin``."""
-        return [name for label in self._holders for name in self._changes(label)[0]]
+        """Return the names of the containers' members that have changed since ``begin``."""
+        return [name for label in self._containers for name in self._changes(label)[0]]
 
-    def _holder(self, label: str | None) -> Holder:
-        return self._session if label is None else self._holders[label]
+    def _container(self, label: str | None) -> Container:
+        return self._session if label is None else self._containers[label]
 
     def _outline(self, label: str | None) -> dict[Any, Any]:
-        members = self._holder(label).members()
+        members = self._container(label).members()
         return {name: _outline_of(member, (), is_all_data=label is None) for name, member in members.items()}
 
     def _changes(self, label: str | None) -> tuple[dict[Any, Any], list[Any]]:
-        before, now, members = self._before[label], self._outline(label), self._holder(label).members()
+        before, now, members = self._before[label], self._outline(label), self._container(label).members()
         changed = {name: members[name] for name in now if name not in before or before[name] != now[name]}
         return changed, [name for name in before if name not in now]
 
@@ -218,7 +218,7 @@ def load_record(record: dict[str, Any]) -> dict[str, Any]:
 
 
 def _dump_member(value: Any) -> Any:
-    """Convert a holder's member for the journal. Raises TypeError rather than run a query."""
+    """Convert a container's member for the journal. Raises TypeError rather than run a query."""
     for inner in Packed(value, extended=True).opaque:
         fields = dataclasses.fields(inner) if row_of(inner) and dataclasses.is_dataclass(inner) else ()
         if is_lazy(inner) or any(field.name not in vars(inner) for field in fields):

@@ -30,7 +30,7 @@ from agent_framework import (
 from zmqagents._tasks import setting
 from zmqagents.agent_framework import checkpoints
 from zmqagents.agent_framework.compat import intercept
-from zmqagents.agent_framework.effects import UNSTORABLE, Holder, StepEffects, dump_record, load_record
+from zmqagents.agent_framework.effects import UNSTORABLE, Container, StepEffects, dump_record, load_record
 from zmqagents.agent_framework.unfinished import warning_of_repeats
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.replay.values import Packed, in_fixed_order
@@ -100,7 +100,7 @@ async def _handler_step(
     turn: TurnContext, executor: Executor, handle: partial[Awaitable[None]], context: WorkflowContext[Any, Any]
 ) -> None:
     has_checkpoint = type(executor).on_checkpoint_save is not Executor.on_checkpoint_save
-    attributes = Holder(executor, lambda name, _: name not in _FRAMEWORKS_OWN)
+    attributes = Container(executor, lambda name, _: name not in _FRAMEWORKS_OWN)
     effects = StepEffects(turn, None, {} if has_checkpoint else {f"executor{path.get()}": attributes})
     log = _ContextLog()
     has_run = False

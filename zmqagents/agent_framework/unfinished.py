@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
-from zmqagents.agent_framework.effects import Holder, StepEffects
+from zmqagents.agent_framework.effects import Container, StepEffects
 from zmqagents.conversations.context import TurnContext
 from zmqagents.runtime.api.agents import Stepwise
 from zmqagents.runtime.api.current_job import warn_of_tool_change
@@ -21,7 +21,7 @@ def _may_run_again(turn: TurnContext) -> bool:
     return turn.may_be_continued or bool(turn.requests)
 
 
-async def counted_once(turn: TurnContext, counters: Sequence[Holder], call: Coroutine[Any, Any, T]) -> T:
+async def counted_once(turn: TurnContext, counters: Sequence[Container], call: Coroutine[Any, Any, T]) -> T:
     """Await a tool call. If it is cut off, it gives back what it has used of a budget, such as ``max_invocations``.
 
     Only changes during its own resumptions count, since parallel calls and other turns use the same counters.
@@ -30,7 +30,9 @@ async def counted_once(turn: TurnContext, counters: Sequence[Holder], call: Coro
 
     def values() -> dict[tuple[int, str], float]:
         return {
-            (index, name): value for index, holder in enumerate(counters) for name, value in _numbers_in(holder.value)
+            (index, name): value
+            for index, container in enumerate(counters)
+            for name, value in _numbers_in(container.value)
         }
 
     def add_changes(before: dict[tuple[int, str], float]) -> None:

@@ -45,7 +45,7 @@ class Part(NamedTuple):
     """Something in an agent that holds history."""
 
     name: str
-    holder: object
+    parent: object
     save: Callable[[], Awaitable[Mapping[str, Any]]]
     load: Callable[[Mapping[str, Any]], Awaitable[None]]
     is_saved: bool

@@ -104,7 +104,7 @@ class PartMember(Member):
     """A part of an agent that holds history, such as its model context."""
 
     def __init__(self, part: gaps.Part, path: str | None, name: str) -> None:
-        super().__init__(part.holder, path, name)
+        super().__init__(part.parent, path, name)
         self._part = part
 
     async def save(self) -> Mapping[str, Any]:

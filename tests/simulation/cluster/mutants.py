@@ -25,7 +25,7 @@ from zmqagents.runtime.durable.attempt import attempt
 from zmqagents.runtime.durable.attempt.executor import Executor
 from zmqagents.runtime.durable.core import redo
 from zmqagents.runtime.durable.core.transitions import CancelRequested, Interrupted, Resumed
-from zmqagents.runtime.durable.events.holders import HolderAudit
+from zmqagents.runtime.durable.events.owners import OwnerAudit
 from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.replay import operations, order, patches
@@ -243,7 +243,7 @@ MUTANTS = {
     "later_jobs_are_not_held_back": Mutant(Executor, "_hold_back", returning(None), seeds("jobs", "freeze", 24)),
     "receipts_are_not_read": Mutant(Receipts, "find", resolving_to(set()), seeds("events", "kill", 11)),
     "outbox_is_not_committed": Mutant(StateManager, "attach", returning(None), seeds("events", "kill")),
-    "holders_are_not_asked": Mutant(HolderAudit, "check", returning(None), saved("late_write_of_a_peer")),
+    "holders_are_not_asked": Mutant(OwnerAudit, "check", returning(None), saved("late_write_of_a_peer")),
     "each_process_repairs_alone": Mutant(SessionChecks, "ask_peers", resolving_to(True), seeds("saga", "failover", 22)),
     "logs_are_not_interleaved": Mutant(recovery, "in_order", one_log_after_another, saved("lossy_failover")),
     "entry_follows_state": Mutant(AgentState, "commit", commit_entry_afterwards, killed("order", "invoice")),

@@ -22,7 +22,7 @@ _by_token: WeakValueDictionary[str, object] = WeakValueDictionary()
 
 @dataclass
 class _Box:
-    """A weakly referenceable holder for an object that supports no weak references."""
+    """A weakly referenceable wrapper for an object that supports no weak references."""
 
     contents: list[object]
 

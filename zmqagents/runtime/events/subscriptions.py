@@ -273,16 +273,16 @@ class SubscriptionHandoff:
         asked = {self._node.node_id}
         while not await self._remove_owned(identity):  # it may arrive here while another process is asked
             members = self._node.membership.live()
-            holder = next(
+            owner = next(
                 (peer for peer in members if peer.node_id not in asked and identity in peer.subscriptions), None
             )
             # An agent that has left may unsubscribe in close(): that must not end what its next instance has added.
             was_ours = identity in self._handed_over
-            if holder is None:
+            if owner is None:
                 return was_ours
-            asked.add(holder.node_id)
+            asked.add(owner.node_id)
             try:
-                if await self._operations.ask(holder.node_id, UNSUBSCRIBE, (identity, was_ours), timeout_s=TIMEOUT_S):
+                if await self._operations.ask(owner.node_id, UNSUBSCRIBE, (identity, was_ours), timeout_s=TIMEOUT_S):
                     break
             except UNREACHABLE:  # it has gone, or is too old to have such subscriptions
                 continue

@@ -120,14 +120,14 @@ def parse(payload: Attached, joiner_at: Callable[[Any, Path], Joiner | None]) ->
     document = b"".join(text + name.encode() for text, name in zip(payload.texts, [*attachments, ""], strict=True))
     try:
         data = json_text.decode(document)
-        found = [(holder, path[-1], joiner_at(data, path)) for holder, path in _places(data, (), attachments)]
+        found = [(container, path[-1], joiner_at(data, path)) for container, path in _places(data, (), attachments)]
     except (ValueError, RecursionError):  # reading the whole JSON raises the right error
         return None
-    places = [(holder, key, join) for holder, key, join in found if join is not None]
+    places = [(container, key, join) for container, key, join in found if join is not None]
     if len(places) != len(attachments):
         return None
-    for holder, key, join in places:
-        holder[key] = join(attachments[holder[key]])
+    for container, key, join in places:
+        container[key] = join(attachments[container[key]])
     return data
 
 

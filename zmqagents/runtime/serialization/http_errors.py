@@ -269,17 +269,17 @@ def _related(error: BaseException) -> list[BaseException]:
 
 
 def _masks_of(error: BaseException) -> Iterator[tuple[str, str]]:
-    holders = [value for value in (error, *vars(error).values()) if _kind_of(value)[0]]
-    holders += [
-        vars(holder).get(name) for holder in holders if hasattr(holder, "__dict__") for name in ("request", "_request")
+    sources = [value for value in (error, *vars(error).values()) if _kind_of(value)[0]]
+    sources += [
+        vars(source).get(name) for source in sources if hasattr(source, "__dict__") for name in ("request", "_request")
     ]
-    urls = [str(url) for holder in holders if (url := _field(holder, "url") or _field(holder, "filename"))]
+    urls = [str(url) for source in sources if (url := _field(source, "url") or _field(source, "filename"))]
     if not urls and _kind_of(error)[0]:  # such as an invalid URL, which only the message has
         urls = re.split(r"[\s'\"]", str(error))
     for url in urls:
         yield from _masks_in_url(url)
-    for holder in (error, *holders):  # an SDK may copy the headers to its own exception
-        headers = _field(holder, "headers")
+    for source in (error, *sources):  # an SDK may copy the headers to its own exception
+        headers = _field(source, "headers")
         for name, value in headers.items() if hasattr(headers, "items") else ():
             if _SECRET_NAME.search(name) and isinstance(value, str):
                 yield from _masks_of_token(value.rpartition(" ")[2] if "cookie" not in name.lower() else value)
@@ -287,9 +287,9 @@ def _masks_of(error: BaseException) -> Iterator[tuple[str, str]]:
                     yield json.dumps(name) + colon + json.dumps(value), f'{json.dumps(name)}{colon}"{MASK}"'
 
 
-def _field(holder: object, name: str) -> Any:
+def _field(source: object, name: str) -> Any:
     with suppress(Exception):  # httpx raises RuntimeError for the URL of a response without a request
-        return getattr(holder, name)
+        return getattr(source, name)
     return None
 
 

@@ -1,11 +1,11 @@
 """Tracks the events that this process is delivering and that must survive its crash, with a record per recipient.
 
 These events are sent like any others; the stored record is only a fallback. The record's ``runner`` field names this
-process, the event's *holder*. The record is deleted once the recipient has handled the event. If the holder dies, or
+process, the event's *owner*. The record is deleted once the recipient has handled the event. If the owner dies, or
 *releases* the event by clearing ``runner``, ``EventRelay`` delivers the event from the store.
 
 Records are written without a version check, so that a conflict can't fail an agent's commit. A delayed write may
-therefore recreate a deleted record. ``holders.py`` detects and requeues such a record, so its event is delivered again.
+therefore recreate a deleted record. ``owners.py`` detects and requeues such a record, so its event is delivered again.
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ class Outbox:
     def include(self, messages: Sequence[DurableMessage], publisher: AgentKey) -> asyncio.Future[None] | None:
         """Commit or discard records with the changes of the publisher's handler, and return that commit, if any.
 
-        The records name this process as their holder, so call ``hold`` after the commit.
+        The records name this process as their owner, so call ``hold`` after the commit.
         """
         writes = [write for message in messages for write in _writes_of(self._as_ours(message))]
         request = self._states.include(publisher, writes)
@@ -194,7 +194,7 @@ class Outbox:
         return [self.release(held) for held in self._held.values()]
 
     def orphan_all(self) -> Sequence[asyncio.Task[None]]:
-        """Store all events after a crash, with this process still as their holder, and return the writing tasks."""
+        """Store all events after a crash, with this process still as their owner, and return the writing tasks."""
         self.left_behind.update(self._held)
         return [self._write_soon(held) for held in self._held.values()]
 

@@ -26,8 +26,8 @@ from zmqagents.runtime.dispatch.ordering import AgentQueues
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.transitions import GivenUp
-from zmqagents.runtime.durable.events.holders import HolderAudit, Holdings
 from zmqagents.runtime.durable.events.outbox import Outbox
+from zmqagents.runtime.durable.events.owners import Holdings, OwnerAudit
 from zmqagents.runtime.durable.events.records import EventRecords, event_of
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness, RunnerStatus
 from zmqagents.runtime.durable.store.retries import RETRY_S, retrying
@@ -40,7 +40,7 @@ from zmqagents.runtime.serialization.tagged.compiler import simplified
 
 
 class EventRelay:
-    """Delivers the stored events that have no live holder, on behalf of the scheduler."""
+    """Delivers the stored events that have no live owner, on behalf of the scheduler."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class EventRelay:
         view: ClusterView,
         liveness: Liveness,
         holdings: Holdings,
-        audit: HolderAudit,
+        audit: OwnerAudit,
     ) -> None:
         self._holdings = holdings
         self._audit = audit
@@ -79,14 +79,14 @@ class EventRelay:
     def is_ours(self, message: DurableMessage) -> bool:
         """Return whether this process should schedule the stored event.
 
-        That includes events whose live holder may never send them, so that later events don't overtake them.
+        That includes events whose live owner may never send them, so that later events don't overtake them.
         """
         agent = message.agent
         records = self._records
-        holder = self._view.member(message.runner)
-        # The holder may never send the event if it is stopping, has lost the store and with it the response to its
+        owner = self._view.member(message.runner)
+        # The owner may never send the event if it is stopping, has lost the store and with it the response to its
         # claim, or is a former scheduler that dies first.
-        is_passing_on = holder is not None and (holder.phase is Phase.LEAVING or has_withdrawn(holder, agent))
+        is_passing_on = owner is not None and (owner.phase is Phase.LEAVING or has_withdrawn(owner, agent))
         is_free = not self.is_held(message) or is_passing_on or self._has_former_scheduler(message)
         return is_free and records.has_host(agent) and records.scheduler_of(agent) == self._view.own
 
@@ -96,7 +96,7 @@ class EventRelay:
         return message.started_ms > 0 and message.runner != self._view.own
 
     def on_skipped(self, message: DurableMessage) -> None:
-        """Audit the holder of an event that the scheduler has skipped, if this process is holder or scheduler."""
+        """Audit the owner of an event that the scheduler has skipped, if this process is owner or scheduler."""
         own = self._view.own
         if message.runner and own in (message.runner, self._records.scheduler_of(message.agent)):
             self._audit.check(message)
@@ -134,7 +134,7 @@ class EventRelay:
                 later.set()
 
     async def _claim_patiently(self, message: DurableMessage, is_first: asyncio.Event, reservation: ExitStack) -> Swap:
-        """Become an event's holder, waiting out store outages and other processes' work on it or its recipient.
+        """Become an event's owner, waiting out store outages and other processes' work on it or its recipient.
 
         ``is_first`` is set once earlier events are sent. On success, the recipient stays reserved until ``reservation``
         is closed.
@@ -158,7 +158,7 @@ class EventRelay:
         return swap
 
     async def _try_claim(self, key: str, place: asyncio.Event, reservation: ExitStack) -> Swap | None:
-        """Try once to become an event's holder, and return None if the caller should retry."""
+        """Try once to become an event's owner, and return None if the caller should retry."""
         latest = await self._store.get(key)
         if latest is None or not latest.is_pending or not self.is_ours(latest):
             return Swap(applied=False, latest=latest)
@@ -180,15 +180,15 @@ class EventRelay:
         with ExitStack() as attempt:
             attempt.callback(self._liveness.release, agent)
             swap = await self._claim(latest, is_orphan=status is RunnerStatus.LOST)
-            if not swap.applied and swap.latest is not None:  # its holder may only have released it once more
+            if not swap.applied and swap.latest is not None:  # its owner may only have released it once more
                 return None
             reservation.push(attempt.pop_all())
             return swap
 
     async def _claim(self, message: DurableMessage, *, is_orphan: bool) -> Swap:
-        """Store this process as the event's holder, or dead-letter an event that is unreadable or keeps crashing.
+        """Store this process as the event's owner, or dead-letter an event that is unreadable or keeps crashing.
 
-        ``is_orphan`` means that the previous holder crashed.
+        ``is_orphan`` means that the previous owner crashed.
         """
         try:
             event = event_of(message)

@@ -178,7 +178,7 @@ class QueueReader:
         self._pass_began_ms = 0
         self._next_pass_ms = 0
         self._passed: dict[AgentKey, dict[NodeId, str]] = {}
-        """The keys of the last held events that this scan skipped, by recipient and holder."""
+        """The keys of the last held events that this scan skipped, by recipient and owner."""
 
     def rescan(self, since_ms: int) -> None:
         """Prepare the sink and ``reread``, because agents may have other homes. The leader's pass follows."""
@@ -305,11 +305,11 @@ class QueueReader:
         horizon_ms = self._now_ms() + self._ahead_ms()
         self._was_rewound = self._is_page_stale = False
         page = await self._storage.pending(self._agent_type, start, self._limits.page_size)
-        # A holder may have released its events since the earlier pages were read, and this page's would overtake them.
+        # An owner may have released its events since the earlier pages were read, and this page's would overtake them.
         passed = self._passed_before(page.messages)
         if passed and any(map(self._is_ours, await self._storage.headers(passed))):
             self.rewind(0)
-        # Earlier events of the same holder may be in the part of the queue that this scan has left out.
+        # Earlier events of the same owner may be in the part of the queue that this scan has left out.
         if start != START and self._rereads_new_event(page.messages):
             self.rewind(0)
         was_rewound_past_page = self._was_rewound and self._cursor < start
@@ -378,7 +378,7 @@ class QueueReader:
                 self._passed.setdefault(message.agent, {})[message.runner] = message.key
 
     def _passed_before(self, messages: Sequence[DurableMessage]) -> list[str]:
-        """Return the keys of skipped events that ``messages`` would overtake if their holders released them."""
+        """Return the keys of skipped events that ``messages`` would overtake if their owners released them."""
         later = [message for message in messages if message.kind is Kind.EVENT and message.agent in self._passed]
         agents = dict.fromkeys(message.agent for message in later if self._is_ours(message))
         return [key for agent in agents for key in self._passed[agent].values()]

@@ -41,7 +41,7 @@ class Repeats:
             return batch
         after_ms = min(batch.until_ms, now_ms)
         for message, count in zip(batch.messages, counts, strict=True):
-            # An event's record stays the same when its holder dies or forgets it, so its home checks it each time.
+            # An event's record stays the same when its owner dies or forgets it, so its home checks it each time.
             if count <= SENDS or message.kind is Kind.EVENT:
                 after_ms = min(after_ms, message.due_ms - 1)
         kept = [message for message in batch.messages if message.due_ms > after_ms]

@@ -1,11 +1,11 @@
 """Detects and requeues stored events that are stuck (SPEC.md section 8.4.4).
 
-A stored event's record names the process that is delivering the event: the *holder*. No other process takes the event
-while the holder is alive. But a process may not know that it is the holder. The response to its write may have been
+A stored event's record names the process that is delivering the event: the *owner*. No other process takes the event
+while the owner is alive. But a process may not know that it is the owner. The response to its write may have been
 lost, or a delayed write may have recreated a deleted record. Nobody would deliver such an event.
 
-So if an event is still held after a few seconds, the scheduler asks the holder about it. The scheduler requeues the
-event if the holder isn't delivering it. At worst the event is delivered twice. Persisted agents use their receipts to
+So if an event is still held after a few seconds, the scheduler asks the owner about it. The scheduler requeues the
+event if the owner isn't delivering it. At worst the event is delivered twice. Persisted agents use their receipts to
 discard the duplicate.
 
 A stuck event is redelivered, with a warning, after about 20 seconds, or later if it is behind a long queue.
@@ -46,7 +46,7 @@ HELD_EVENTS = OperationSpec[list[str], dict[str, bool]](
 
 
 async def is_sent(operations: Operations, event: DurableMessage) -> bool:
-    """Ask an event's holder whether it has sent the event. Return False if it doesn't respond."""
+    """Ask an event's owner whether it has sent the event. Return False if it doesn't respond."""
     held = await operations.try_ask(event.runner, HELD_EVENTS, [event.key], timeout_s=TIMEOUT_S)
     return not isinstance(held, NoResponse) and held.get(event.key, False)
 
@@ -78,8 +78,8 @@ class Holdings:
         return {key: key in self._held for key in keys if key in self._held or key in self._claimed}
 
 
-class HolderAudit:
-    """Finds and requeues stored events that their holders aren't delivering."""
+class OwnerAudit:
+    """Finds and requeues stored events that their owners aren't delivering."""
 
     def __init__(
         self,
@@ -95,33 +95,33 @@ class HolderAudit:
         self._announce = announce
         self._tasks = tasks
         self._unchecked: dict[NodeId, dict[str, DurableMessage]] = {}
-        """The events to ask about, by holder and store key. Each holder has one ``_check_all`` task."""
+        """The events to ask about, by owner and store key. Each owner has one ``_check_all`` task."""
         self._log = Log()
 
     def check(self, event: DurableMessage) -> None:
-        """Ask a live holder in the background about an event older than ``MIN_AGE_MS``, and requeue it if denied.
+        """Ask a live owner in the background about an event older than ``MIN_AGE_MS``, and requeue it if denied.
 
         An unanswered check is repeated when the scheduler next reads the event.
         """
-        holder = event.runner
-        if not self._view.is_member(holder) or event.due_ms > self._store.clock.now_ms() - MIN_AGE_MS:
+        owner = event.runner
+        if not self._view.is_member(owner) or event.due_ms > self._store.clock.now_ms() - MIN_AGE_MS:
             return
-        if holder not in self._unchecked:
-            self._unchecked[holder] = {}
-            self._tasks.spawn(self._check_all(holder), self._tasks.context)
-        self._unchecked[holder][event.key] = event.header()
+        if owner not in self._unchecked:
+            self._unchecked[owner] = {}
+            self._tasks.spawn(self._check_all(owner), self._tasks.context)
+        self._unchecked[owner][event.key] = event.header()
 
     async def is_sent(self, event: DurableMessage) -> bool:
-        """Ask an event's holder whether it has sent the event."""
+        """Ask an event's owner whether it has sent the event."""
         return await is_sent(self._operations, event)
 
-    async def _check_all(self, holder: NodeId) -> None:
-        """Ask ``holder`` about its unchecked events, and requeue those that it isn't delivering."""
-        unchecked = self._unchecked[holder]
+    async def _check_all(self, owner: NodeId) -> None:
+        """Ask ``owner`` about its unchecked events, and requeue those that it isn't delivering."""
+        unchecked = self._unchecked[owner]
         try:
             while events := [unchecked.pop(key) for key in list(islice(unchecked, MAX_KEYS))]:
                 keys = [event.key for event in events]
-                held = await self._operations.try_ask(holder, HELD_EVENTS, keys, timeout_s=TIMEOUT_S)
+                held = await self._operations.try_ask(owner, HELD_EVENTS, keys, timeout_s=TIMEOUT_S)
                 if isinstance(held, NoResponse):  # it is busy or lost, or of a release before 0.5.0
                     return
                 denied: dict[AgentKey, list[DurableMessage]] = {}
@@ -131,10 +131,10 @@ class HolderAudit:
                 with suppress(StoreError):
                     await asyncio.gather(*map(self._release_in_order, denied.values()))
         finally:
-            del self._unchecked[holder]
+            del self._unchecked[owner]
 
     async def _release_in_order(self, denied: list[DurableMessage]) -> None:
-        """Requeue events of one recipient and one holder, oldest first.
+        """Requeue events of one recipient and one owner, oldest first.
 
         An event is skipped if it would overtake earlier ones that its publisher still holds.
         """
@@ -143,15 +143,15 @@ class HolderAudit:
         held_since_us = math.inf
         async for page in self._store.with_prefix(MESSAGE.of(first.agent)):
             for other in page:
-                has_same_holder = other.kind is Kind.EVENT and other.runner == first.runner
-                if has_same_holder and other.key not in keys:
+                has_same_owner = other.kind is Kind.EVENT and other.runner == first.runner
+                if has_same_owner and other.key not in keys:
                     held_since_us = min(held_since_us, other.created_us)
         # A scheduler's claim is released at once: the handler of an earlier event may be waiting for it.
         free = [event for event in denied if event.started_ms or event.created_us < held_since_us]
         await asyncio.gather(*map(self._release, sorted(free, key=attrgetter("rank"))))
 
     async def _release(self, event: DurableMessage) -> None:
-        """Clear an event's holder and notify the scheduler, unless the record has changed."""
+        """Clear an event's owner and notify the scheduler, unless the record has changed."""
         is_applied, released = await self._store.swap(event, replace(event, runner=b""))
         if is_applied and released is not None:
             self.report(event)
@@ -162,11 +162,11 @@ class HolderAudit:
         now_s = asyncio.get_running_loop().time()
         is_due = self._log.is_due("event-requeued", every_s=WARN_EVERY_S, now_s=now_s)
         level = logging.WARNING if is_due else logging.DEBUG
-        holder = self._view.node.label(event.runner)
+        owner = self._view.node.label(event.runner)
         self._log.log(
             level,
             "event-requeued",
             "the %s was held by %s, which wasn't delivering it; it is queued again",
             event.label,
-            holder,
+            owner,
         )
