@@ -15,7 +15,7 @@ from tests.simulation.network import Callback, Network
 from tests.simulation.shell import Shell
 from tests.unit.protocol.builders import reply
 from zmqagents.protocol import effects as e
-from zmqagents.protocol.link.events import Receipt
+from zmqagents.protocol.link.events import PendingAck
 from zmqagents.protocol.members.membership import MemberChange
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
@@ -99,8 +99,8 @@ class Application(Shell):
         self.heard: list[tuple[NodeId, str]] = []
         """Events that came in: from whom, and their message ids."""
         self.hearings: list[Hearing] = []
-        self.listening: set[tuple[AgentKey, str, Receipt | None]] = set()
-        """Handlers of events that have not ended: agent, message id and receipt."""
+        self.listening: set[tuple[AgentKey, str, PendingAck | None]] = set()
+        """Handlers of events that have not ended: agent, message id and pending_ack."""
         self.dead: list[tuple[AgentKey, str]] = []
         """Events that this node gave up: recipients and message ids."""
         self.evicted: list[e.Evicted] = []
@@ -169,7 +169,7 @@ class Application(Shell):
             if cancelled is not None:
                 self._finish(cancelled, f.Error(frame.call_id, f.ErrorCode.CANCELLED, "", "", b""))
         elif isinstance(frame, f.Event):
-            self._hear(peer, incoming.receipt, frame)
+            self._hear(peer, incoming.pending_ack, frame)
         else:
             self._operate(peer, frame)
 
@@ -226,20 +226,20 @@ class Application(Shell):
 
     # -- events ------------------------------------------------------------------------------------------------
 
-    def _hear(self, peer: NodeId, receipt: Receipt | None, event: f.Event) -> None:
+    def _hear(self, peer: NodeId, pending_ack: PendingAck | None, event: f.Event) -> None:
         self.heard.append((peer, event.message_id))
         for key in event.recipients:
             self.hearings.append(Hearing(self.network.now_s, key, event.message_id))
             self.agents[key] = self.agents.get(key, 0) + 1
-            hearing = key, event.message_id, receipt
+            hearing = key, event.message_id, pending_ack
             self.listening.add(hearing)
             self._after_handling(event.message_id, lambda hearing=hearing: self._heard(peer, hearing))  # type: ignore[misc]
 
-    def _heard(self, peer: NodeId, hearing: tuple[AgentKey, str, Receipt | None]) -> None:
+    def _heard(self, peer: NodeId, hearing: tuple[AgentKey, str, PendingAck | None]) -> None:
         if hearing in self.listening:
             self.listening.remove(hearing)
-            key, _, receipt = hearing
-            self.node.event_done(peer, receipt, key)
+            key, _, pending_ack = hearing
+            self.node.event_done(peer, pending_ack, key)
 
     def cut_off(self) -> None:
         """Wait for no handler any longer: the process leaves."""

@@ -75,12 +75,12 @@ class CascadingProcess(Process):
         )
         return caused
 
-    def _hear(self, peer, receipt, event):
+    def _hear(self, peer, pending_ack, event):
         if event.cause is None:
-            super()._hear(peer, receipt, event)
+            super()._hear(peer, pending_ack, event)
             return
         for key in event.recipients:
-            self._enter(peer, (key, event.message_id, receipt), event)
+            self._enter(peer, (key, event.message_id, pending_ack), event)
 
     def _enter(self, peer, hearing, event):
         key, order = hearing[0], self.node.order

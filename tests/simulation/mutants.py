@@ -29,7 +29,7 @@ from zmqagents.protocol.causality.idle import Activity
 from zmqagents.protocol.causality.order import CausalOrder
 from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.link.calls import PendingCalls, ServedCalls
-from zmqagents.protocol.link.events import EventOutbox, Receipt
+from zmqagents.protocol.link.events import EventOutbox, PendingAck
 from zmqagents.protocol.link.link import HandshakeOutcome, Link
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness import failure_detector as detector
@@ -169,7 +169,7 @@ MESSAGES = [
     Mutant("a deadline cancels no handler", Traffic, "_send_cancel", nothing(), seed=6),
     Mutant("whatever was lost is undeliverable", NodeState, "reset_link", take_all_for_unread),
     Mutant("unfinished events are dropped with their link", EventOutbox, "drain", drop_events),
-    Mutant("a finished event is not told of", Receipt, "finish", nothing()),
+    Mutant("a finished event is not told of", PendingAck, "finish", nothing()),
     Mutant("an event that is sent again is handled again", DuplicateFilter, "is_copy", nothing(False), seed=3),
     Mutant("an agent's events take several ways at once", EventOrder, "_count", nothing(), "moves"),
 ]

@@ -25,7 +25,7 @@ from tests.simulation.store import SharedStore, StoreConnection
 from tests.unit.protocol.builders import reply
 from zmqagents.errors import StateError
 from zmqagents.protocol import effects as e
-from zmqagents.protocol.link.events import Receipt
+from zmqagents.protocol.link.events import PendingAck
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import LEAVING
@@ -128,7 +128,7 @@ class PersistentProcess(Process):
         self._tasks: dict[Handler, asyncio.Task[None]] = {}
         self._bodies: dict[Handler, asyncio.Future[None]] = {}
         """What the handlers of calls that have begun wait for."""
-        self._listeners: dict[tuple[AgentKey, str, Receipt | None], asyncio.Task[None]] = {}
+        self._listeners: dict[tuple[AgentKey, str, PendingAck | None], asyncio.Task[None]] = {}
         connection = StoreConnection(store, self.loop, self.name, self.place, self.do)
         payloads = PayloadRegistry()
         payloads.add_handler_class(Chronicler)
@@ -236,14 +236,16 @@ class PersistentProcess(Process):
 
     # -- events ------------------------------------------------------------------------------------------------
 
-    def _hear(self, peer: NodeId, receipt: Receipt | None, event: f.Event) -> None:
+    def _hear(self, peer: NodeId, pending_ack: PendingAck | None, event: f.Event) -> None:
         self.heard.append((peer, event.message_id))
         for key in event.recipients:
-            hearing = key, event.message_id, receipt
+            hearing = key, event.message_id, pending_ack
             self.listening.add(hearing)
             self._listeners[hearing] = self.loop.create_task(self._handle_event(peer, hearing, event))
 
-    async def _handle_event(self, peer: NodeId, hearing: tuple[AgentKey, str, Receipt | None], event: f.Event) -> None:
+    async def _handle_event(
+        self, peer: NodeId, hearing: tuple[AgentKey, str, PendingAck | None], event: f.Event
+    ) -> None:
         key, message_id, _ = hearing
         context = MessageContext(None, _TOPIC, False, CancellationToken(), message_id)
         try:

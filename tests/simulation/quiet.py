@@ -421,8 +421,8 @@ class QuietMember(Dialler):
         if isinstance(frame, f.Request | f.Agent):
             peer.link.send(self._serve(frame))
         elif isinstance(frame, f.Event):
-            receipt = peer.handling.receive(number, weight_of_event(frame), len(frame.recipients), frame.hops)
-            self._spread(frame, Origin(peer.node_id, receipt, frame.hops))
+            pending_ack = peer.handling.receive(number, weight_of_event(frame), len(frame.recipients), frame.hops)
+            self._spread(frame, Origin(peer.node_id, pending_ack, frame.hops))
         elif isinstance(frame, f.Reply | f.Error):
             pending = self._state.pending.end(frame.call_id, peer.node_id)
             if pending is not None:
@@ -532,7 +532,7 @@ class QuietMember(Dialler):
     def _done(self, origin: Origin | None) -> None:
         """An event has ended for one recipient."""
         if origin is not None:
-            origin.receipt.finish()
+            origin.pending_ack.finish()
 
     def _link_lost(
         self, node_id: NodeId, _adoptions: list[tuple[Adoption, CallFailure]], unfinished: list[Sent]

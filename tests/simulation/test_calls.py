@@ -145,7 +145,7 @@ def test_unfinished_events_are_handed_back_when_their_receiver_is_killed() -> No
     for message_id in ("e1", "e2", "e3"):
         a.publish(b, message_id)
     network.run_until(lambda: len(b.heard) == 3)
-    [first] = [receipt for _, message_id, receipt in b.listening if message_id == "e1"]
+    [first] = [pending_ack for _, message_id, pending_ack in b.listening if message_id == "e1"]
     b.do(lambda: b.node.event_done(a.node_id, first, agent_at(b.node_id)))
     network.run(0.1)
     b.kill()

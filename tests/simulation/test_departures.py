@@ -262,8 +262,8 @@ def test_events_queued_beyond_the_window_are_sent_when_others_have_ended() -> No
     assert a.node.unfinished_events == 3 * LIMITS.events.window_events
     assert not a.node.can_publish(b.node_id)
     b.handler_s = 0.001
-    for _, _, receipt in list(b.listening):
-        b.do(lambda receipt=receipt: b.node.event_done(a.node_id, receipt, "worker/a"))  # type: ignore[misc]
+    for _, _, pending_ack in list(b.listening):
+        b.do(lambda pending_ack=pending_ack: b.node.event_done(a.node_id, pending_ack, "worker/a"))  # type: ignore[misc]
     network.run_until(lambda: a.node.unfinished_events == 0, within_s=1.0)
     assert b.heard == [(a.node_id, f"e{number}") for number in range(3 * LIMITS.events.window_events)]
     assert b.strays == []

@@ -313,7 +313,7 @@ def test_node_with_an_unreported_finished_event_is_not_quiet(wire: Wire) -> None
     [came] = wire.effects(e.Incoming)
     assert isinstance(came, e.Incoming)
     quiet_before = wire.node.is_quiet()
-    wire.node.event_done(PEER, came.receipt, "worker/a")
+    wire.node.event_done(PEER, came.pending_ack, "worker/a")
     assert (quiet_before, wire.node.is_quiet()) == (True, False)
 
 
@@ -452,7 +452,7 @@ class TestEvents:
         wire.send(f.Cancel(1), event("e1"), event("e2"))
         events = [effect for effect in wire.effects(e.Incoming) if isinstance(effect, e.Incoming)][1:]
         for incoming in (*events, *events):
-            wire.node.event_done(PEER, incoming.receipt, "worker/a")
+            wire.node.event_done(PEER, incoming.pending_ack, "worker/a")
         assert wire.frames() == [f.EventDone([2, 3])]
 
     def test_many_finished_events_are_reported_in_several_frames(self, wire: Wire) -> None:
@@ -460,7 +460,7 @@ class TestEvents:
             wire.send(*(event("e") for _ in range(100)))
         for incoming in wire.effects(e.Incoming):
             assert isinstance(incoming, e.Incoming)
-            wire.node.event_done(PEER, incoming.receipt, "worker/a")
+            wire.node.event_done(PEER, incoming.pending_ack, "worker/a")
         done = [frame for frame in wire.frames() if isinstance(frame, f.EventDone)]
         assert [len(frame.numbers) for frame in done] == [1024, 476]
 
@@ -470,11 +470,11 @@ class TestEvents:
         [incoming] = wire.effects(e.Incoming)
         assert isinstance(incoming, e.Incoming)
         if finished_first:
-            wire.node.event_done(PEER, incoming.receipt, "worker/a")
+            wire.node.event_done(PEER, incoming.pending_ack, "worker/a")
         wire.session += 1
         wire.say(wire.hello())
         if not finished_first:
-            wire.node.event_done(PEER, incoming.receipt, "worker/a")
+            wire.node.event_done(PEER, incoming.pending_ack, "worker/a")
         assert not any(isinstance(frame, f.EventDone) for frame in wire.frames())
 
 

@@ -16,7 +16,7 @@ from tests.support.timeouts import DEADLINE_S
 from tests.twins.transport import MemoryHub
 from zmqagents.driver import FEW_WAITERS, MAX_BATCH, Driver
 from zmqagents.protocol import effects as e
-from zmqagents.protocol.link.events import Receipt
+from zmqagents.protocol.link.events import PendingAck
 from zmqagents.protocol.members.membership import MemberChange
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.state import NodeLimits
@@ -39,7 +39,7 @@ class Application:
         """Called when something has come in."""
 
     def on_incoming(
-        self, peer: NodeId, receipt: Receipt | None, frame: f.Request | f.Event | f.Agent | f.Cancel
+        self, peer: NodeId, pending_ack: PendingAck | None, frame: f.Request | f.Event | f.Agent | f.Cancel
     ) -> None:
         if self.raising:
             raise self.raising.pop()

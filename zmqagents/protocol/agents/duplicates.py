@@ -14,7 +14,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable
 
-from zmqagents.protocol.link.events import Origin, Receipt
+from zmqagents.protocol.link.events import Origin, PendingAck
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey
 
@@ -45,9 +45,9 @@ class DuplicateFilter:
     def __init__(self, finished: Callable[[Origin, int], None], limit: int = MAX_REMEMBERED) -> None:
         self._finished = finished
         self._limit = limit
-        self.copies: dict[tuple[Receipt, AgentKey], list[Origin | None]] = {}
-        """Copies that arrived while the original runs, by its receipt and recipient. None is our own."""
-        self._started: dict[int, Receipt] = {}
+        self.copies: dict[tuple[PendingAck, AgentKey], list[Origin | None]] = {}
+        """Copies that arrived while the original runs, by its ``PendingAck`` and recipient. None is our own."""
+        self._started: dict[int, PendingAck] = {}
         """Unfinished events, and some that have just ended. All tables are keyed by ``_fingerprint``."""
         self._prune_at = _MIN_PRUNE_SIZE
         """The size of ``_started`` at which finished events are pruned."""
@@ -65,29 +65,35 @@ class DuplicateFilter:
         self._resent_s = 0.0
         """When the last redelivered event arrived."""
 
-    def started(self, receipt: Receipt, event: Event, key: AgentKey) -> None:
+    def started(self, pending_ack: PendingAck, event: Event, key: AgentKey) -> None:
         """Record that a handler starts."""
         started = self._started
         # ``_fingerprint``, inlined to save a call per event.
         identity = event.token or event.message_id
-        started[hash((identity, event.topic_type, event.topic_source, event.sender, key))] = receipt
+        started[hash((identity, event.topic_type, event.topic_source, event.sender, key))] = pending_ack
         if len(started) >= self._prune_at:
             self._prune()
 
     def forget(self, event: Event, key: AgentKey) -> list[Origin | None]:
         """Forget an interrupted handler, so that a redelivery runs it again. Returns the copies that waited for it."""
-        receipt = self._started.pop(_fingerprint(event, key), None)
-        return [] if receipt is None else self.copies.pop((receipt, key), [])
+        pending_ack = self._started.pop(_fingerprint(event, key), None)
+        return [] if pending_ack is None else self.copies.pop((pending_ack, key), [])
 
     def is_running(self, event: Event, key: AgentKey) -> bool:
         """Return whether the recipient's handler has started and not ended."""
-        receipt = self._started.get(_fingerprint(event, key))
-        return receipt is not None and receipt.unfinished > 0 and not (receipt.ended and key in receipt.ended)
+        pending_ack = self._started.get(_fingerprint(event, key))
+        return (
+            pending_ack is not None
+            and pending_ack.unfinished > 0
+            and not (pending_ack.ended and key in pending_ack.ended)
+        )
 
     def _prune(self) -> None:
         """Reduce finished events to their fingerprints."""
         started = self._started
-        self._started = {fingerprint: receipt for fingerprint, receipt in started.items() if receipt.unfinished > 0}
+        self._started = {
+            fingerprint: pending_ack for fingerprint, pending_ack in started.items() if pending_ack.unfinished > 0
+        }
         done = started.keys() - self._started.keys()
         self._done.extend(done)
         if self._index is not None:
@@ -104,12 +110,12 @@ class DuplicateFilter:
             self._resent_s = self._now_s
         elif not event.hops and fingerprint not in self.resent:
             return False
-        receipt = self._started.get(fingerprint)
-        if receipt is None and not self._is_done(fingerprint):
+        pending_ack = self._started.get(fingerprint)
+        if pending_ack is None and not self._is_done(fingerprint):
             return False
         copies = None
-        if receipt is not None and self.is_running(event, key):
-            copies = self.copies.setdefault((receipt, key), [])
+        if pending_ack is not None and self.is_running(event, key):
+            copies = self.copies.setdefault((pending_ack, key), [])
             if len(copies) >= MAX_COPIES:
                 return False
         if copies is not None:
@@ -123,9 +129,9 @@ class DuplicateFilter:
             self._index = {*self._before, *self._done}
         return fingerprint in self._index
 
-    def ended(self, receipt: Receipt, key: AgentKey) -> None:
+    def ended(self, pending_ack: PendingAck, key: AgentKey) -> None:
         """Acknowledge the copies that arrived while the handler ran."""
-        for copy in self.copies.pop((receipt, key), ()):
+        for copy in self.copies.pop((pending_ack, key), ()):
             if copy is not None:
                 self._finished(copy, 1)
 

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.protocol.builders import event, node_id, request
 from zmqagents.errors import LocalProtocolError
 from zmqagents.protocol.agents.activations import ActivationDirectory, ActivationEntry, ActivationState, HeldMessage
-from zmqagents.protocol.link.events import Receipt
+from zmqagents.protocol.link.events import PendingAck
 
 PEER, OTHER = node_id("peer"), node_id("other")
 
@@ -83,7 +83,7 @@ def test_held_messages_are_taken_in_order_and_once() -> None:
 def test_dropping_a_held_call_keeps_an_event_of_the_same_number() -> None:
     activations = ActivationDirectory()
     resident = activations.add("worker/a", ActivationState.AWAITED)
-    activations.hold(resident, HeldMessage(PEER, Receipt(1), event("e"), 0.0))
+    activations.hold(resident, HeldMessage(PEER, PendingAck(1), event("e"), 0.0))
     activations.hold(resident, held(1))
     assert not activations.drop_call(OTHER, 1)
     assert activations.drop_call(PEER, 1)

@@ -10,7 +10,7 @@ from tests.unit.protocol.builders import event
 from zmqagents.protocol.agents.activations import ActivationState, HeldMessage
 from zmqagents.protocol.agents.duplicates import MAX_COPIES, REMEMBERED_S, DuplicateFilter
 from zmqagents.protocol.effects import EventFinished
-from zmqagents.protocol.link.events import Origin, Receipt
+from zmqagents.protocol.link.events import Origin, PendingAck
 from zmqagents.protocol.wire.records import Phase
 
 
@@ -167,8 +167,8 @@ def test_first_copy_that_comes_last_is_not_handled(wiring: Wiring, sites: tuple[
 
 def test_copies_beyond_the_limit_are_handled() -> None:
     finished: list[Origin] = []
-    repeats, origin = DuplicateFilter(lambda copy, _: finished.append(copy)), Origin(node_id(1), Receipt(1), 0)
-    first, second = Receipt(1), Receipt(1)
+    repeats, origin = DuplicateFilter(lambda copy, _: finished.append(copy)), Origin(node_id(1), PendingAck(1), 0)
+    first, second = PendingAck(1), PendingAck(1)
     again = replace(event("e"), losses=1)
     repeats.started(first, event("e"), "worker/a")
     copies = [repeats.is_copy(again, "worker/a", origin) for _ in range(MAX_COPIES + 1)]
@@ -186,9 +186,9 @@ def test_finished_events_are_evicted_by_count_and_age() -> None:
         return [number for number in "12345" if repeats.is_copy(replace(event(number), hops=1), "worker/a", None)]
 
     for number in range(1, 6):
-        receipt = Receipt(1)
-        repeats.started(receipt, event(str(number)), "worker/a")
-        receipt.finish()
+        pending_ack = PendingAck(1)
+        repeats.started(pending_ack, event(str(number)), "worker/a")
+        pending_ack.finish()
         repeats.tick(1.0)
     assert known() == ["3", "4", "5"]
     repeats.tick(1.0 + REMEMBERED_S)
@@ -199,7 +199,7 @@ def test_finished_events_are_evicted_by_count_and_age() -> None:
 
 def test_event_is_remembered_as_long_as_its_handler_runs() -> None:
     repeats = DuplicateFilter(lambda *_: None)
-    repeats.started(Receipt(1), event("e"), "worker/a")
+    repeats.started(PendingAck(1), event("e"), "worker/a")
     for minutes in range(10):
         repeats.tick(minutes * REMEMBERED_S)
     assert repeats.is_copy(replace(event("e"), losses=1), "worker/a", None)
@@ -219,11 +219,11 @@ def test_event_is_forgotten_though_one_of_its_agents_never_got_it(wiring: Wiring
     publisher.publish("e", "worker/a")
     wiring.settle()
     activations, repeats = host.node.agents.activations, host.node.agents.arrivals.duplicates
-    receipt = Receipt(2)
-    repeats.started(receipt, event("both", ["worker/a", "worker/b"]), "worker/a")
-    receipt.finish()
+    pending_ack = PendingAck(2)
+    repeats.started(pending_ack, event("both", ["worker/a", "worker/b"]), "worker/a")
+    pending_ack.finish()
     awaited = activations.add("worker/b", ActivationState.AWAITED)
-    activations.hold(awaited, HeldMessage(publisher.node_id, receipt, event("both", ["worker/b"]), wiring.now_s))
+    activations.hold(awaited, HeldMessage(publisher.node_id, pending_ack, event("both", ["worker/b"]), wiring.now_s))
     wiring.reset(host, publisher)
     for minutes in (1, 2):
         repeats.tick(wiring.now_s + minutes * REMEMBERED_S)
@@ -252,7 +252,7 @@ def test_copy_follows_an_original_that_is_handed_back(wiring: Wiring, monkeypatc
 
     [running] = host.running
     host.running.clear()
-    assert host.node.agents.hand_back(running.peer, running.receipt, running.frame, 0)
+    assert host.node.agents.hand_back(running.peer, running.pending_ack, running.frame, 0)
     host.work()
     wiring.pass_time(1)
     assert successor.seen(key) == ["e", "e"]  # its state has the start of the first handler

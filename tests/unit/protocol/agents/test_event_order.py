@@ -11,7 +11,7 @@ from tests.unit.protocol.builders import event
 from zmqagents.protocol.agents.activations import ActivationState
 from zmqagents.protocol.agents.event_order import FREE_HOPS, MAX_LOSSES
 from zmqagents.protocol.agents.locations import NOWHERE
-from zmqagents.protocol.link.events import EventLimits, Origin, Receipt
+from zmqagents.protocol.link.events import EventLimits, Origin, PendingAck
 from zmqagents.protocol.wire.bounds import MAX_EVENT_HOPS
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.records import Phase
@@ -158,10 +158,10 @@ def test_event_returning_by_the_same_route_does_not_wait_but_its_successors_do(w
 
     routes._send = send
     locations.learn("worker/a", one.node_id)
-    routes.forward(event("e"), Origin(two.node_id, Receipt(1), 0))
+    routes.forward(event("e"), Origin(two.node_id, PendingAck(1), 0))
     locations.learn("worker/a", two.node_id)
-    routes.forward(event("later"), Origin(two.node_id, Receipt(1), 0))
-    routes.forward(replace(event("e"), hops=2), Origin(two.node_id, Receipt(1), 2))
+    routes.forward(event("later"), Origin(two.node_id, PendingAck(1), 0))
+    routes.forward(replace(event("e"), hops=2), Origin(two.node_id, PendingAck(1), 2))
     assert sent == [(one.node_id, "e"), (two.node_id, "e")]
     assert routes.waiting == 1
 

@@ -247,6 +247,6 @@ def test_events_that_were_admitted_follow_a_state_of_a_higher_version_in_order(w
     wiring.pass_time(10)
     del old.agents[key]
     for rank, running in reversed(list(enumerate(old.running))):
-        assert old.node.agents.hand_back(running.peer, running.receipt, running.frame, rank)
+        assert old.node.agents.hand_back(running.peer, running.pending_ack, running.frame, rank)
     wiring.settle()
     assert (newest.seen(key), middle.handled) == (["a", "b", "c"], [])

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tests.unit.protocol.builders import event
 from zmqagents.errors import RemoteProtocolError, WireCode
-from zmqagents.protocol.link.events import EventInbox, EventLimits, EventOutbox, Receipt, Sent
+from zmqagents.protocol.link.events import EventInbox, EventLimits, EventOutbox, PendingAck, Sent
 from zmqagents.protocol.link.windows import weight_bytes
 from zmqagents.protocol.wire.bounds import MAX_EVENT_HOPS
 from zmqagents.protocol.wire.frames import Event
@@ -141,7 +141,7 @@ def test_drained_outbox_returns_waiting_events_after_sent_ones() -> None:
     assert (len(outbox), outbox.take(), outbox.has_capacity()) == (0, None, True)
 
 
-def inbox_with(count: int, *, weight: int = 0) -> tuple[EventInbox, list[Receipt]]:
+def inbox_with(count: int, *, weight: int = 0) -> tuple[EventInbox, list[PendingAck]]:
     inbox = EventInbox(EventLimits(window_events=3, window_bytes=1_000))
     return inbox, [inbox.receive(number, weight) for number in range(1, count + 1)]
 
@@ -153,8 +153,8 @@ def test_inbox_reports_the_number_of_an_event_once() -> None:
 
 def test_event_is_finished_by_its_last_recipient() -> None:
     inbox, _ = inbox_with(0)
-    receipt = inbox.receive(1, 0, recipients=3)
-    assert (receipt.finish(2), receipt.finish(), inbox.done) == (False, True, [1])
+    pending_ack = inbox.receive(1, 0, recipients=3)
+    assert (pending_ack.finish(2), pending_ack.finish(), inbox.done) == (False, True, [1])
 
 
 def test_inbox_accepts_a_sender_that_respects_its_window() -> None:
