@@ -157,9 +157,9 @@ class TokenFile:
             raise ConfigError(f"{self._label} is empty: to revoke all tokens, leave a comment line in it")
         # Any part of a line may be valid: a shorter token or group, or the user alone, as a token of `default`.
         last = "".join(credential_lines(text.rpartition("\n")[2]).values()).strip()
-        # Some editors and secret stores never write a final line break, so only its loss is suspect.
-        is_suspect = self._settled.is_terminated or any(line.startswith(last) for line in known)
-        if last and last not in known and is_suspect:
+        # Some editors and secret stores never write a final line break, so only its loss suggests a partial write.
+        may_be_cut_off = self._settled.is_terminated or any(line.startswith(last) for line in known)
+        if last and last not in known and may_be_cut_off:
             raise ConfigError(f"{self._label} may be half-written: end its last line with a line break")
 
     def _read(self) -> str:

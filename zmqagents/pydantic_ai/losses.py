@@ -49,8 +49,8 @@ class Losses:
             return
         logged = [entry["warnings"] for entry in self._turn.notes.log if entry.get("losses_of") == self._step]
         # Releases before 0.6.0 didn't log the use of states.
-        suspected = [_state_warning("may have used", owner) for owner in self._state_owners]
-        for text in sorted(set(further).union(*(logged or [suspected]))):
+        possible = [_state_warning("may have used", owner) for owner in self._state_owners]
+        for text in sorted(set(further).union(*(logged or [possible]))):
             warn_of_tool_change(text)
 
 

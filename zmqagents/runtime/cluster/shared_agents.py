@@ -31,7 +31,7 @@ class SharingLog:
     def __init__(self, node: Node, name: str) -> None:
         self._node = node
         self.name = name
-        self._suspects: dict[NodeId, Record] = {}
+        self._candidates: dict[NodeId, Record] = {}
         self._process_id = this_process.id
         _started[self._process_id, node.node_id] = self
 
@@ -39,7 +39,7 @@ class SharingLog:
         """Note whether a peer could share agents by accident."""
         node_id = change.record.node_id
         if change.change in (MemberEvent.LEFT, MemberEvent.DIED):
-            self._suspects.pop(node_id, None)
+            self._candidates.pop(node_id, None)
             return
         other = _started.get((self._process_id, node_id))
         if other is None or other is self:
@@ -47,16 +47,16 @@ class SharingLog:
         # Equal names come from one INSTANCE_ID in the environment, or from one line that runs for each request.
         is_deliberate = self.name and other.name and self.name != other.name
         if not is_deliberate:
-            self._suspects[node_id] = change.record
+            self._candidates[node_id] = change.record
 
     def poll(self) -> None:
         """Log the warning, once for each cluster. Call it when the hosts have changed."""
         own = self._node.record
-        if not self._suspects or logger.has_logged("agents-shared", own.cluster):
+        if not self._candidates or logger.has_logged("agents-shared", own.cluster):
             return
         if is_interactive():  # there, the older runtime is stopped instead
             return
-        for other in self._suspects.values():
+        for other in self._candidates.values():
             shared = _shared_by(own, other)
             if shared:
                 logger.warn_once(

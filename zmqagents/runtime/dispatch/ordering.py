@@ -194,33 +194,33 @@ class Causality:
 # -- quarantine ----------------------------------------------------------------------------------------------------
 # Restarts the messages that were running in a lost process, so that a poison message stands out from its neighbours.
 #
-# Most crashes are no message's fault, and handlers take minutes. So after one crash the suspects are only staggered, in
-# groups that double. After a second they run one at a time, because a crash of a suspect that runs alone convicts it.
-# If that takes too long, the rest run as a group. A crash of a group convicts nobody, but halves its members' next
-# groups.
+# Most crashes are no message's fault, and handlers take minutes. So after one crash the poison candidates are only
+# staggered, in groups that double. After a second they run one at a time, because a crash of a candidate that runs
+# alone convicts it. If that takes too long, the rest run as a group. A crash of a group convicts nobody, but halves its
+# members' next groups.
 
 PAUSE_S = 0.25  # for each crash, before a retry
 STAGGER_S = 0.25
-ONE_BY_ONE_S = 5.0  # then the suspects that still wait run in groups
-MAX_ROUND_S = 120.0  # a suspect that waits for a person must not hold up the others for longer
+ONE_BY_ONE_S = 5.0  # then the candidates that still wait run in groups
+MAX_ROUND_S = 120.0  # a candidate that waits for a person must not hold up the others for longer
 
 
 class Clearance(NamedTuple):
-    """The permission for a suspect to start."""
+    """The permission for a poison candidate to start."""
 
     leave: Callable[[], None]
-    """The function to call when the suspect has ended, or only waits. It may be called repeatedly."""
+    """The function to call when the candidate has ended, or only waits. It may be called repeatedly."""
     group_size: int
-    """How many suspects run in its group, if it has crashed twice; else 0."""
+    """How many candidates run in its group, if it has crashed twice; else 0."""
 
 
-class _Suspect(NamedTuple):
+class _Candidate(NamedTuple):
     admitted: asyncio.Future[Clearance]
     max_group: float
 
 
 class Quarantine:
-    """The suspects of one process. Without ``pauses``, none of them waits for ``PAUSE_S``."""
+    """The poison candidates of one process. Without ``pauses``, none of them waits for ``PAUSE_S``."""
 
     def __init__(self, *, pauses: bool = True) -> None:
         self._pauses = pauses
@@ -230,7 +230,7 @@ class Quarantine:
         )
 
     async def enter(self, crashes: int, *, max_group: float = 1, pauses: bool = True) -> Clearance:
-        """Wait until a suspect may start. After two crashes, it runs in a group of at most ``max_group``."""
+        """Wait until a candidate may start. After two crashes, it runs in a group of at most ``max_group``."""
         pause_s = PAUSE_S * crashes if pauses and self._pauses else 0
         await asyncio.sleep(pause_s)
         if crashes == 1:
@@ -248,7 +248,7 @@ class _Rounds:
         self._round_s = round_s
         self._size = size
         self._is_isolating = is_isolating
-        self._waiting: deque[_Suspect] = deque()
+        self._waiting: deque[_Candidate] = deque()
         self._running: set[asyncio.Future[Clearance]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._rounds = 0
@@ -257,7 +257,7 @@ class _Rounds:
     async def enter(self, max_group: float) -> Clearance:
         loop = asyncio.get_running_loop()
         admitted: asyncio.Future[Clearance] = loop.create_future()
-        self._waiting.append(_Suspect(admitted, max_group))
+        self._waiting.append(_Candidate(admitted, max_group))
         if self._timer is None:
             self._rounds = 0
             self._since_s = loop.time()
@@ -281,10 +281,10 @@ class _Rounds:
         size = self._size(min(self._rounds, 32), loop.time() - self._since_s)
         group: list[asyncio.Future[Clearance]] = []
         while self._waiting and len(group) < min(size, self._waiting[0].max_group):
-            suspect = self._waiting.popleft()
-            if not suspect.admitted.done():
-                group.append(suspect.admitted)
-                size = min(size, suspect.max_group)
+            candidate = self._waiting.popleft()
+            if not candidate.admitted.done():
+                group.append(candidate.admitted)
+                size = min(size, candidate.max_group)
         self._running = set(group)
         self._rounds = self._rounds + 1
         self._timer = loop.call_later(self._round_s, self._next_round) if group else None

@@ -186,7 +186,7 @@ class Dormancy:
         # A periodic replay makes the handler leave its ``with`` blocks, whose locks others may be waiting for.
         if not is_worthwhile or self._steps.journal.now_ms() >= self._replay_due_ms:
             return False
-        # A crash suspect must pass the quarantine, and a closing job reopen its mailbox. Only a new attempt does so.
+        # A poison candidate must pass the quarantine, and a closing job reopen its mailbox. Only a new attempt does so.
         must_end = (
             handler.replays_always or handler.is_turn or handler.reason_to_halt() or job.crashes or job.is_closing
         )

@@ -92,7 +92,7 @@ class AttemptRecord:
     def write_start(
         self, queued: DurableMessage, group_size: int, *, is_exclusive: bool, is_interrupted: Callable[[], bool]
     ) -> Awaitable[Swap]:
-        """Mark the message as running in the store. ``group_size`` is 0 unless it is a suspect.
+        """Mark the message as running in the store. ``group_size`` is 0 unless it is a poison candidate.
 
         An attempt that holds its agent's lock retries during an outage, or the next message would run first.
         """

@@ -18,7 +18,7 @@ class HandlerPhase(IntEnum):  # every step looks the phase up in sets, and an In
     NEW = auto()
     """The attempt is reading its message, or has ended before its start was stored."""
     QUEUED = auto()
-    """The handler is waiting for its lock, for a slot or, as a suspect, for the ``Quarantine``."""
+    """The handler is waiting for its lock, for a slot or, as a poison candidate, for the ``Quarantine``."""
     STARTING = auto()
     """The attempt's start is being written to the store."""
     RUNNING = auto()

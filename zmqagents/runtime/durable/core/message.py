@@ -203,9 +203,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     crashes: int = 0
     lost_runners: tuple[NodeId, ...] = ()
     group_size: int = 0
-    """The number of suspects that ran together during this message's latest attempt.
+    """The number of poison candidates that ran together during this message's latest attempt.
 
-    After two crashes, suspects are retried in ever smaller groups, to find the one at fault.
+    After two crashes, poison candidates are retried in ever smaller groups, to find the one at fault.
     """
     lost_commits: int = 0
     losses: int = 0
@@ -442,7 +442,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def max_group(self) -> float:
-        """The most suspects that may run together in the next attempt, halved each time to find the one at fault."""
+        """The most poison candidates that may run together in the next attempt, halved each time to find the cause."""
         return self.group_size // 2 if self.group_size > 1 else math.inf
 
     def is_own_failure(self, cause: Cause) -> bool:

@@ -205,7 +205,7 @@ class Interrupted(JobEvent, frozen=True):
 class Crashed(JobEvent, frozen=True):
     """Requeues or dead-letters a message whose process was lost, as ``survivor`` has noticed.
 
-    The crash isn't blamed on a job that was only waiting, or ran together with other suspects.
+    The crash isn't blamed on a job that was only waiting, or ran together with other poison candidates.
     """
 
     survivor: NodeId
