@@ -44,7 +44,7 @@ class Circles:
         def take_to_be_there(key: str, type_name: str, now_s: float) -> NodeId:
             return place
 
-        site.node.agents.arrivals._place_of_absent = take_to_be_there  # type: ignore[method-assign]
+        site.node.agents.arrivals._locate_absent = take_to_be_there  # type: ignore[method-assign]
 
     def publish(self, name: int, spaces: int = 0) -> None:
         site, where = self.sites[name], self.sites[self.views[name]].node_id

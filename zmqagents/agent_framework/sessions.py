@@ -66,15 +66,15 @@ def changes_between(before: Any, now: Any, path: tuple[str | int, ...] = ()) -> 
 def apply_changes(state: dict[str, Any], changes: list[list[Any]]) -> None:
     """Apply the result of ``changes_between``."""
     for action, (*parents, name), value in changes:
-        place: Any = state
+        container: Any = state
         for parent in parents:
-            place = place[parent]
+            container = container[parent]
         if action == "set":
-            place[name] = value
+            container[name] = value
         elif action == "drop":
-            place.pop(name, None)
+            container.pop(name, None)
         else:
-            place[name] = [*place[name], *value]
+            container[name] = [*container[name], *value]
 
 
 def check_keys(agent_name: str, session: AgentSession) -> None:

@@ -222,12 +222,12 @@ def _timeline_rows(timeline: list[TimelineEntry]) -> list[tuple[str, ...]]:
     """Format a timeline in order of time, except that the steps of a ``recorded`` call follow it, indented."""
     calls = {tuple(entry.path): index for index, entry in enumerate(timeline) if entry.kind == "recorded"}
 
-    def place_of(index: int, path: list[str]) -> list[int]:
+    def position_of(index: int, path: list[str]) -> list[int]:
         enclosing = (tuple(path[:level]) for level in range(1, len(path)))
         return [*(calls[outer] for outer in enclosing if outer in calls), index]
 
-    places = sorted(place_of(index, entry.path) for index, entry in enumerate(timeline))
-    return [_timeline_row(timeline[place[-1]], len(place)) for place in places]
+    positions = sorted(position_of(index, entry.path) for index, entry in enumerate(timeline))
+    return [_timeline_row(timeline[position[-1]], len(position)) for position in positions]
 
 
 def _timeline_row(entry: TimelineEntry, depth: int) -> tuple[str, ...]:

@@ -113,8 +113,8 @@ def _interrupting_blockers() -> Iterator[None]:
 def _paragraph(group: Group) -> str:
     """Return a group's lines. Its job is written as ``jobs show`` takes it."""
     file = (group.file or "").removeprefix(f"{Path.cwd()}{os.sep}")
-    place = f" at {file}:{group.line}" if file else ""
-    heading = f"{_HEADINGS[group.level]}{place}: {counted(group.count, 'job')}, such as {group.agent} {group.job_id}"
+    site = f" at {file}:{group.line}" if file else ""
+    heading = f"{_HEADINGS[group.level]}{site}: {counted(group.count, 'job')}, such as {group.agent} {group.job_id}"
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
     lines = textwrap.wrap(redacted(group.text), width, initial_indent=INDENT, subsequent_indent=INDENT)
     return "\n".join(map(printable, [heading, *lines]))

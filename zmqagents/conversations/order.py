@@ -32,7 +32,7 @@ _MIN_WAIT_S, _MAX_WAIT_S = 0.5, 30.0  # between checks without a signal, as afte
 
 
 def stop_id(turn: JobStatus) -> str:
-    """Return an id for the job that keeps this turn. It gives that job the turn's place in the order."""
+    """Return an id for the job that keeps this turn. It gives that job the turn's position in the order."""
     return f"{_STOP_PREFIX}{turn.submitted.isoformat(timespec='microseconds')} {environment.current.token_hex(4)}"
 
 
@@ -49,10 +49,10 @@ def is_unfinished(job: Job) -> bool:
 async def jobs_in_line(runtime: ZmqAgentRuntime, agent: AgentId) -> list[Job]:
     """Return the unfinished jobs that later ones wait for, in order: turns that have had an attempt, and stops."""
     jobs = [job async for job in runtime.jobs(agent, state=UNFINISHED)][::-1]
-    return sorted((job for job in jobs if not is_turn(job) or _status(job).started is not None), key=_place)
+    return sorted((job for job in jobs if not is_turn(job) or _status(job).started is not None), key=_position)
 
 
-def _place(job: Job) -> tuple[datetime, bool]:
+def _position(job: Job) -> tuple[datetime, bool]:
     """Return a job's sort key. A stop comes just before the turn that it cancels."""
     stop = _STOP_ID.fullmatch(job.id)
     return (_status(job).submitted, True) if stop is None else (datetime.fromisoformat(stop[1]), False)

@@ -36,9 +36,9 @@ def read_network(interfaces: Sequence[str]) -> NetworkState:
     return NetworkState(this_host(adapters), multicast)
 
 
-def can_change(places: Sequence[str]) -> bool:
+def can_change(entries: Sequence[str]) -> bool:
     """Return whether any of these entries of ``listen`` and ``interfaces`` goes beyond loopback."""
-    addresses = [ip_or_none(place) for place in places if place != "loopback"]
+    addresses = [ip_or_none(entry) for entry in entries if entry != "loopback"]
     return any(address is None or not address.is_loopback for address in addresses)
 
 
@@ -48,8 +48,8 @@ def to_rebind(listen: Sequence[str], host: HostNetwork, initial: Sequence[str]) 
     The ``initial`` addresses stay while the host has them, so plugging in a cable doesn't break a cluster on a VPN.
     """
     available: list[str] = []
-    for place in listen:
+    for entry in listen:
         with suppress(ConfigError):
-            available += to_bind((place,), host)
+            available += to_bind((entry,), host)
     present = {address for adapter in host.adapters for address in adapter.addresses}
     return to_bind([*available, *(address for address in initial if address in present)], host)

@@ -220,12 +220,12 @@ class GrpcWorker:
         if self._accepts_errors:
             self._send_queue.put(payloads.error_to_worker(request.request_id, error))
         else:
-            place = f"{request.target.type}/{request.target.key}"
+            target = f"{request.target.type}/{request.target.key}"
             logger.warning(
                 "gateway-call-failed",
                 "a call of %s to %s failed, and AutoGen's .NET runtime can't receive errors: %s: %s",
                 self.name,
-                place,
+                target,
                 type(error).__name__,
                 error,
             )

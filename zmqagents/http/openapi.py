@@ -377,5 +377,5 @@ def _window(items: str) -> list[dict[str, Any]]:
     ]
 
 
-def _parameter(place: str, name: str, schema: Schema, description: str) -> dict[str, Any]:
-    return {"in": place, "name": name, "description": description, "schema": schema}
+def _parameter(where: str, name: str, schema: Schema, description: str) -> dict[str, Any]:
+    return {"in": where, "name": name, "description": description, "schema": schema}

@@ -138,6 +138,8 @@ class ErrorDelay(AsyncCallbackHandler):
 
     def _has_tools_beside(self, task: Task) -> bool:
         """Return whether another task of the same graph and superstep uses a tool, and has not yet saved its result."""
-        place = task.namespace, task.superstep
+        superstep = task.namespace, task.superstep
         with_tools = (other for other in self._open_tasks() if other.has_call_as_input or "tool" in other.running_calls)
-        return any((outer.namespace, outer.superstep) == place for other in with_tools for outer in other.and_outer())
+        return any(
+            (outer.namespace, outer.superstep) == superstep for other in with_tools for outer in other.and_outer()
+        )

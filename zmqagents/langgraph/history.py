@@ -18,7 +18,8 @@ Tool calls stay as they ran, since ``messages`` lacks a subagent's calls, and ha
 Nothing is stored for the rule: a retry passes through the logged checkpoints again.
 
 *Rejected:* comparing what a node has streamed with what it writes. That kept the text of nodes that write no message,
-and lost the messages of nodes that also call a hidden model. Equal text now only finds a message's speaker and place.
+and lost the messages of nodes that also call a hidden model. Equal text now only finds a message's speaker and
+position.
 """
 
 from __future__ import annotations

@@ -206,12 +206,15 @@ def _dump(scope: NodeScope, outcome: _Outcome | None) -> dict[str, Any] | None:
     saver, own = scope.saver, _TASK_ID.sub("", scope.namespace) + "|"
     # A replay skips the node, so the checkpoints of its subgraphs with ``checkpointer=True`` would be lost.
     stateful = [
-        place for place in saver.places(_thread_of(scope)) if place.has_memory and f"{place.namespace}|".startswith(own)
+        thread_namespace
+        for thread_namespace in saver.thread_namespaces(_thread_of(scope))
+        if thread_namespace.has_memory and f"{thread_namespace.namespace}|".startswith(own)
     ]
     record = {
         "writes": Blob.of(outcome.writes, saver.serde).stored(),
         "subgraphs": {
-            place.namespace: [kept.stored(Blob.stored) for kept in saver.needed(place)] for place in stateful
+            thread_namespace.namespace: [kept.stored(Blob.stored) for kept in saver.needed(thread_namespace)]
+            for thread_namespace in stateful
         },
     }
     if outcome.error is not None:

@@ -30,7 +30,7 @@ from zmqagents.conversations.replay.recording import Recording
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.blobs import Blob
 from zmqagents.langgraph.recorder import Recorder
-from zmqagents.langgraph.saver import CheckpointRecord, Place, TurnSaver
+from zmqagents.langgraph.saver import CheckpointRecord, ThreadNamespace, TurnSaver
 from zmqagents.langgraph_log.entries import Entry, Stored
 
 logger = Log()
@@ -80,13 +80,13 @@ class LoggingSaver(TurnSaver):
         super().__init__(serde=serde, memos=recorder.memos)
         self._recorder = recorder
         self._recording = recording
-        self._resumptions: dict[Place, _Resumption] = {}
+        self._resumptions: dict[ThreadNamespace, _Resumption] = {}
         self._replayed: set[str] = set()
         """The ids of the checkpoints that were restored from earlier attempts at this turn."""
         self._unlogged: set[str] = set()
         """The ids of the checkpoints that could not be logged completely. Whatever depends on them is left out too."""
-        self._last_steps: dict[Place, int] = {}
-        self._given: dict[Place, list[CheckpointRecord]] = {}
+        self._last_steps: dict[ThreadNamespace, int] = {}
+        self._given: dict[ThreadNamespace, list[CheckpointRecord]] = {}
         """Each subgraph's checkpoints just after it got its input."""
         self._undecided: dict[str, list[tuple[str, Any]]] = {}
         """The (task id, update) pairs that may write to ``UntrackedValue`` channels, by checkpoint id.
@@ -98,7 +98,7 @@ class LoggingSaver(TurnSaver):
 
     def replay(self, entries: Sequence[Entry]) -> None:
         """Restore the checkpoints and task writes of earlier attempts. ``entries`` must have passed ``in_force``."""
-        for records in self._places.values():
+        for records in self._records.values():
             for record in records.values():
                 _assign_keys(record)
         for entry in entries:
@@ -108,8 +108,8 @@ class LoggingSaver(TurnSaver):
         """Restore one more entry, after ``replay``."""
         if "record" not in entry:
             return
-        place, stored = Place(*entry["place"]), entry["record"]
-        sources = self._sources(place, stored.get("parent") or stored["id"], entry["enclosing"])
+        thread_namespace, stored = ThreadNamespace(*entry["place"]), entry["record"]
+        sources = self._sources(thread_namespace, stored.get("parent") or stored["id"], entry["enclosing"])
         known = {blob.key: blob for blob in sources}
 
         def restore(value: Stored) -> Blob:
@@ -119,34 +119,43 @@ class LoggingSaver(TurnSaver):
 
         record = CheckpointRecord.restored(stored, restore)
         _assign_keys(record)
-        super()._put_record(place, record)
-        self._prune(place, record)
-        earlier = self._resumptions.setdefault(place, _Resumption(record.id))
+        super()._put_record(thread_namespace, record)
+        self._prune(thread_namespace, record)
+        earlier = self._resumptions.setdefault(thread_namespace, _Resumption(record.id))
         if record.checkpoint is None:
             for channel, value in entry["untracked"].items():
                 blob = None if value is None else Blob.restored(value, {})
                 earlier.untracked_writes.append((entry["task_id"], channel, blob))
-            self._drop_subgraphs(place, entry["task_id"])
+            self._drop_subgraphs(thread_namespace, entry["task_id"])
             return
         self._replayed.add(record.id)
         untracked = earlier.untracked | {channel: blob for _, channel, blob in earlier.untracked_writes}
         is_new_run = self.loaded(record.metadata)["source"] == "input"
-        self._resumptions[place] = _Resumption(record.id, entry["last_step"], {} if is_new_run else untracked)
+        self._resumptions[thread_namespace] = _Resumption(
+            record.id, entry["last_step"], {} if is_new_run else untracked
+        )
 
-    def has_progress(self, place: Place) -> bool:
+    def has_progress(self, thread_namespace: ThreadNamespace) -> bool:
         """Return whether a graph's latest checkpoint was restored from an earlier attempt at this turn."""
-        latest = self.latest(place)
+        latest = self.latest(thread_namespace)
         return latest is not None and latest.id in self._replayed
 
     def unfinished_subgraphs(self, thread_id: str) -> list[SubgraphRun]:
         """Return the subgraphs that unfinished tasks have called, except those that have yet to read their input."""
         found = []
-        for place in self.places(thread_id):
-            if place.namespace and (latest := self.latest(place)) is not None and START not in latest.values:
+        for thread_namespace in self.thread_namespaces(thread_id):
+            if (
+                thread_namespace.namespace
+                and (latest := self.latest(thread_namespace)) is not None
+                and START not in latest.values
+            ):
                 # The checkpoints of a subgraph with memory outlive the task that has called it.
-                callers = self.loaded(latest.metadata).get("parents", {}) if place.has_memory else {}
-                if all(getattr(self.latest(Place(thread_id, name)), "id", None) == callers[name] for name in callers):
-                    found.append(SubgraphRun(self._given.get(place, []), self.needed(place)))
+                callers = self.loaded(latest.metadata).get("parents", {}) if thread_namespace.has_memory else {}
+                if all(
+                    getattr(self.latest(ThreadNamespace(thread_id, name)), "id", None) == callers[name]
+                    for name in callers
+                ):
+                    found.append(SubgraphRun(self._given.get(thread_namespace, []), self.needed(thread_namespace)))
         return found
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
@@ -159,14 +168,14 @@ class LoggingSaver(TurnSaver):
         - The recursion limit in ``config`` is changed to count the supersteps of earlier attempts.
         - For a new subgraph call, the resume flag is removed from ``config``, or the subgraph would ignore its input.
         """
-        found, given, place = super().get_tuple(config), config["configurable"], Place.of(config)
+        found, given, thread_namespace = super().get_tuple(config), config["configurable"], ThreadNamespace.of(config)
         # A lookup, as by ``get_state``, starts no run.
         if given.get("checkpoint_id") or internals.RUNTIME not in given:
             return found
         if given.get(internals.DURABILITY) != "exit":
-            self._recorder.graph_started(place.namespace)
+            self._recorder.graph_started(thread_namespace.namespace)
         config["recursion_limit"] = limit = int(config["recursion_limit"])
-        self._last_steps[place] = limit + (-1 if found is None else found.metadata["step"] + 1)
+        self._last_steps[thread_namespace] = limit + (-1 if found is None else found.metadata["step"] + 1)
         if found is None:
             return None
         enclosing = _enclosing(config)
@@ -176,15 +185,15 @@ class LoggingSaver(TurnSaver):
             if self._replayed.intersection(enclosing.values()):
                 given.pop(internals.RESUMING, None)
             return found
-        resumption = self._resumptions.get(place)
+        resumption = self._resumptions.get(thread_namespace)
         if resumption is None or resumption.checkpoint_id != found.checkpoint["id"]:
             return found
         if resumption.last_step is not None:
             config["recursion_limit"] = bounded = _RecursionLimit(limit)
-            bounded.last_step = self._last_steps[place] = resumption.last_step
+            bounded.last_step = self._last_steps[thread_namespace] = resumption.last_step
         writes = [*found.pending_writes, *self._untracked_writes(resumption, found)]
         return found._replace(
-            pending_writes=_with_handlers_merged(writes, self._places[place][resumption.checkpoint_id])
+            pending_writes=_with_handlers_merged(writes, self._records[thread_namespace][resumption.checkpoint_id])
         )
 
     def _untracked_writes(self, resumption: _Resumption, found: CheckpointTuple) -> Iterator[tuple[str, str, Any]]:
@@ -218,22 +227,22 @@ class LoggingSaver(TurnSaver):
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         """Store a checkpoint in memory, and add the checkpoint to the turn's progress log."""
-        place = Place.of(config)
+        thread_namespace = ThreadNamespace.of(config)
         with self._lock:
             result = super().put(config, checkpoint, metadata, new_versions)
-            stored = self._places[place][checkpoint["id"]]
+            stored = self._records[thread_namespace][checkpoint["id"]]
             record = CheckpointRecord(stored.id, stored.parent, stored.checkpoint, stored.metadata, stored.values)
             self._log_undecided(config, record, new_versions)
             if (entry := self._entry_of(config, record, [record.parent])) is not None:
-                self._recorder.log(entry | {"last_step": self._last_steps.get(place)})
-            self._prune(place, record)
+                self._recorder.log(entry | {"last_step": self._last_steps.get(thread_namespace)})
+            self._prune(thread_namespace, record)
         return result
 
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         """Store a task's writes in memory, and log them if the task has finished."""
-        place, checkpoint_id = Place.of(config), config["configurable"]["checkpoint_id"]
+        thread_namespace, checkpoint_id = ThreadNamespace.of(config), config["configurable"]["checkpoint_id"]
         channels = {channel for channel, _ in writes}
         has_failed = internals.ERROR in channels and internals.HANDLED_ERROR not in channels
         has_output = bool(channels - {internals.INTERRUPT, internals.RESUME})
@@ -244,9 +253,9 @@ class LoggingSaver(TurnSaver):
             if must_run_again or task_id == internals.NO_TASK:
                 self._recorder.commit(task_id, None)
                 return
-            stored = self._places[place][checkpoint_id]
+            stored = self._records[thread_namespace][checkpoint_id]
             own = [write for write in stored.writes if write.task == task_id and write.channel in channels]
-            memories = self._memories_of(place, task_id)
+            memories = self._memories_of(thread_namespace, task_id)
             entry = self._entry_of(config, CheckpointRecord(checkpoint_id, writes=own), [checkpoint_id, *memories])
             if entry is not None:
                 untracked = _stored_values(self._dropped_by(stored, task_id, task_path, channels), self.serde)
@@ -254,7 +263,7 @@ class LoggingSaver(TurnSaver):
             if (task := self._recorder.task_with(task_id)) is not None:
                 task.output = None  # the task is retained until the turn ends, and may have returned a whole document
             self._recorder.commit(task_id, entry)
-            self._drop_subgraphs(place, task_id)
+            self._drop_subgraphs(thread_namespace, task_id)
 
     def _entry_of(
         self, config: RunnableConfig, record: CheckpointRecord, needs: Iterable[str | None]
@@ -263,7 +272,7 @@ class LoggingSaver(TurnSaver):
 
         Returns None if a value can't be serialized, or if a checkpoint in ``needs`` or of a parent graph is unlogged.
         """
-        place, enclosing = Place.of(config), _enclosing(config)
+        thread_namespace, enclosing = ThreadNamespace.of(config), _enclosing(config)
         named = [*record.values.items(), *((write.channel, write.value) for write in record.writes)]
         if self._unlogged.intersection([*needs, *enclosing.values()]):
             self._unlogged.add(record.id)
@@ -274,7 +283,9 @@ class LoggingSaver(TurnSaver):
                 self._recorder.report(f"the nodes after a write to {channel!r}", f"{blob.error!r:.200}")
                 return None
         own = record.blobs()
-        sources = [blob for blob in self._sources(place, record.parent or record.id, enclosing) if blob not in own]
+        sources = [
+            blob for blob in self._sources(thread_namespace, record.parent or record.id, enclosing) if blob not in own
+        ]
         known = {blob.key: blob for blob in sources}
 
         def store(blob: Blob) -> Stored:
@@ -282,28 +293,34 @@ class LoggingSaver(TurnSaver):
             blob.note_logged(stored, known)
             return stored
 
-        entry = {"place": list(place), "enclosing": enclosing, "record": record.stored(store)}
+        entry = {"place": list(thread_namespace), "enclosing": enclosing, "record": record.stored(store)}
         _assign_keys(record)
         return entry
 
-    def _sources(self, place: Place, checkpoint_id: str, enclosing: Mapping[str, str]) -> list[Blob]:
+    def _sources(
+        self, thread_namespace: ThreadNamespace, checkpoint_id: str, enclosing: Mapping[str, str]
+    ) -> list[Blob]:
         """Return the blobs that a log entry may refer to: files, and the values of this and enclosing checkpoints."""
         # References to these values are safe, because a retry restores all of them before it reads the entry.
         blobs = list(self.files.values())
-        for namespace, record_id in [(place.namespace, checkpoint_id), *enclosing.items()]:
-            if (record := self._places.get(Place(place.thread_id, namespace), {}).get(record_id)) is not None:
+        for namespace, record_id in [(thread_namespace.namespace, checkpoint_id), *enclosing.items()]:
+            if (
+                record := self._records.get(ThreadNamespace(thread_namespace.thread_id, namespace), {}).get(record_id)
+            ) is not None:
                 blobs += record.blobs()
         return blobs
 
-    def _memories_of(self, place: Place, task_id: str) -> list[str]:
+    def _memories_of(self, thread_namespace: ThreadNamespace, task_id: str) -> list[str]:
         """Return the latest checkpoint id of each of a task's subgraphs that has ``checkpointer=True``."""
         if (task := self._recorder.task_with(task_id)) is None:
             return []
         # The namespace of such a subgraph has only node names, so it would not match one with task ids.
-        own = "|".join([*(part.partition(":")[0] for part in place.namespace.split("|") if part), task.node, ""])
+        own = "|".join(
+            [*(part.partition(":")[0] for part in thread_namespace.namespace.split("|") if part), task.node, ""]
+        )
         inner = [
             other
-            for other in self.places(place.thread_id)
+            for other in self.thread_namespaces(thread_namespace.thread_id)
             if other.has_memory and f"{other.namespace}|".startswith(own)
         ]
         return [latest.id for latest in map(self.latest, inner) if latest is not None]
@@ -336,7 +353,7 @@ class LoggingSaver(TurnSaver):
         updates = self._undecided.pop(record.parent or "", [])
         if not updates or record.parent is None:
             return
-        parent = self._places[Place.of(config)][record.parent]
+        parent = self._records[ThreadNamespace.of(config)][record.parent]
         # A channel is untracked if it has changed without a write or a value that the checkpointer has seen.
         untracked = set(changed).difference(record.values, parent.values, (write.channel for write in parent.writes))
         for task_id, update in updates if untracked else ():
@@ -348,12 +365,12 @@ class LoggingSaver(TurnSaver):
 
     # -- pruning -----------------------------------------------------------------------------------------------
 
-    def _prune(self, place: Place, record: CheckpointRecord) -> None:
+    def _prune(self, thread_namespace: ThreadNamespace, record: CheckpointRecord) -> None:
         """Reduce the checkpoint before ``record`` to what a ``DeltaChannel`` needs, to free memory."""
-        records = self._places[place]
+        records = self._records[thread_namespace]
         if record.parent in records:
-            if place.namespace and START in records[record.parent].values:
-                self._given[place] = [*self.needed(place)[:-1], record]
+            if thread_namespace.namespace and START in records[record.parent].values:
+                self._given[thread_namespace] = [*self.needed(thread_namespace)[:-1], record]
             deltas = self.loaded(record.metadata).get(internals.DELTA_CHANNELS, ())
             records[record.parent] = records[record.parent].reduced_to(deltas)
 
@@ -364,10 +381,10 @@ class LoggingSaver(TurnSaver):
             self._given.clear()
             self._undecided.clear()  # a graph that outlives the turn would look for their checkpoints
 
-    def _drop_subgraphs(self, place: Place, task_id: str) -> None:
-        for inner in self.places(place.thread_id):
+    def _drop_subgraphs(self, thread_namespace: ThreadNamespace, task_id: str) -> None:
+        for inner in self.thread_namespaces(thread_namespace.thread_id):
             if task_id in inner.namespace:
-                del self._places[inner]
+                del self._records[inner]
                 self._given.pop(inner, None)
 
 

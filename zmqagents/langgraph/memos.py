@@ -122,14 +122,17 @@ def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence 
     return None
 
 
-def predecessor_of(new: Occurrence, unused: Sequence[Occurrence], *, is_placed: bool = False) -> Occurrence | None:
+def predecessor_of(
+    new: Occurrence, unused: Sequence[Occurrence], *, has_fixed_position: bool = False
+) -> Occurrence | None:
     """Return the unused earlier call that has the same position as ``new``, or None.
 
-    The order can vary in a concurrent branch, so a call in one matches only if ``is_placed`` vouches for the order.
+    The order can vary in a concurrent branch, so a call in one matches only if ``has_fixed_position`` vouches for the
+    order.
     """
     for earlier in reversed(unused):
         if (earlier["scope"], earlier["position"]) == (new["scope"], new["position"]):
-            is_order_reliable = is_placed or (earlier["is_alone"] and new["is_alone"])
+            is_order_reliable = has_fixed_position or (earlier["is_alone"] and new["is_alone"])
             return earlier if is_order_reliable else None
     return None
 

@@ -14,7 +14,7 @@ from zmqagents.conversations.messages import TextEdit, ToolCall, ToolResult, Tur
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.adapter import LangGraphAdapter
 from zmqagents.langgraph.messages import messages_in
-from zmqagents.langgraph.saver import Place, TurnSaver
+from zmqagents.langgraph.saver import ThreadNamespace, TurnSaver
 from zmqagents.langgraph.stopping import is_closing
 
 _CONFIG: Any = {"configurable": {"thread_id": "any"}}  # a stored state doesn't name its thread
@@ -52,13 +52,13 @@ async def state_of(adapter: LangGraphAdapter, messages: list[Any], values: dict[
     # The first update creates an empty checkpoint, and the second applies its pending writes.
     graph.checkpointer.put_writes(await graph.aupdate_state(_CONFIG, None, as_node=END), writes, internals.NO_TASK)
     await graph.aupdate_state(_CONFIG, None, as_node=END)
-    return graph.checkpointer.state_of([Place.of(_CONFIG)])
+    return graph.checkpointer.state_of([ThreadNamespace.of(_CONFIG)])
 
 
 async def exported(adapter: LangGraphAdapter, state: Any) -> list[Any]:
     """Return the JSON form of the root graph's messages."""
     graph = _graph_of(adapter)
-    graph.checkpointer.restore(Place.of(_CONFIG).thread_id, state)
+    graph.checkpointer.restore(ThreadNamespace.of(_CONFIG).thread_id, state)
     return list(to_json(messages_in((await graph.aget_state(_CONFIG)).values)))
 
 

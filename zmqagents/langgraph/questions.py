@@ -107,11 +107,11 @@ class Questions:
         )
 
     def configurable_for(
-        self, task: Task, value: Any, given: Mapping[str, Any], *, is_alone: bool, is_placed: bool
+        self, task: Task, value: Any, given: Mapping[str, Any], *, is_alone: bool, has_fixed_position: bool
     ) -> dict[str, Any]:
         """Return a copy of the configurable ``given`` that makes ``interrupt(value)`` return its answer, or pause.
 
-        ``is_alone`` and ``is_placed`` are the results of the ``TaskTracker`` methods of those names.
+        ``is_alone`` and ``has_fixed_position`` are the results of the ``TaskTracker`` methods of those names.
         """
         with self._memos.lock:
             questions, used = self._memos.of(task.owner.name, "questions"), task.owner.used_answers
@@ -131,7 +131,7 @@ class Questions:
                     f"concurrent branches of {task.name!r} pass equal values to interrupt(), so their answers may be"
                     " swapped: put the item into the value"
                 )
-            if (answered := self._answered(task, new, unused, is_placed=is_placed)) is not None:
+            if (answered := self._answered(task, new, unused, has_fixed_position=has_fixed_position)) is not None:
                 self._taken.append(answered)
                 if _path_of(answered) in self._ahead:
                     self._ahead.remove(_path_of(answered))
@@ -151,9 +151,9 @@ class Questions:
         send = given[internals.SEND] if is_sequential else lambda _: None
         return {**given, internals.SCRATCHPAD: scratchpad, internals.NAMESPACE: namespace, internals.SEND: send}
 
-    def _answered(self, task: Task, new: Memo, unused: list[Memo], *, is_placed: bool) -> Memo | None:
+    def _answered(self, task: Task, new: Memo, unused: list[Memo], *, has_fixed_position: bool) -> Memo | None:
         """Return the answered question that matches ``new``, or None. Warn if it has changed since the answer."""
-        predecessor = predecessor_of(new, unused, is_placed=is_placed)
+        predecessor = predecessor_of(new, unused, has_fixed_position=has_fixed_position)
         # Without a digest, an earlier release has asked it, and has not kept its value.
         matches_by_position = predecessor is not None and (predecessor["digest"] is None or not self.bind_answers)
         if matches_by_position:

@@ -33,7 +33,7 @@ ExportedLists: TypeAlias = Sequence[tuple[str, Blocks]]
 """The long lists in an exported state: the text that stands for each, and its blocks."""
 
 
-class Place(NamedTuple):
+class ThreadNamespace(NamedTuple):
     """The thread id and namespace under which the checkpoints of a graph or subgraph are stored."""
 
     thread_id: str
@@ -41,7 +41,7 @@ class Place(NamedTuple):
     """LangGraph's checkpoint namespace; empty for the root graph."""
 
     @classmethod
-    def of(cls, config: RunnableConfig) -> Place:
+    def of(cls, config: RunnableConfig) -> ThreadNamespace:
         """Return the thread id and checkpoint namespace in ``config``."""
         return cls(config["configurable"]["thread_id"], config["configurable"].get("checkpoint_ns", ""))
 
@@ -129,7 +129,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         """The files attached to the conversation's messages, by content hash, so that each is stored only once."""
         self.memos = memos or Memos()
         self.exported: builtins.list[tuple[str, Blocks]] = []
-        self._places: dict[Place, dict[str, CheckpointRecord]] = {}
+        self._records: dict[ThreadNamespace, dict[str, CheckpointRecord]] = {}
         # One lock for both: a commit forgets memos, and a subgraph's start reads checkpoints, each in its own thread.
         self._lock = self.memos.lock
 
@@ -139,7 +139,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         """Return a view that shares these checkpoints and files, but writes nothing to the progress log."""
         saver = TurnSaver(serde=self.serde)
         saver.files = self.files
-        saver._places = self._places
+        saver._records = self._records
         saver._lock = self._lock
         return saver
 
@@ -149,7 +149,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         LangGraph's loop is a reference cycle, which retains its checkpointer until a full garbage collection.
         """
         with self._lock:
-            self._places.clear()
+            self._records.clear()
             self.files.clear()
             self.exported.clear()
 
@@ -173,7 +173,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
             self.files[key] = Blob.of_file(encoded, key)
         for namespace, stored in state.get("checkpoints", {}).items():
             records = [CheckpointRecord.restored(record, restore) for record in stored]
-            self._places[Place(thread_id, namespace)] = {record.id: record for record in records}
+            self._records[ThreadNamespace(thread_id, namespace)] = {record.id: record for record in records}
 
     def long_lists(self, thread_id: str) -> LongLists:
         """Return the long lists in the graph's latest state, for the next turn to ``reuse``."""
@@ -185,15 +185,15 @@ class TurnSaver(BaseCheckpointSaver[int]):
             blob.spare_blocks = long_lists.get(key, ())
 
     def _lasting_values(self, thread_id: str) -> Iterator[tuple[tuple[str, str], Blob]]:
-        for place in self.places(thread_id):
-            if place.has_memory and (latest := self.latest(place)) is not None:
-                yield from (((place.namespace, channel), blob) for channel, blob in latest.values.items())
+        for thread_namespace in self.thread_namespaces(thread_id):
+            if thread_namespace.has_memory and (latest := self.latest(thread_namespace)) is not None:
+                yield from (((thread_namespace.namespace, channel), blob) for channel, blob in latest.values.items())
 
-    def places(self, thread_id: str) -> builtins.list[Place]:
-        """Return a ``Place`` for each graph or subgraph that has checkpoints under ``thread_id``."""
-        return [place for place in list(self._places) if place.thread_id == thread_id]
+    def thread_namespaces(self, thread_id: str) -> builtins.list[ThreadNamespace]:
+        """Return a ``ThreadNamespace`` for each graph or subgraph that has checkpoints under ``thread_id``."""
+        return [thread_namespace for thread_namespace in list(self._records) if thread_namespace.thread_id == thread_id]
 
-    def state_of(self, places: Iterable[Place]) -> dict[str, Any]:
+    def state_of(self, thread_namespaces: Iterable[ThreadNamespace]) -> dict[str, Any]:
         """Export the latest checkpoints of the given graphs and subgraphs as JSON data, for a later turn to resume."""
         used: dict[str, None] = {}
 
@@ -204,14 +204,17 @@ class TurnSaver(BaseCheckpointSaver[int]):
                 self.exported.append((stored, blob.blocks))
             return stored
 
-        snapshot = {place.namespace: [record.stored(store) for record in self.needed(place)] for place in places}
+        snapshot = {
+            thread_namespace.namespace: [record.stored(store) for record in self.needed(thread_namespace)]
+            for thread_namespace in thread_namespaces
+        }
         files = {key: self.files[key].value for key in used}
         optional = {"files": files, "memos": self.memos.stored()}
         return {"checkpoints": snapshot, **{name: value for name, value in optional.items() if value}}
 
     def interrupts(self) -> Iterator[tuple[str, Interrupt]]:
         """Yield a (task id, interrupt) pair for each interrupt in the latest checkpoints."""
-        for latest in filter(None, map(self.latest, list(self._places))):
+        for latest in filter(None, map(self.latest, list(self._records))):
             for write in latest.writes:
                 if write.channel == internals.INTERRUPT:
                     found = self.loaded(write.value)
@@ -219,22 +222,23 @@ class TurnSaver(BaseCheckpointSaver[int]):
                         (write.task, interrupt) for interrupt in (found if isinstance(found, list | tuple) else [found])
                     )
 
-    def latest(self, place: Place) -> CheckpointRecord | None:
+    def latest(self, thread_namespace: ThreadNamespace) -> CheckpointRecord | None:
         """Return the most recently added checkpoint of a graph or subgraph, or None if it has none."""
         # Use insertion order. Checkpoint ids are timestamps, and the clock of the previous turn's host may be ahead.
         with self._lock:
             return next(
-                (record for record in reversed(self._places.get(place, {}).values()) if record.checkpoint), None
+                (record for record in reversed(self._records.get(thread_namespace, {}).values()) if record.checkpoint),
+                None,
             )
 
-    def needed(self, place: Place) -> builtins.list[CheckpointRecord]:
+    def needed(self, thread_namespace: ThreadNamespace) -> builtins.list[CheckpointRecord]:
         """Return a graph's latest checkpoint, preceded by any that a ``DeltaChannel`` needs, oldest first."""
-        if (latest := self.latest(place)) is None:
+        if (latest := self.latest(thread_namespace)) is None:
             return []
         versioned = self.loaded(latest.checkpoint)["channel_versions"].keys()
         missing = (versioned & self.loaded(latest.metadata).get(internals.DELTA_CHANNELS, ())) - latest.values.keys()
         needed, ancestor = [latest], latest
-        while missing and (parent := self._places[place].get(ancestor.parent or "")) is not None:
+        while missing and (parent := self._records[thread_namespace].get(ancestor.parent or "")) is not None:
             ancestor = parent.reduced_to(missing)
             if ancestor.values or ancestor.writes:
                 needed[-1] = replace(needed[-1], parent=ancestor.id)
@@ -260,19 +264,23 @@ class TurnSaver(BaseCheckpointSaver[int]):
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that ``config`` names, by default the latest, or None if it doesn't exist."""
-        place, checkpoint_id = Place.of(config), config["configurable"].get("checkpoint_id")
-        record = self._places.get(place, {}).get(checkpoint_id) if checkpoint_id else self.latest(place)
-        return None if record is None or record.checkpoint is None else self._tuple(place, record)
+        thread_namespace, checkpoint_id = ThreadNamespace.of(config), config["configurable"].get("checkpoint_id")
+        record = (
+            self._records.get(thread_namespace, {}).get(checkpoint_id)
+            if checkpoint_id
+            else self.latest(thread_namespace)
+        )
+        return None if record is None or record.checkpoint is None else self._tuple(thread_namespace, record)
 
-    def _tuple(self, place: Place, record: CheckpointRecord) -> CheckpointTuple:
+    def _tuple(self, thread_namespace: ThreadNamespace, record: CheckpointRecord) -> CheckpointTuple:
         with self._lock:
             values = {channel: blob.load_channel(self.serde) for channel, blob in record.values.items()}
         writes = sorted(record.writes, key=lambda write: (write.path, write.task, write.position))
         return CheckpointTuple(
-            place.config(record.id),
+            thread_namespace.config(record.id),
             self.loaded(record.checkpoint) | {"channel_values": values},
             self.loaded(record.metadata),
-            place.config(record.parent) if record.parent else None,
+            thread_namespace.config(record.parent) if record.parent else None,
             [(write.task, write.channel, self.loaded(write.value)) for write in writes],
         )
 
@@ -288,10 +296,10 @@ class TurnSaver(BaseCheckpointSaver[int]):
         given = config["configurable"] if config else {}
         # Iterate over copies, since a sync subgraph may add checkpoints from another thread.
         found = [
-            self._tuple(place, record)
-            for place, records in list(self._places.items())
-            if given.get("thread_id") in (None, place.thread_id)
-            if given.get("checkpoint_ns") in (None, place.namespace)
+            self._tuple(thread_namespace, record)
+            for thread_namespace, records in list(self._records.items())
+            if given.get("thread_id") in (None, thread_namespace.thread_id)
+            if given.get("checkpoint_ns") in (None, thread_namespace.namespace)
             for record in list(records.values())[::-1]
             if record.checkpoint is not None and given.get("checkpoint_id") in (None, record.id)
             if before is None or record.id < before["configurable"]["checkpoint_id"]
@@ -310,7 +318,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
     ) -> RunnableConfig:
         """Store a checkpoint with the values of all its channels, and return the config that addresses it."""
         parent_id = config["configurable"].get("checkpoint_id")
-        parent = self._places.get(Place.of(config), {}).get(parent_id)
+        parent = self._records.get(ThreadNamespace.of(config), {}).get(parent_id)
         earlier = {} if parent is None else parent.values
 
         def serialize(channel: str, value: Any) -> Blob:
@@ -329,8 +337,8 @@ class TurnSaver(BaseCheckpointSaver[int]):
             {channel: serialize(channel, value) for channel, value in checkpoint["channel_values"].items()},
         )
         with self._lock:
-            self._put_record(Place.of(config), record)
-        return Place.of(config).config(record.id)
+            self._put_record(ThreadNamespace.of(config), record)
+        return ThreadNamespace.of(config).config(record.id)
 
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
@@ -341,14 +349,16 @@ class TurnSaver(BaseCheckpointSaver[int]):
             for position, (channel, value) in enumerate(writes)
         ]
         with self._lock:
-            self._put_record(Place.of(config), CheckpointRecord(config["configurable"]["checkpoint_id"], writes=added))
+            self._put_record(
+                ThreadNamespace.of(config), CheckpointRecord(config["configurable"]["checkpoint_id"], writes=added)
+            )
 
-    def _put_record(self, place: Place, added: CheckpointRecord) -> None:
+    def _put_record(self, thread_namespace: ThreadNamespace, added: CheckpointRecord) -> None:
         """Add a checkpoint or its pending writes, keeping its earlier writes.
 
         If a task repeats a write, the first value wins, except on special channels such as errors and interrupts.
         """
-        records = self._places.setdefault(place, {})
+        records = self._records.setdefault(thread_namespace, {})
         known = records.get(added.id, CheckpointRecord(added.id))
         writes = {(write.task, write.position): write for write in known.writes}
         for write in added.writes:
@@ -358,8 +368,8 @@ class TurnSaver(BaseCheckpointSaver[int]):
 
     def delete_thread(self, thread_id: str) -> None:
         """Delete all checkpoints of a thread."""
-        for place in self.places(thread_id):
-            del self._places[place]
+        for thread_namespace in self.thread_namespaces(thread_id):
+            del self._records[thread_namespace]
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that ``config`` names, by default the latest, or None if it doesn't exist."""

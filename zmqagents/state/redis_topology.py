@@ -150,7 +150,7 @@ def _may_be_refusal(error: Exception) -> bool:
 
 
 def _address(text: str, default_port: int) -> Address:
-    place = urlsplit(f"//{text.strip()}")
-    if not place.hostname:
+    address = urlsplit(f"//{text.strip()}")
+    if not address.hostname:
         raise ValueError("a host name is missing")
-    return place.hostname, place.port or default_port
+    return address.hostname, address.port or default_port

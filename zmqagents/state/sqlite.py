@@ -291,13 +291,13 @@ def _for_all(db: sqlite3.Connection, statement: str, rows: Sequence[Sequence[obj
     found = []
     for start in range(0, len(rows), _STATEMENT_ROWS):
         some = rows[start : start + _STATEMENT_ROWS]
-        text = _with_places(statement, len(some), len(some[0]))
+        text = _with_placeholders(statement, len(some), len(some[0]))
         found += db.execute(text, list(chain.from_iterable(some))).fetchall()
     return found
 
 
 @cache
-def _with_places(statement: str, rows: int, columns: int) -> str:
+def _with_placeholders(statement: str, rows: int, columns: int) -> str:
     return statement.format(",".join([f"({','.join('?' * columns)})"] * rows))
 
 

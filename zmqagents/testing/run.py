@@ -62,7 +62,7 @@ class CrashSubject(NamedTuple):
 class CrashRun(AgentCluster):
     """Plays a scenario with the faults of ``schedule``, such as ``("kill@after-effect-2",)``.
 
-    Each fault counts its place from the start of the worker that it hits.
+    Each fault counts its point from the start of the worker that it hits.
     """
 
     outcome: CrashOutcome
@@ -75,7 +75,7 @@ class CrashRun(AgentCluster):
         self._subject = subject
         self.schedule = schedule
         self.pending = list(schedule)
-        """The faults whose places have not been reached."""
+        """The faults whose points have not been reached."""
         self.next_faults: list[str] = []
         """The faults that could have followed the last of ``schedule``."""
         self.job_warnings: list[str] = []
@@ -268,8 +268,8 @@ class CrashRun(AgentCluster):
             if text and not (worker.is_dead or self._is_over):
                 if side == "after":
                     self._timeline.add("stored", text)
-                place = f"{side}-step" if "step '" in text else f"{side}-write"
-                self._pass_point(place, "after that write" if side == "after" else f"before storing {text}")
+                point = f"{side}-step" if "step '" in text else f"{side}-write"
+                self._pass_point(point, "after that write" if side == "after" else f"before storing {text}")
         await worker.halt_if_frozen()
 
     @contextmanager
@@ -277,10 +277,10 @@ class CrashRun(AgentCluster):
         """Count an effect, and surround its ``apply`` with the points before and after it."""
         with suppress(Exception):  # the caller may change the details later, but not every object can be copied
             effect = effect._replace(details=deepcopy(effect.details))
-        place = "apply" if effect.has_apply else "effect"
+        point = "apply" if effect.has_apply else "effect"
         with self._lock:
             self._refuse_if_dead(effect)
-            self._pass_cut(f"before-{place}", f"before the effect {effect}")
+            self._pass_cut(f"before-{point}", f"before the effect {effect}")
             if not self._is_over:
                 self._timeline.add("effect", f"{effect} {self._ledger.record(effect)}")
             self._running_effects += 1
@@ -292,7 +292,7 @@ class CrashRun(AgentCluster):
             with self._lock:
                 self._running_effects -= 1
                 self._pass_point("after-effect", "after that effect", kinds=("kill", "stop"))
-                self._pass_cut(f"after-{place}", "after that effect, before the next line")
+                self._pass_cut(f"after-{point}", "after that effect, before the next line")
 
     def _refuse_if_dead(self, effect: ReportedEffect) -> None:
         """Raise in a thread of a dead worker, or in a task that has not been suspended since the kill."""
@@ -306,17 +306,17 @@ class CrashRun(AgentCluster):
             is_cut_off.set(is_cut_off.get() or has_cut(self.schedule))
             raise asyncio.CancelledError("the worker is dead")
 
-    def _pass_cut(self, place: str, text: str) -> None:
+    def _pass_cut(self, point: str, text: str) -> None:
         """Pass a point at which the worker's own code can be cut off. A fake server's thread must not be."""
-        if effect_caller.get() is self._target and self._pass_point(place, text, kinds=("cut",)):
+        if effect_caller.get() is self._target and self._pass_point(point, text, kinds=("cut",)):
             is_cut_off.set(True)
             raise asyncio.CancelledError("the worker is dead")
 
-    def _pass_point(self, place: str, text: str, kinds: tuple[str, ...] = ("kill",)) -> bool:
-        """Count a place at which the worker can die, inject the next fault if it is due here, and return whether so."""
+    def _pass_point(self, point: str, text: str, kinds: tuple[str, ...] = ("kill",)) -> bool:
+        """Count a point at which the worker can die, inject the next fault if it is due here, and return whether so."""
         if (worker := self._target) is None or self._is_over:
             return False
-        names = [f"{kind}@{place}" for kind in kinds]
+        names = [f"{kind}@{point}" for kind in kinds]
         self._passed.update(names)
         faults = [f"{name}-{self._passed[name]}" for name in names]
         if not self.pending:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import Any
 
 BLOCK_CHARS = 256  # of a string; shorter ones are stored whole
-MAX_MISSES = 8  # searches in one list or string that find nothing, after which only the expected place is compared
+MAX_MISSES = 8  # searches in one list or string that find nothing, after which only the expected position is compared
 
 
 def difference(base: Any, value: Any) -> Any:

@@ -20,46 +20,46 @@ from zmqagents.conversations.replay.values import (
     is_record,
 )
 
-Place: TypeAlias = tuple[Any, ...]
+ValuePath: TypeAlias = tuple[Any, ...]
 """Keys, indexes and names of attributes, from the roots inwards."""
 
 
-def aliases_in(roots: dict[str, Any], changed: Collection[Place]) -> list[tuple[Place, Place]]:
-    """Return each place within the changed ones whose object is also elsewhere, paired with that other place."""
-    aliases: list[tuple[Place, Place]] = []
-    first_places: dict[int, Place] = {}
-    unchanged: deque[tuple[Place, Any]] = deque()
-    rebuilt: deque[tuple[Place, Any]] = deque()
+def aliases_in(roots: dict[str, Any], changed: Collection[ValuePath]) -> list[tuple[ValuePath, ValuePath]]:
+    """Return each path within the changed ones whose object is also elsewhere, paired with that other path."""
+    aliases: list[tuple[ValuePath, ValuePath]] = []
+    first_paths: dict[int, ValuePath] = {}
+    unchanged: deque[tuple[ValuePath, Any]] = deque()
+    rebuilt: deque[tuple[ValuePath, Any]] = deque()
     unchanged.extend(((name,), root) for name, root in roots.items() if root is not None and not is_lazy(root))
-    # A place that a replay leaves alone has the original, so those come first.
+    # A path that a replay leaves alone has the original, so those come first.
     for queue in (unchanged, rebuilt):
-        while queue and len(first_places) < MAX_ITEMS:
-            place, value = queue.popleft()
-            first = first_places.setdefault(id(value), place)
-            if first != place:
+        while queue and len(first_paths) < MAX_ITEMS:
+            path, value = queue.popleft()
+            first = first_paths.setdefault(id(value), path)
+            if first != path:
                 if queue is rebuilt:
-                    aliases.append((place, first))
+                    aliases.append((path, first))
                 continue
-            for key, member in _mutable_members(value, is_root=len(place) == 1):
-                inner = (*place, key)
+            for key, member in _mutable_members(value, is_root=len(path) == 1):
+                inner = (*path, key)
                 (rebuilt if inner in changed else queue).append((inner, member))
     return aliases
 
 
-def restore_alias(roots: dict[str, Any], place: Place, first: Place) -> None:
-    """Make ``place`` refer to the object at ``first``.
+def restore_alias(roots: dict[str, Any], path: ValuePath, first: ValuePath) -> None:
+    """Make ``path`` refer to the object at ``first``.
 
     Does nothing if their values differ: then a change was lost, which has its own warning.
     """
     with suppress(LookupError, AttributeError, TypeError):
-        owner, original = _at(roots, place[:-1]), _at(roots, first)
-        copy = _at(owner, place[-1:])
+        owner, original = _at(roots, path[:-1]), _at(roots, first)
+        copy = _at(owner, path[-1:])
         if copy is original or _data_of(copy) != _data_of(original):
             return
         if isinstance(owner, dict | list | deque):
-            owner[place[-1]] = original
+            owner[path[-1]] = original
         else:
-            object.__setattr__(owner, place[-1], original)
+            object.__setattr__(owner, path[-1], original)
 
 
 def _data_of(value: Any) -> Any:
@@ -78,8 +78,8 @@ def _mutable_members(value: Any, *, is_root: bool) -> Iterator[tuple[Any, Any]]:
     return (pair for pair in members if isinstance(pair[1], MUTABLE_CONTAINERS) or is_record(pair[1]))
 
 
-def _at(value: Any, place: Place) -> Any:
-    for key in place:
+def _at(value: Any, path: ValuePath) -> Any:
+    for key in path:
         if is_lazy(value) or is_mapped(value, key):
             raise LookupError(key)
         value = value[key] if isinstance(value, dict | list | deque) else getattr(value, key)

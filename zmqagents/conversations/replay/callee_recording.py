@@ -99,7 +99,7 @@ class CalleeRecording(Recording):
         self._has_ended = False
         self._is_given_up = asyncio.Event()
         self._scopes: set[StepScope] = set()
-        self._place = StepScope(self._root.attempt, names=super().scope().names)
+        self._call_scope = StepScope(self._root.attempt, names=super().scope().names)
         """Stands in for the caller's step, which must not count as containing the callee's models and tools."""
         self._path = text_of(self._outer_names())
         self._questions_passed = self.calls.questions_passed[self._path]
@@ -164,9 +164,9 @@ class CalleeRecording(Recording):
             self._notes.callee_steps = "unrecorded"
 
     def scope(self) -> StepScope:
-        """Return the handler's own step that the caller runs in, or else the place of the call."""
+        """Return the handler's own step that the caller runs in, or else the scope of the call."""
         scope = super().scope()
-        return scope if scope in self._scopes else self._place
+        return scope if scope in self._scopes else self._call_scope
 
     def labelled(self, name: str) -> str:
         """Return a name that none of the caller's steps has."""

@@ -1,6 +1,6 @@
 """Stores a tool's change of a large value as a difference, so that growing notes aren't stored whole by every tool.
 
-The base is the value that the tool had found, or else the one that the previous change of that place has stored. A
+The base is the value that the tool had found, or else the one that the previous change of that path has stored. A
 replay identifies it by its digest. The values are compared as JSON text, since Python takes 1, 1.0 and True for equal.
 """
 
@@ -26,7 +26,7 @@ class LargeChanges:
 
     def __init__(self) -> None:
         self._latest: dict[tuple[str, ...], Change] = {}
-        """The latest change of each place, in full."""
+        """The latest change of each path, in full."""
         self.step: StepScope | None = None
         """The step whose record has the latest changes."""
 
@@ -54,7 +54,7 @@ class LargeChanges:
         return {name: member for name, member in change.items() if name not in _VALUES} | short
 
     def expanded(self, change: Change, current: Any) -> Change:
-        """Return a replayed change in full, given its place's value. Without its base, it keeps its ``difference``."""
+        """Return a replayed change in full, given its path's value. Without its base, it keeps its ``difference``."""
         path = tuple(change["path"])
         if "difference" in change:
             base = _texts_of(self._latest.get(path, {}))

@@ -100,7 +100,7 @@ class ClientPage:
         # The page may have turns beyond `max_history`. Before a thread's only turn, they are of a deleted conversation.
         if is_end or sum(message["role"] == "user" for message in snapshot) > 1:
             own = list(dropwhile(lambda message: message["id"] != snapshot[0]["id"], own))
-        # Clients choose the place of a result, and assistant-ui merges calls into the messages around them.
+        # Clients choose the position of a result, and assistant-ui merges calls into the messages around them.
         common = {message["id"] for message in own} & {
             message["id"] for message in snapshot if message["role"] != "tool"
         }
@@ -165,7 +165,7 @@ class _Snapshot:
         if messages[-1]["role"] == "assistant":  # a text, or a call that waits
             return messages
         if self._is_settled and isinstance(item, Card) and item.is_abridged and not self._page.has_any(messages):
-            self._left_detail_bytes = 0  # its whole version didn't fit, so the history's must not take its place
+            self._left_detail_bytes = 0  # its whole version didn't fit, so the history's must not replace it
         self._left_detail_bytes -= _size_of(messages)
         return messages if self._left_detail_bytes >= 0 or self._retains(messages) else []
 

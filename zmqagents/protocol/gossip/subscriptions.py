@@ -52,7 +52,7 @@ class GossipSubscriptions:
         self._stale = True
 
     def watch_quiet(self, now_s: float) -> None:
-        """Keep a connection with each quiet member whose place is among ours, so that somebody notices its death."""
+        """Keep a connection with each quiet member whose position is among ours, so that somebody notices its death."""
         for node_id in self._quiet:
             peer = self._state.peers.get(node_id)
             if (peer is None or peer.path is None) and self._state.node_id in self._ring.neighbours(node_id):

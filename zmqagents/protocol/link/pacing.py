@@ -75,7 +75,7 @@ class PacingLimits(Struct, frozen=True, kw_only=True):
 
 
 class Position(NamedTuple):
-    """A place in the byte stream of a session."""
+    """A position in the byte stream of a session."""
 
     frames: int
     """The number of the last complete frame."""

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from zmqagents.errors import LocalProtocolError, RemoteProtocolError, WireCode
-from zmqagents.protocol.members.overlay import FULL_MESH_MAX, place
+from zmqagents.protocol.members.overlay import FULL_MESH_MAX, ring_position
 from zmqagents.protocol.wire.bounds import MAX_UINT
 from zmqagents.protocol.wire.frames import DeathEntry, VersionEntry
 from zmqagents.protocol.wire.ids import NodeId
@@ -292,7 +292,7 @@ class Membership:
         """Return the wait for this node's turn to complete the full mesh. All at once would be a second mass start."""
         if self.live_count > FULL_MESH_MAX:
             return 0.0
-        return place(self._own_id) * (self.live_count - 1) * MESH_TURN_S
+        return ring_position(self._own_id) * (self.live_count - 1) * MESH_TURN_S
 
     # -- anti-entropy ------------------------------------------------------------------------------------------
 

@@ -5,7 +5,7 @@ log2 n + 3 others: the fingers of Chord (Stoica, Morris, Karger, Kaashoek, Balak
 each side. These keep the graph strongly connected whatever the hashes are, even when every second member has just died.
 
 Rejected: random peers (HyParView, Leitão 2007), which need a protocol of their own to stay connected and balanced;
-fingers over ranks instead of places, which have a smaller diameter, but each join shifts some connections of every
+fingers over ranks instead of positions, which have a smaller diameter, but each join shifts some connections of every
 node; a tree (Plumtree), which sends each record once instead of a dozen times, but heals slowly.
 """
 
@@ -26,20 +26,20 @@ CLIQUE_MAX = 8
 BESIDE = 2
 """Neighbours to listen to on each side of the ring."""
 
-_PLACE_BITS = 64
-_PLACE_BYTES = _PLACE_BITS // 8
-_RING = 1 << _PLACE_BITS
+_POSITION_BITS = 64
+_POSITION_BYTES = _POSITION_BITS // 8
+_RING = 1 << _POSITION_BITS
 
 
 @lru_cache(maxsize=16_384)  # twice the nodes that a table holds
-def _placed(node_id: NodeId) -> bytes:
-    """Return the id, prefixed with its place on the ring, so that sorting gives the order of the ring."""
-    return hashlib.blake2b(node_id, digest_size=_PLACE_BYTES).digest() + node_id
+def _with_position(node_id: NodeId) -> bytes:
+    """Return the id, prefixed with its position on the ring, so that sorting gives the order of the ring."""
+    return hashlib.blake2b(node_id, digest_size=_POSITION_BYTES).digest() + node_id
 
 
-def place(node_id: NodeId) -> float:
-    """Return the id's place on the ring, in [0, 1)."""
-    return int.from_bytes(_placed(node_id)[:_PLACE_BYTES], "big") / _RING
+def ring_position(node_id: NodeId) -> float:
+    """Return the id's position on the ring, in [0, 1)."""
+    return int.from_bytes(_with_position(node_id)[:_POSITION_BYTES], "big") / _RING
 
 
 class Ring:
@@ -54,15 +54,15 @@ class Ring:
 
     def add(self, node_id: NodeId) -> None:
         """Add a member, which must not be on the ring yet."""
-        self._members.append(_placed(node_id))
+        self._members.append(_with_position(node_id))
         self._sorted = False
 
     def discard(self, node_id: NodeId) -> None:
         """Remove a member if it is on the ring."""
         members = self._in_order()
-        placed = _placed(node_id)
-        index = bisect_left(members, placed)
-        if index < len(members) and members[index] == placed:
+        entry = _with_position(node_id)
+        index = bisect_left(members, entry)
+        if index < len(members) and members[index] == entry:
             del members[index]
 
     def neighbours(self, own: NodeId, *, mesh_max: int = FULL_MESH_MAX) -> set[NodeId]:
@@ -70,10 +70,10 @@ class Ring:
         members = self._in_order()
         count = len(members)
         if count <= mesh_max:
-            found = {placed[_PLACE_BYTES:] for placed in members}
+            found = {entry[_POSITION_BYTES:] for entry in members}
         else:
-            at = bisect_left(members, _placed(own))
-            found = {members[(at + step) % count][_PLACE_BYTES:] for step in range(-BESIDE, BESIDE + 1)}
+            at = bisect_left(members, _with_position(own))
+            found = {members[(at + step) % count][_POSITION_BYTES:] for step in range(-BESIDE, BESIDE + 1)}
             found.update(self._fingers(own, members[(at + 1) % count]))
         found.discard(own)
         return found
@@ -81,14 +81,14 @@ class Ring:
     def _fingers(self, own: NodeId, successor: bytes) -> set[NodeId]:
         """Return the successors of own + 2^k, from the farthest finger down to the next member."""
         members = self._members
-        start = int.from_bytes(_placed(own)[:_PLACE_BYTES], "big")
+        start = int.from_bytes(_with_position(own)[:_POSITION_BYTES], "big")
         fingers: set[NodeId] = set()
-        for k in reversed(range(_PLACE_BITS)):
-            target = ((start + (1 << k)) % _RING).to_bytes(_PLACE_BYTES, "big")
+        for k in reversed(range(_POSITION_BITS)):
+            target = ((start + (1 << k)) % _RING).to_bytes(_POSITION_BYTES, "big")
             finger = members[bisect_left(members, target) % len(members)]
             if finger == successor:  # all nearer fingers are the same
                 break
-            fingers.add(finger[_PLACE_BYTES:])
+            fingers.add(finger[_POSITION_BYTES:])
         return fingers
 
     def _in_order(self) -> list[bytes]:

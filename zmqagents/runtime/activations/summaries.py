@@ -54,12 +54,14 @@ def summary_writes(
     header = msgspec.msgpack.encode(summary, enc_hook=to_base_type)
     version = zlib.crc32(header) + 1
     return [
-        Write(key, None, StoredRecord(key, version, CHANGED_SUMMARIES.name + scope, place_of(summary.updated), header))
+        Write(
+            key, None, StoredRecord(key, version, CHANGED_SUMMARIES.name + scope, position_of(summary.updated), header)
+        )
         for scope, key in keys.items()
     ]
 
 
-def place_of(updated: str) -> int:
+def position_of(updated: str) -> int:
     """Return the sort key for an ISO 8601 update time: newest first, and an empty time last."""
     # The key is stored as the due time of the summary's record, since the store orders records by due time.
     if not updated:

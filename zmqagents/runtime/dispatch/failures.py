@@ -115,7 +115,7 @@ class Ruling(NamedTuple):
 
     action: Action
     pause_ms: int | None = None
-    """The time until it runs again, without jitter; None if it retains its place in the queue."""
+    """The time until it runs again, without jitter; None if it retains its position in the queue."""
     reason: str = ""
     """Why it is a dead letter, if its error doesn't say that."""
 
@@ -156,7 +156,7 @@ def _activation(history: History) -> Ruling:
 
 
 def _outage(history: History) -> Ruling:
-    """Wait out an outage. The first retry keeps its place, so that a brief outage doesn't reorder an agent's jobs."""
+    """Wait out an outage. The first retry keeps its position, so a brief outage doesn't reorder an agent's jobs."""
     if history.losses >= MAX_LOSSES:
         return _too_many_losses()
     if not history.earlier:

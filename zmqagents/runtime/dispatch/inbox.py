@@ -6,7 +6,7 @@ only from its publisher's memory, and an outcome of the agent's row is enough.
 
 An event that can't start at once waits in its agent's queue. One task for each queue activates the agent, looks up the
 receipts of all that wait, and starts them in order. While the store is down it retries without limit; the events stay
-unacknowledged, which slows their publishers. An event whose commit fails returns to its place in the queue. If only
+unacknowledged, which slows their publishers. An event whose commit fails returns to its position in the queue. If only
 this process has lost the store, the events follow their agent to another host.
 
 A failed activation or a rejected commit is retried for some seconds, so a brief fault costs neither events nor order.

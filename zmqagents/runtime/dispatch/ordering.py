@@ -182,13 +182,13 @@ class Causality:
             await driver.wait_for_change(min(wait.due_s, began_s + timeout_s))
 
     def _describe(self, wait: IdleWait) -> str:
-        places = []
+        locations = []
         for node_id, agents in wait.awaited.items():
-            place = self._node.label(node_id)
+            location = self._node.label(node_id)
             if agents:
-                place += f": {printable(', '.join(agents))}"
-            places.append(place)
-        return "; ".join(places) or "a process that has just joined"
+                location += f": {printable(', '.join(agents))}"
+            locations.append(location)
+        return "; ".join(locations) or "a process that has just joined"
 
 
 # -- quarantine ----------------------------------------------------------------------------------------------------

@@ -37,7 +37,7 @@ class Finished(NamedTuple):
     message: DurableMessage | None
     """The record's message, or None if it has none or belongs to another lane."""
     lanes: Lanes = ()
-    """The lanes with which to continue. A new survey could move a message to a place that the reader has passed."""
+    """The lanes with which to continue. A new survey could move a message to a position that the reader has passed."""
 
 
 _Lane: TypeAlias = AsyncGenerator[Finished, None]

@@ -14,7 +14,7 @@ import msgspec
 
 from zmqagents._tasks import gather_all
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.runtime.activations.summaries import StateSummary, Summarize, place_of, summary_writes
+from zmqagents.runtime.activations.summaries import StateSummary, Summarize, position_of, summary_writes
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.hosts.backfill import Backfiller, Total
 from zmqagents.runtime.durable.store.storage import PAGE, Position, by_due_time
@@ -64,7 +64,7 @@ class SummaryIndex:
         A queue sorts a millisecond by a digest, so the result has all summaries of a millisecond or none. It is None if
         that makes it too long.
         """
-        first_ms = place_of(until) if until else 0
+        first_ms = position_of(until) if until else 0
         # A summary that moves between the queues meanwhile is in the read before or after that of the changed ones.
         queues = [queue.name + scope for queue in (COUNTED_SUMMARIES, CHANGED_SUMMARIES, COUNTED_SUMMARIES)]
         size = count + USUAL_TIES

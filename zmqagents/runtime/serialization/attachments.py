@@ -3,7 +3,7 @@
 **Writing.** The JSON codecs run as always, but write a *stand-in* in place of a long Base64 string. The JSON is then
 cut at the stand-ins. All but ``bytes`` is copied at once, so the sender may overwrite it.
 
-**Reading.** The JSON is parsed with stand-ins, and the shapes say which of them are at a place for bytes or an array.
+**Reading.** The JSON is parsed with stand-ins, and the shapes say which of them are at a path for bytes or an array.
 Only if all are, they are replaced by their attachments and the message is built. Otherwise, as when a field has another
 type in this process, the whole JSON is read. So the class is built once, and its code never sees a stand-in.
 """
@@ -112,7 +112,7 @@ def _attach_in(data: Any) -> Any:
 def parse(payload: Attached, joiner_at: Callable[[Any, Path], Joiner | None]) -> Any:
     """Return the plain data with the attachments in their places; None if the whole JSON must be read instead.
 
-    ``joiner_at`` gets the plain data and a place in it, and answers as ``Shape.joiner_at``.
+    ``joiner_at`` gets the plain data and a path in it, and answers as ``Shape.joiner_at``.
     """
     if sum(text.count(b",") for text in payload.texts) * _BYTES_PER_VALUE > len(payload):
         return None
@@ -120,21 +120,23 @@ def parse(payload: Attached, joiner_at: Callable[[Any, Path], Joiner | None]) ->
     document = b"".join(text + name.encode() for text, name in zip(payload.texts, [*attachments, ""], strict=True))
     try:
         data = json_text.decode(document)
-        found = [(container, path[-1], joiner_at(data, path)) for container, path in _places(data, (), attachments)]
+        found = [
+            (container, path[-1], joiner_at(data, path)) for container, path in _stand_in_paths(data, (), attachments)
+        ]
     except (ValueError, RecursionError):  # reading the whole JSON raises the right error
         return None
-    places = [(container, key, join) for container, key, join in found if join is not None]
-    if len(places) != len(attachments):
+    targets = [(container, key, join) for container, key, join in found if join is not None]
+    if len(targets) != len(attachments):
         return None
-    for container, key, join in places:
+    for container, key, join in targets:
         container[key] = join(attachments[container[key]])
     return data
 
 
-def _places(data: Any, path: Path, stand_ins: dict[str, Any]) -> Iterator[tuple[Any, Path]]:
+def _stand_in_paths(data: Any, path: Path, stand_ins: dict[str, Any]) -> Iterator[tuple[Any, Path]]:
     """Yield the list or dictionary that holds each stand-in, and the stand-in's path."""
     for key, item in data.items() if type(data) is dict else enumerate(data if type(data) is list else ()):
         if type(item) in {dict, list}:
-            yield from _places(item, (*path, key), stand_ins)
+            yield from _stand_in_paths(item, (*path, key), stand_ins)
         elif type(item) is str and item.startswith(_MARKER) and item in stand_ins:
             yield data, (*path, key)

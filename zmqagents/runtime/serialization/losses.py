@@ -39,9 +39,9 @@ def _losses(value: Any, copy: Any, path: str) -> Iterator[str]:
             yield from _losses(key, keys.get(key, key), f"a key of {path}")
     if not is_set and (members := [pair for pair in children(value) if type(pair[1]) not in _PLAIN]):
         copies = dict(children(copy))
-        for place, member in members:
-            inner_path = f"{path}.{place}" if has_fields else f"{path}[{place!r:.40}]"
-            yield from _losses(member, copies.get(place, member), inner_path)
+        for member_key, member in members:
+            inner_path = f"{path}.{member_key}" if has_fields else f"{path}[{member_key!r:.40}]"
+            yield from _losses(member, copies.get(member_key, member), inner_path)
 
 
 def _lost_trait(value: Any, copy: Any) -> str:

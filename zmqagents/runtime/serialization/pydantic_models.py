@@ -73,7 +73,7 @@ def has_replaced_key(data: Any) -> bool:
 def revealed(data: Any, original: Any) -> Any:
     """Return the JSON dump ``data``, with the real secrets and keys of the Python dump ``original``.
 
-    The two have one structure, except where a custom serializer has changed it. Such a place is left as it is.
+    The two have one structure, except where a custom serializer has changed it. Such a member is left as it is.
     """
     if isinstance(original, SECRETS):
         is_masked = data in (MASK, str(original))  # if not, a custom serializer has written the secret
@@ -129,17 +129,17 @@ def _tree(value: Any) -> dict[str, Any]:
                 tree.setdefault(_HERE, []).append(name)
         if is_flat_model(value):
             return tree
-    for place, child in _places(value):
+    for key, child in _members(value):
         # An extra field whose name is empty is skipped: its tree would replace the list of unset names.
-        if type(child) not in _LEAVES and place != _HERE:
+        if type(child) not in _LEAVES and key != _HERE:
             subtree = _tree(child)
             if subtree:
-                tree[str(place)] = subtree
+                tree[str(key)] = subtree
     return tree
 
 
 def restore_unset(value: Any, tree: Any) -> None:
-    """Mark the fields as unset again. Places that the receiver's classes don't have are skipped."""
+    """Mark the fields as unset again. Members that the receiver's classes don't have are skipped."""
     if not tree:
         return
     unset = tree.get(_HERE, ())
@@ -147,14 +147,14 @@ def restore_unset(value: Any, tree: Any) -> None:
         value.__pydantic_fields_set__.difference_update(unset)
     if unset and len(tree) == 1:
         return
-    for place, child in _places(value):
-        if place != _HERE:
-            subtree = tree.get(str(place))
+    for key, child in _members(value):
+        if key != _HERE:
+            subtree = tree.get(str(key))
             if subtree:
                 restore_unset(child, subtree)
 
 
-def _places(value: Any) -> Iterable[tuple[Any, Any]]:
+def _members(value: Any) -> Iterable[tuple[Any, Any]]:
     if type(value) is list:
         return enumerate(value)
     if isinstance(value, dict):

@@ -68,8 +68,8 @@ def unwritable(message: Any, error: BaseException) -> SerializationError:
             path = find(message, lambda value: isinstance(value, int) and not -(2**63) <= value < 2**64)
         elif "surrogates not allowed" in reason:  # pydantic wraps the UnicodeEncodeError
             path = find(message, lambda value: isinstance(value, str) and _SURROGATE.search(value))
-    place = f"{'.'.join(path)}: " if path else ""
-    return SerializationError(f"a message of class {describe(type(message))} can't be serialized: {place}{reason}")
+    prefix = f"{'.'.join(path)}: " if path else ""
+    return SerializationError(f"a message of class {describe(type(message))} can't be serialized: {prefix}{reason}")
 
 
 def unreadable(type_name: str, content_type: str, payload: MessagePayload, error: BaseException) -> SerializationError:

@@ -1,4 +1,4 @@
-"""Shapes: how the values at one place of a message are written as plain data, and read back.
+"""Shapes: how the values at one path of a message are written as plain data, and read back.
 
 A shape is compiled from a type annotation. ``dump`` converts a value to what JSON can represent. What this plain data
 omits goes into a *type table*: the class of each value that the annotation doesn't determine. ``load`` builds
@@ -31,7 +31,7 @@ from pydantic import ValidationError
 TypeTable = str | dict[str, Any] | list[Any]
 Dumped = tuple[Any, TypeTable | None]
 Path = tuple[Any, ...]
-"""A place in plain data: the keys of objects and the indexes of arrays that lead to it."""
+"""A path in plain data: the keys of objects and the indexes of arrays that lead to it."""
 Joiner = Callable[[list[Any]], Any]
 """Joins the parts of an attachment into what ``load`` takes instead of its Base64."""
 
@@ -56,7 +56,7 @@ class UnfitError(ValueError):
 
 
 class Shape(ABC):
-    """How the values at one place are written and read."""
+    """How the values at one path are written and read."""
 
     closed: bool = False
     """Whether plain data is always enough, for any value that matches the annotation."""
@@ -111,11 +111,11 @@ class Shape(ABC):
 
 
 def dump_parts(
-    parts: Iterable[tuple[Any, Shape, Any]], *, binary: bool, place: str
+    parts: Iterable[tuple[Any, Shape, Any]], *, binary: bool, key_format: str
 ) -> tuple[dict[Any, Any], dict[str, Any]]:
     """Return the plain data and the type tables of (name, shape, value), by name.
 
-    Raises UnfitError, in whose path ``place`` shows the name.
+    Raises UnfitError, in whose path ``key_format`` shows the name.
     """
     data: dict[Any, Any] = {}
     tables: dict[str, Any] = {}
@@ -126,7 +126,7 @@ def dump_parts(
         try:
             data[name], table = shape.dump(value, binary=binary)
         except UnfitError as error:
-            error.path.insert(0, place.format(name))
+            error.path.insert(0, key_format.format(name))
             raise
         if table is not None:
             tables[str(name)] = table
@@ -134,7 +134,7 @@ def dump_parts(
 
 
 def load_parts(shapes: Mapping[str, Shape], data: dict[str, Any], tables: dict[str, Any]) -> dict[str, Any]:
-    """Load the values of those ``shapes`` that ``data`` has, by name. Raises UnfitError, naming the place."""
+    """Load the values of those ``shapes`` that ``data`` has, by name. Raises UnfitError, naming the path."""
     values: dict[str, Any] = {}
     for name, shape in shapes.items():
         if name not in data:

@@ -33,7 +33,7 @@ REPORT_S = 10.0  # a handler that still blocks is reported then, and others when
 POLL_S = 0.25
 IDLE_S = 5.0  # without a handler; then the thread ends, also if the runtime was never stopped
 JOIN_S = 1.0  # it takes a fraction of a millisecond
-MAX_PLACES = 100
+MAX_SITES = 100
 
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
 _OURS = f"{Path(__file__).parents[2]}{os.sep}"
@@ -139,10 +139,10 @@ class Watchdog:
             self._record(held, blocked_s)
 
     def _record(self, held: Held, blocked_s: float) -> Held:
-        """Count a blocking handler, and log it the first time. Returns the entry for its place."""
+        """Count a blocking handler, and log it the first time. Returns the entry for its source line."""
         known = self._found.get((held.handler, held.place))
         if known is None:
-            if len(self._found) >= MAX_PLACES:
+            if len(self._found) >= MAX_SITES:
                 return held
             known = self._found[held.handler, held.place] = held
             logger.warning(
@@ -184,7 +184,7 @@ def _blocker(innermost: FrameType) -> Held | None:
             identity = known.get("identity")
             message = known.get("message")
             if isinstance(identity, autogen_core.AgentId) and frame.f_globals.get("__name__") == _FACTORIES:
-                return Held(without_uuids(identity.type), "", "the factory", _place_of(user_frames))
+                return Held(without_uuids(identity.type), "", "the factory", _site_of(user_frames))
             if isinstance(identity, autogen_core.AgentId) and message is not None:
                 agent_type = without_uuids(identity.type)
                 agent = known.get("agent")
@@ -207,10 +207,10 @@ def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
 def _blocked_by(frames: list[FrameType], agent_type: str, message: str, class_name: str) -> Held:
     """Describe a blocking handler from its frames and those of its callees, the innermost first."""
     handler = _own(frames)[-1].f_code.co_name
-    return Held(agent_type, message, f"{class_name}.{handler}" if class_name else handler, _place_of(frames))
+    return Held(agent_type, message, f"{class_name}.{handler}" if class_name else handler, _site_of(frames))
 
 
-def _place_of(frames: list[FrameType]) -> str:
+def _site_of(frames: list[FrameType]) -> str:
     """Return the file and line of the application's innermost frame."""
     where = _own(frames)[0]
     return f"{Path(where.f_code.co_filename).name}:{where.f_lineno}"

@@ -12,7 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.unit.protocol.builders import node_id
-from zmqagents.protocol.members.overlay import BESIDE, FULL_MESH_MAX, Ring, place
+from zmqagents.protocol.members.overlay import BESIDE, FULL_MESH_MAX, Ring, ring_position
 from zmqagents.protocol.wire.ids import NodeId, make_node_id
 
 Graph = dict[NodeId, set[NodeId]]
@@ -133,7 +133,7 @@ def test_survivors_are_connected_when_a_third_died_at_once(seed: int) -> None:
 
 
 def test_similar_ids_get_distant_positions() -> None:
-    places = sorted(place(node_id(number)) for number in range(1_000))
-    assert places[0] >= 0
-    assert places[-1] < 1
-    assert [sum(one < share / 10 for one in places) // 100 for share in (2, 5, 8)] == pytest.approx([2, 5, 8], abs=1)
+    positions = sorted(ring_position(node_id(number)) for number in range(1_000))
+    assert positions[0] >= 0
+    assert positions[-1] < 1
+    assert [sum(one < share / 10 for one in positions) // 100 for share in (2, 5, 8)] == pytest.approx([2, 5, 8], abs=1)

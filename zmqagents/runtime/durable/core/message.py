@@ -298,7 +298,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return self.due_ms, self.created_us
 
     @property
-    def place_ms(self) -> int:
+    def position_ms(self) -> int:
         """The due time that orders the message, which for a blocked one is its original due time."""
         if self.blocked is not None and self.is_blocked:
             return self.blocked.due_ms

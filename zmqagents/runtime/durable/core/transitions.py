@@ -192,7 +192,7 @@ class SignalMissed(JobEvent, frozen=True):
 
 
 class Interrupted(JobEvent, frozen=True):
-    """Requeues a message whose attempt was cut short, as by a shutdown, in its old place and using no attempt."""
+    """Requeues a message whose attempt was cut short, as by a shutdown, at its old position and using no attempt."""
 
     has_raised: bool = False
     """Whether a shutdown or migration caused an exception, so that a step that failed with it runs again."""
@@ -404,7 +404,7 @@ class NoCapableHost(JobEvent, frozen=True):
         decision = decide(message.work, Cause.NO_CAPABLE_HOST, History(is_overdue=self.until_ms <= now_ms))
         if decision.action is Action.DEAD_LETTER:
             return Transition(_dead_lettered(message, f"it was blocked for event_retention_s: {reason}", now_ms))
-        blocked = Blocked(self.until_ms, message.place_ms, 0 if error is None else error.stored_version)
+        blocked = Blocked(self.until_ms, message.position_ms, 0 if error is None else error.stored_version)
         return Transition(_blocked(_excused(message, "blocked", now_ms), blocked, reason))
 
 
@@ -427,7 +427,7 @@ class Unblocked(JobEvent, frozen=True):
     """Returns a blocked message to its agent type's pending queue, with its original due time."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
-        return Transition(replace(message, due_ms=message.place_ms, error=None))
+        return Transition(replace(message, due_ms=message.position_ms, error=None))
 
 
 # -- cancellation --------------------------------------------------------------------------------------------------

@@ -51,8 +51,8 @@ class HeldEvent:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     is_first: asyncio.Event | None = None
     """A flag that is set when the event is next in its recipient's order of releases; None outside a release."""
-    place: ExitStack | None = None
-    """The event's place in its recipient's order of releases, until it is closed."""
+    position: ExitStack | None = None
+    """The event's position in its recipient's order of releases, until it is closed."""
 
     @property
     def is_released(self) -> bool:
@@ -174,9 +174,9 @@ class Outbox:
         """Leave an event to its recipient's scheduler, and return the writing task."""
         held.is_deferred = False
         held.message = replace(held.message, runner=b"", crashes=crashes or held.crashes)
-        if held.place is None:  # now, because its write may be asleep between two retries
-            held.place = ExitStack()
-            held.is_first = held.place.enter_context(self._releases.enter(held.message.agent))
+        if held.position is None:  # now, because its write may be asleep between two retries
+            held.position = ExitStack()
+            held.is_first = held.position.enter_context(self._releases.enter(held.message.agent))
         return self._write_soon(held)
 
     def release_in_order(self, held: HeldEvent) -> None:
@@ -227,9 +227,9 @@ class Outbox:
             self._failing[agent].remove(held)
             if not failing:
                 del self._failing[agent]
-        if held.place is not None:
-            held.place.close()
-            held.place = held.is_first = None
+        if held.position is not None:
+            held.position.close()
+            held.position = held.is_first = None
 
     async def _try_write(self, held: HeldEvent, written: EventRequest | None) -> EventRequest:
         """Try once to update the event's record, and return the request that the store now reflects."""

@@ -125,11 +125,11 @@ class EventRelay:
         finally:
             self._claimed.remove(is_first)
 
-    def _let_claimed_pass(self, agent: AgentKey, place: asyncio.Event) -> None:
-        """Let the agent's ready events overtake the one at ``place``, which another process is still delivering."""
+    def _let_claimed_pass(self, agent: AgentKey, position: asyncio.Event) -> None:
+        """Let the agent's ready events overtake the one at ``position``, which another process is still delivering."""
         # A claimed event has reserved the agent. The other process may be waiting for that reservation to end, so
         # keeping the order could deadlock.
-        for later in dropwhile(lambda other: other is not place, self._order.busy[agent]):
+        for later in dropwhile(lambda other: other is not position, self._order.busy[agent]):
             if later in self._claimed:
                 later.set()
 
@@ -157,7 +157,7 @@ class EventRelay:
             return Swap(applied=False, latest=message)  # another process schedules it now, as after a withdrawal
         return swap
 
-    async def _try_claim(self, key: str, place: asyncio.Event, reservation: ExitStack) -> Swap | None:
+    async def _try_claim(self, key: str, position: asyncio.Event, reservation: ExitStack) -> Swap | None:
         """Try once to become an event's owner, and return None if the caller should retry."""
         latest = await self._store.get(key)
         if latest is None or not latest.is_pending or not self.is_ours(latest):
@@ -166,14 +166,14 @@ class EventRelay:
             self._audit.check(latest)
             # Its handler may be waiting for a later event.
             if self._has_former_scheduler(latest) and await self._audit.is_sent(latest):
-                self._let_claimed_pass(latest.agent, place)
+                self._let_claimed_pass(latest.agent, position)
             return None
         agent = latest.agent
         is_foreign = latest.runner not in (b"", self._view.own)
         status = await self._liveness.status_of(latest) if is_foreign else None
         if status is RunnerStatus.ALIVE:
             if self._liveness.is_beyond_split(latest.runner):  # else it may be dead, and then the order must hold
-                self._let_claimed_pass(agent, place)
+                self._let_claimed_pass(agent, position)
             return None
         if not await self._liveness.reserve(agent):
             return None

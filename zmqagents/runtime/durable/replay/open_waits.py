@@ -189,7 +189,8 @@ class OpenWaits:
                 waits = list(self._open)
                 await self._refresh(waits)
                 if self._end_first(waits):
-                    await asyncio.sleep(0)  # for its outcome to take its place in the order, ahead of the next barrier
+                    # For its outcome to take its position in the order, ahead of the next barrier.
+                    await asyncio.sleep(0)
                 else:
                     await self._sleep(waits)
         except StoreError:

@@ -54,7 +54,7 @@ TIMEOUT_POLL_S = 0.02
 
 
 class _Slot(Struct, eq=False):
-    """The place of one step's or wait's outcome in the delivery queue."""
+    """The position of one step's or wait's outcome in the delivery queue."""
 
     entry: Entry
     position: int
@@ -86,7 +86,7 @@ class Order:
         self._owner = owner
         self._on_lost = on_lost
         self._loop = asyncio.get_running_loop()
-        stored = sorted(filter(_has_place, journal.entries.directly_in(scope)), key=lambda entry: entry.index)
+        stored = sorted(filter(_has_position, journal.entries.directly_in(scope)), key=lambda entry: entry.index)
         self._slots = [_Slot(entry, position, _batch_of(entry)) for position, entry in enumerate(stored)]
         self._unasked = {slot.entry.index: slot for slot in self._slots}
         self._stored_count = len(stored)
@@ -119,7 +119,7 @@ class Order:
         unasked = (slot.entry for slot in self._unasked.values())
         return [entry for entry in unasked if entry.kind == "step" and entry.outcome == "done"]
 
-    def is_out_of_place(self, stored: Entry) -> bool:
+    def is_out_of_order(self, stored: Entry) -> bool:
         """Return whether ``stored`` is from a branch that a retry has not taken, since its predecessor was skipped."""
         is_owner = asyncio.current_task() is self._owner
         return self._has_diverged and is_owner and bool(stored.seen) and stored.seen[-1] in self._unasked
@@ -377,7 +377,7 @@ class Order:
 
 async def _absorbing_cancellation(delivery: asyncio.Future[None], may_absorb: Callable[[], bool]) -> None:
     try:
-        await asyncio.shield(delivery)  # a cancelled delivery would lose its place in the order
+        await asyncio.shield(delivery)  # a cancelled delivery would lose its position in the order
     except asyncio.CancelledError:
         if not may_absorb():
             delivery.cancel()
@@ -385,7 +385,7 @@ async def _absorbing_cancellation(delivery: asyncio.Future[None], may_absorb: Ca
     await delivery
 
 
-def _has_place(entry: Entry) -> bool:
+def _has_position(entry: Entry) -> bool:
     """Return whether a stored entry belongs in the queue of outcomes that a replay delivers in journal order."""
     return entry.has_ended and entry.is_ordered and entry.kind not in ("job", "note")
 

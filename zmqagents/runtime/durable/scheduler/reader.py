@@ -560,7 +560,8 @@ class BlockedWork:
         )
 
     async def _release(self, messages: list[DurableMessage]) -> None:
-        messages = sorted(messages, key=lambda message: (message.place_ms, message.created_us))  # their original order
+        # Their original order.
+        messages = sorted(messages, key=lambda message: (message.position_ms, message.created_us))
         for start in range(0, len(messages), PAGE):
             swaps = await asyncio.gather(
                 *(self._store.apply(message, Unblocked()) for message in messages[start : start + PAGE])

@@ -31,7 +31,7 @@ MAX_DEAD_OCCURRENCES = 10  # of one reminder, which may fail every few minutes f
 
 def has_open_occurrence(reminder: DurableMessage, now_ms: int) -> bool:
     """Return whether a delivery of the reminder is outstanding: due, running, or waiting for a retry."""
-    return reminder.is_pending and (reminder.place_ms <= now_ms or reminder.error is not None)
+    return reminder.is_pending and (reminder.position_ms <= now_ms or reminder.error is not None)
 
 
 def is_movable(reminder: DurableMessage) -> bool:
