@@ -10,9 +10,9 @@ from hypothesis.stateful import initialize, precondition, rule
 from tests.property.machines import Machine, assert_seen, walk
 from tests.unit.protocol.agents.wiring import Wiring, active_at
 from zmqagents.protocol.agents import census
-from zmqagents.protocol.wire.records import Phase, Release
+from zmqagents.protocol.wire.records import AppVersion, Phase
 
-RELEASE = Release(frozenset({"Text"}), 1, saves_state=True)
+RELEASE = AppVersion(frozenset({"Text"}), 1, saves_state=True)
 
 anyone = st.integers(0, 4)
 

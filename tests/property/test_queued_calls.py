@@ -9,11 +9,11 @@ from hypothesis.stateful import initialize, invariant, precondition, rule
 from tests.property.machines import Machine, assert_seen, walk
 from tests.unit.protocol.agents.wiring import STEP_S, Site, Wiring, active_at, key_that_goes, node_id
 from zmqagents.protocol.agents.migration import PATIENCE_S
-from zmqagents.protocol.wire.records import Release
+from zmqagents.protocol.wire.records import AppVersion
 from zmqagents.runtime.limits.following import MAX_MOVES
 
 CALLERS = [10, 11]
-RELEASE = Release(frozenset({"Text"}), 1, True)
+RELEASE = AppVersion(frozenset({"Text"}), 1, True)
 HEALING_S = 8.0
 
 

@@ -13,9 +13,9 @@ import pytest
 
 from tests.support.effort import soak
 from tests.unit.protocol.agents.wiring import Wiring, active_at
-from zmqagents.protocol.wire.records import Phase, Release
+from zmqagents.protocol.wire.records import AppVersion, Phase
 
-RELEASES = [Release(frozenset(classes)) for classes in ("ab", "abc", "acd", "ae")]
+RELEASES = [AppVersion(frozenset(classes)) for classes in ("ab", "abc", "acd", "ae")]
 KEYS = [f"worker/{number}" for number in range(4)]
 
 

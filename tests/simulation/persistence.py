@@ -33,7 +33,7 @@ from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.eviction import Evictor
 from zmqagents.runtime.activations.factories import Factories
 from zmqagents.runtime.activations.migration import Handoff
-from zmqagents.runtime.activations.placement import ReleaseMonitor, idempotent
+from zmqagents.runtime.activations.placement import AppVersionMonitor, idempotent
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.deduplication import Deduplicator
 from zmqagents.runtime.dispatch.delivery import Delivery
@@ -143,7 +143,7 @@ class PersistentProcess(Process):
                 self._agents,
                 Causality(driver),
                 Limiter(self.node, {}, is_late=lambda: False),
-                releases=ReleaseMonitor(driver),
+                app_versions=AppVersionMonitor(driver),
                 deduplicator=Deduplicator(states, payloads, ExceptionRegistry()),
                 inbox=Inbox(
                     self._agents,
@@ -158,7 +158,7 @@ class PersistentProcess(Process):
                 telemetry=telemetry,
             )
             self._background = Tasks(lambda: None)
-            self._states = Handoff(self._agents, driver, self._background, ReleaseMonitor(driver), MAX_STATE_BYTES)
+            self._states = Handoff(self._agents, driver, self._background, AppVersionMonitor(driver), MAX_STATE_BYTES)
             # It is open: a start that fails is no matter here.
             states.store_identity = kept._identity = store.data.identity
             states.is_open = kept._is_open = True

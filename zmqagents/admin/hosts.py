@@ -14,7 +14,7 @@ from zmqagents.runtime.api.monitoring import HostedAgents, PeerInfo, without_uui
 MAX_NAMES_CHARS = 120
 
 
-class ReleaseLag(Struct):
+class AppVersionLag(Struct):
     """What other hosts of an agent type can do, and one host can't."""
 
     type: str
@@ -31,24 +31,24 @@ class ReleaseLag(Struct):
         return f"{self.type} ({'; '.join(lags)})"
 
 
-def release_lags(peers: Sequence[PeerInfo]) -> dict[str, list[ReleaseLag]]:
+def app_version_lags(peers: Sequence[PeerInfo]) -> dict[str, list[AppVersionLag]]:
     """Return each process's lags by node id. The list is empty for a process that lacks nothing."""
     by_type: defaultdict[str, list[tuple[str, HostedAgents]]] = defaultdict(list)
     for peer in peers:
         for hosted in peer.hosted:
             by_type[hosted.type].append((peer.node_id, hosted))
-    lags: dict[str, list[ReleaseLag]] = {peer.node_id: [] for peer in peers}
+    lags: dict[str, list[AppVersionLag]] = {peer.node_id: [] for peer in peers}
     for agent_type, hosts in sorted(by_type.items()):
         newest = max(hosted.state_version for _, hosted in hosts)
         messages = {name for _, hosted in hosts for name in hosted.messages or ()}
         for node_id, hosted in hosts:
             missing = [] if hosted.messages is None else sorted(messages.difference(hosted.messages))
             if missing or hosted.state_version < newest:
-                lags[node_id].append(ReleaseLag(agent_type, hosted.state_version, newest, missing))
+                lags[node_id].append(AppVersionLag(agent_type, hosted.state_version, newest, missing))
     return lags
 
 
-def describe_lags(process: str, lags: Iterable[ReleaseLag]) -> str:
+def describe_lags(process: str, lags: Iterable[AppVersionLag]) -> str:
     """Return a sentence that says for which types a process runs older code."""
     return f"{process} lags behind other hosts of {', '.join(map(str, lags))}"
 

@@ -15,7 +15,7 @@ from itertools import zip_longest
 from autogen_core.exceptions import UndeliverableException
 from msgspec import Struct, ValidationError, field
 
-from zmqagents.admin.hosts import ReleaseLag, release_lags, served_types, status_of
+from zmqagents.admin.hosts import AppVersionLag, app_version_lags, served_types, status_of
 from zmqagents.errors import CallTimeoutError, DeliveryError
 from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.monitoring import CANCELLED, PeerInfo, Run, Stats, StatsRow, merged, percentile_s
@@ -65,7 +65,7 @@ class ProcessSummary(Struct):
     """The fraction of a core that it uses."""
     memory_bytes: int = 0
     lag_s: float = 0.0
-    behind: list[ReleaseLag] = []
+    behind: list[AppVersionLag] = []
     store_reachable: bool = True
     split_from: list[str] = []
 
@@ -161,7 +161,7 @@ class ClusterMonitor:
         self._samples = {
             peer.node_id: samples for peer in peers if (samples := self._samples.get(peer.node_id)) is not None
         }
-        lags = release_lags(peers)
+        lags = app_version_lags(peers)
         return ClusterSummary(
             [
                 self._process(peer, status_of(peer, state), lags[peer.node_id])
@@ -195,7 +195,7 @@ class ClusterMonitor:
                     self._slow.append(HandlerSummary(now.process, run))
         return "up" if peer.state == "known" else peer.state
 
-    def _process(self, peer: PeerInfo, state: str, behind: list[ReleaseLag]) -> ProcessSummary:
+    def _process(self, peer: PeerInfo, state: str, behind: list[AppVersionLag]) -> ProcessSummary:
         samples = self._samples.get(peer.node_id)
         if samples is None:
             return ProcessSummary(peer.instance_id, peer.node_id, state, TrafficSummary(), behind=behind)

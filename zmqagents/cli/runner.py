@@ -22,11 +22,11 @@ from zmqagents.cli.target import Target
 from zmqagents.config import VARIABLES, check_number
 from zmqagents.errors import ConfigError
 from zmqagents.forwarder.settings import parse_health
+from zmqagents.runner.app_paths import AppPaths
 from zmqagents.runner.control import AppSpec
 from zmqagents.runner.health import health_pages
 from zmqagents.runner.loading import parse_reference
 from zmqagents.runner.process import Timeouts
-from zmqagents.runner.release import ReleasePaths
 from zmqagents.runner.slots import Slots
 from zmqagents.runner.supervisor import StartError, Supervisor
 
@@ -39,7 +39,7 @@ _DUPLICATE_S = 0.5  # a launcher may forward a signal that the whole process gro
 
 def serve(
     application: AppSpec,
-    release: ReleasePaths,
+    paths: AppPaths,
     target: Target,
     *,
     workers: int,
@@ -61,7 +61,7 @@ def serve(
         drain_s = min(drain_s, MAX_WAIT_S)
         slots = Slots(workers, lambda: {**target.settings(), "drain_timeout_s": drain_s})
         timeouts = Timeouts(start_timeout_s, drain_s, stall_timeout_s or None)
-        is_clean = asyncio.run(_supervise(Supervisor(application, release, slots, timeouts), health))
+        is_clean = asyncio.run(_supervise(Supervisor(application, paths, slots, timeouts), health))
     except ConfigError as error:
         print_note(str(error))
         raise typer.Exit(USAGE_ERROR) from None

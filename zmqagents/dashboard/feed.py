@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from zmqagents._tasks import create_task
-from zmqagents.admin.hosts import ReleaseLag, release_lags, served_types, status_of
+from zmqagents.admin.hosts import AppVersionLag, app_version_lags, served_types, status_of
 from zmqagents.admin.monitor import POLL_ERRORS
 from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.monitoring import PeerInfo, Stats
@@ -147,13 +147,13 @@ class SampleFeed:
                 self._pending[peer.node_id] = now_s, create_task(self._stats_of(peer))
         if self._pending:
             await asyncio.wait([task for _, task in self._pending.values()], timeout=LATE_S)
-        lags = release_lags(peers)
+        lags = app_version_lags(peers)
         processes = [self._sample_of(peer, lags[peer.node_id]) for peer in peers]
         for node_id in self._pending.keys() - {peer.node_id for peer in peers}:  # it has gone
             self._pending.pop(node_id)[1].cancel()
         return ClusterSample(self._cluster, time.time() * 1_000, processes, self._allows_actions)
 
-    def _sample_of(self, peer: PeerInfo, lags: list[ReleaseLag]) -> ProcessSample:
+    def _sample_of(self, peer: PeerInfo, lags: list[AppVersionLag]) -> ProcessSample:
         process = ProcessSample(peer.instance_id, peer.node_id, status_of(peer, peer.state), peer.path)
         process.types, process.withdrawn = sorted(served_types(peer)), list(peer.withdrawn)
         process.behind = list(map(str, lags))

@@ -20,10 +20,10 @@ from zmqagents.devserver.project import DRAIN_S, Project
 from zmqagents.devserver.sources import Sources
 from zmqagents.errors import ZmqAgentsError
 from zmqagents.http.server import serve
+from zmqagents.runner.app_paths import AppPaths
 from zmqagents.runner.control import AppSpec
 from zmqagents.runner.footprint import ENV_FILE
 from zmqagents.runner.process import Timeouts
-from zmqagents.runner.release import ReleasePaths
 from zmqagents.runner.reloading import ReloadingSupervisor
 from zmqagents.runner.slots import Slots
 from zmqagents.runner.tracebacks import fold_logged_tracebacks
@@ -63,7 +63,7 @@ class DevServer:
         project.export(runtime.endpoint())
         self._supervisor = ReloadingSupervisor(
             application,
-            ReleasePaths(project.directory),
+            AppPaths(project.directory),
             Slots(1, lambda: {**project.settings(), "seeds": [runtime.endpoint()]}),
             Timeouts(START_TIMEOUT_S, DRAIN_S, None),
             before_start=lambda: self._sources.discard_bytecode(),  # noqa: PLW0108 - it doesn't exist yet

@@ -72,7 +72,7 @@ def main() -> int:
     except (OSError, msgspec.DecodeError) as error:
         sys.exit(f"zmqagents worker: could not connect to the runner: {error}")
     application = runner.launch.application
-    directory = os.path.realpath(application.directory)  # late imports stay within this release
+    directory = os.path.realpath(application.directory)  # late imports stay within this app version
     recorder = None
     try:
         if runner.launch.preload is not None:

@@ -21,10 +21,10 @@ from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import Literal
 
+from zmqagents.runner.app_paths import AppPaths
 from zmqagents.runner.control import AppSpec, Footprint, Inventory, Stamp
 from zmqagents.runner.footprint import stamp_of
 from zmqagents.runner.process import Timeouts, WorkerProcess
-from zmqagents.runner.release import ReleasePaths
 from zmqagents.runner.slots import Slots
 from zmqagents.runner.supervisor import FIRST_BACKOFF_S, MAX_BACKOFF_S, STABLE_S, Supervisor
 
@@ -42,7 +42,7 @@ class ReloadingSupervisor(Supervisor):
     def __init__(
         self,
         application: AppSpec,
-        release: ReleasePaths,
+        paths: AppPaths,
         slots: Slots,
         timeouts: Timeouts,
         *,
@@ -50,7 +50,7 @@ class ReloadingSupervisor(Supervisor):
         settled: Callable[[], None],
         killed: Callable[[str], Awaitable[None]],
     ) -> None:
-        super().__init__(application, release, slots, timeouts)
+        super().__init__(application, paths, slots, timeouts)
         self.phase: Phase = "starting"
         self.error = ""
         """Why the phase is ``failed``."""

@@ -17,9 +17,9 @@ from zmqagents._logging import Log
 from zmqagents._platform.children import reap_orphans
 from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError
+from zmqagents.runner.app_paths import AppPaths
 from zmqagents.runner.control import AppSpec, Launch
 from zmqagents.runner.process import Timeouts, WorkerProcess
-from zmqagents.runner.release import ReleasePaths
 from zmqagents.runner.slots import Slots
 
 logger = Log("zmqagents.runner")
@@ -42,10 +42,10 @@ class _Position:
 class Supervisor:
     """The workers of one ``zmqagents run``."""
 
-    def __init__(self, application: AppSpec, release: ReleasePaths, slots: Slots, timeouts: Timeouts) -> None:
+    def __init__(self, application: AppSpec, paths: AppPaths, slots: Slots, timeouts: Timeouts) -> None:
         self.slots = slots
         self._application = application
-        self._release = release
+        self._paths = paths
         self._timeouts = timeouts
         self._processes: list[WorkerProcess] = []
         self._positions: list[_Position] = []
@@ -162,12 +162,12 @@ class Supervisor:
     def _spawn(self, slot: int, preload: tuple[str, ...] | None = None) -> WorkerProcess:
         siblings = [worker.report.endpoint for worker in self.workers if worker.report.endpoint]
         try:
-            self._release.enter()
+            self._paths.enter()
             launch = Launch(self._application, self.slots.settings(slot, siblings), preload)
         except ConfigError as error:
             logger.error("worker-start-failed", "worker %d failed to start: %s", slot + 1, error)  # noqa: TRY400 - the message suffices
             raise StartError from error
-        worker = WorkerProcess(slot, launch, self._release.python, self._timeouts, self._changed.set)
+        worker = WorkerProcess(slot, launch, self._paths.python, self._timeouts, self._changed.set)
         self._processes = [*self.workers, worker]
         return worker
 

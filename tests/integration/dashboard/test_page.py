@@ -283,7 +283,7 @@ async def test_job_shows_its_failed_steps_and_its_clean_up(show):
     job = phases.started(phases.after(job, t.CancelRequested(), now_ms=at_ms + 20_000), at_ms + 21_000, host="worker-1")
     failure = FAILURE, "application/json", b'{"name": "OSError", "text": "busy"}'
     entries = [
-        Entry("step", (("ship", 0),), at_ms + 1_000, at_ms + 9_000, "failed", released=1),
+        Entry("step", (("ship", 0),), at_ms + 1_000, at_ms + 9_000, "failed", reset_at=1),
         Entry("cancel", (("cancel", 0),), at_ms + 22_000, at_ms + 22_000, "done"),
         Entry("step", (("refund", 0),), at_ms + 23_000, at_ms + 30_000, "retrying", at_ms + 86_400_000, tries=2),
     ]

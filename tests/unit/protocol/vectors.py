@@ -25,11 +25,11 @@ from zmqagents.protocol.wire import codec
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.protocol.wire.records import (
+    AppVersion,
     CensusReport,
     HostedType,
     Phase,
     Record,
-    Release,
     SubscriptionEntry,
     SubscriptionKind,
     apply_changes,
@@ -212,7 +212,7 @@ def _record(value: dict[str, Any]) -> Record:
 def _hosted(value: dict[str, Any]) -> HostedType:
     release = value.get("release")
     return HostedType(
-        **{**value, "release": release and Release(**{**release, "messages": frozenset(release["messages"])})}
+        **{**value, "release": release and AppVersion(**{**release, "messages": frozenset(release["messages"])})}
     )
 
 
@@ -227,7 +227,7 @@ def _plain(value: Any) -> Any:
     if isinstance(value, (Phase, SubscriptionKind)):
         return value.name
     if isinstance(
-        value, (Record, HostedType, Release, CensusReport, SubscriptionEntry, f.CausalPast, f.Stamp, f.Requirement)
+        value, (Record, HostedType, AppVersion, CensusReport, SubscriptionEntry, f.CausalPast, f.Stamp, f.Requirement)
     ):
         fields = [(name, item) for name, item in asdict(value).items() if item or name not in RECORD_FEATURE_FIELDS]
         return {name: _plain(item) for name, item in fields if item is not None or name not in FEATURE_FIELDS}

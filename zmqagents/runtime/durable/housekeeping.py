@@ -340,7 +340,7 @@ class EventUpkeep:
         expiry_s = max(min(EVENT_EXPIRY_S, self._retention_ms / 1_000), UPKEEP_S)
         for chore in (
             Chore("upkeep", UPKEEP_S, self._keep_up, min_pause_s=SETTLE_S),
-            Chore("overdue blocked work", expiry_s, self._release_overdue, first_delay_s=expiry_s),
+            Chore("overdue blocked work", expiry_s, self._unblock_overdue, first_delay_s=expiry_s),
             Chore("event expiry", expiry_s, self._expire, self._is_first, first_delay_s=expiry_s),
         ):
             self._housekeeper.add(chore)
@@ -407,7 +407,7 @@ class EventUpkeep:
         represented = self._represented()
         await self._subscribers.save(self._records.store, led_elsewhere=own.types.keys() - self._own_types())
         await self._announcements.save(self._records.store, [own, *represented])
-        await self._blocked.release_runnable(self._own_types())
+        await self._blocked.unblock_runnable(self._own_types())
         # No sweep reads the queues of members without the store.
         agent_types = {name for host in represented for name in hosted_types(host)}
         if self._view.is_split:  # their hosts may be on another side, and can't ask which events we still hold
@@ -428,8 +428,8 @@ class EventUpkeep:
             else:
                 queue.reader.reread(since_ms)
 
-    async def _release_overdue(self) -> None:
-        await self._blocked.release_overdue(self._own_types())
+    async def _unblock_overdue(self) -> None:
+        await self._blocked.unblock_overdue(self._own_types())
 
     async def _expire(self) -> None:
         store = self._records.store
@@ -438,7 +438,7 @@ class EventUpkeep:
         for agent_type, record in (await self._subscribers.load(store)).items():
             if self._view.is_hosted(agent_type) or self._view.is_foreign(agent_type):
                 continue
-            await self._blocked.release_overdue([agent_type])
+            await self._blocked.unblock_overdue([agent_type])
             # The record is all that lists an absent type, so it has to outlast the type's last event.
             if await self._expire_events(agent_type) and record.due_ms <= self._records.clock.now_ms():
                 await store.transact([Transaction([Write(record.key, record.version, None)])])

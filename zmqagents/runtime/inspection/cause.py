@@ -34,11 +34,11 @@ def cause_of(job: JobDetails) -> str:
     lines = [error]
     # Other failed steps were handled, and don't explain the job's end.
     steps = [row for row in job.timeline if row.kind == "step"]
-    released = [row for row in steps if row.status == "failed, released"]
+    reset = [row for row in steps if row.status == "failed, released"]
     unstored = [row for row in steps if row.status == NOT_RETRIED]
-    raised = [row for row in (*released, *unstored) if row.detail[-40:] in error]
-    if raised or released:
-        lines.append(f"in step {(raised or released)[-1].name}")
+    raised = [row for row in (*reset, *unstored) if row.detail[-40:] in error]
+    if raised or reset:
+        lines.append(f"in step {(raised or reset)[-1].name}")
     frames = [_Frame(*found.group(*_Frame._fields)) for found in _FRAME.finditer(job.traceback or "")]
     own = [frame for frame in frames if not (is_library_file(frame.file) or _INSTALLED.search(frame.file))]
     for frame in list(dict.fromkeys(own))[-MAX_FRAMES:] or frames[-1:]:

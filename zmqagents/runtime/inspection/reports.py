@@ -260,7 +260,7 @@ class JobDetails(MessageSummary, kw_only=True):
     omitted: int = 0
     """How many older entries of the timeline are left out."""
     rerun_names: list[str] = []
-    """The first few unreleased failures of a failed job, as ``resume(rerun=...)`` names them."""
+    """The first few failures of a failed job that were not reset, as ``resume(rerun=...)`` names them."""
     retry_repeats: Repeats | None = None
 
 

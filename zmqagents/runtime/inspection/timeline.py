@@ -59,7 +59,7 @@ def timeline_of(job: DurableMessage, history: JobHistory, now_ms: int) -> list[T
             events.append((replace(_of_wait(job, entry, until_ms), path=entry.names), None))
         elif entry.kind == "job" or (entry.kind == "result" and key not in children and looks[key][0] is entry):
             row, result = _of_other_job(job, entry, looks.get(key), until_ms)
-            if entry.released:
+            if entry.reset_at:
                 row.status += ", released"
             events.append((row, result))
     events += ((step, None) for step in _discarded_steps(history))
@@ -136,7 +136,7 @@ def _of_step(job: DurableMessage, step: Entry, value: Payload | None, until_ms: 
     if step.outcome == "done":
         row.detail = f"in try {step.tries + 1}:" if step.tries else ""
     elif step.outcome == "failed" and step.is_final:
-        row.status = "failed" if step.released else NOT_RETRIED
+        row.status = "failed" if step.reset_at else NOT_RETRIED
         row.detail = f"it has run, but its result can't be stored: {_exception_in(value)}"
     elif step.outcome == "failed":
         row.detail = (f"in try {step.tries + 1}: " if step.tries else "") + _exception_in(value)
@@ -154,7 +154,7 @@ def _of_step(job: DurableMessage, step: Entry, value: Payload | None, until_ms: 
     else:
         row.status = "cut off"
     row.path = step.names
-    if step.released:
+    if step.reset_at:
         row.status += ", released"
     return row, value if step.outcome == "done" or (step.outcome == "abandoned" and step.has_result) else None
 

@@ -70,7 +70,7 @@ def expected_of(entries: Iterable[Entry]) -> list[Entry]:
     expected: dict[object, Entry] = {}
     for entry in entries:
         has_outcome = entry.has_ended and entry.kind not in ("job", "cancel", "note")
-        is_operation = entry.is_operation and not (entry.is_set_aside or entry.released)
+        is_operation = entry.is_operation and not (entry.is_set_aside or entry.reset_at)
         if len(entry.path) > 1:  # its enclosing step has no entry until it ends
             outer = Entry("step", entry.path[:1], 0, index=entry.index, seen=entry.seen[:1])
             expected.setdefault(("step", outer.path), outer)
@@ -323,10 +323,10 @@ class DryRun(AttemptHandler):
         return finding._replace(level="note", text=text)
 
     def _follows_rerun(self, entry: Entry) -> bool:
-        """Return whether the entry followed a failure that was released, so that unchanged code may not reach it."""
+        """Return whether the entry followed a failure that was reset, so that unchanged code may not reach it."""
         return any(
             (rerun.index if rerun.replaces is None else rerun.replaces) <= seen_by(entry)
-            and entry.index < (rerun.released or rerun.index)
+            and entry.index < (rerun.reset_at or rerun.index)
             for rerun in self._reruns
         )
 

@@ -9,9 +9,9 @@ from tests.unit.protocol.agents.wiring import Wiring, active_at, keys_at, node_i
 from zmqagents.protocol.agents.census import BUSY_S
 from zmqagents.protocol.members.placement import rendezvous_score
 from zmqagents.protocol.wire.frames import Claim
-from zmqagents.protocol.wire.records import Release
+from zmqagents.protocol.wire.records import AppVersion
 
-RELEASE = Release(frozenset({"Text"}), 1, saves_state=True)
+RELEASE = AppVersion(frozenset({"Text"}), 1, saves_state=True)
 WORST, HEIR, HOME, BEST = 1, 2, 3, 4
 
 

@@ -11,11 +11,11 @@ from zmqagents.protocol.agents.migration import MAX_ORDERED_S
 from zmqagents.protocol.causality.ancestry import fingerprint
 from zmqagents.protocol.causality.order import Waiter
 from zmqagents.protocol.wire import frames as f
-from zmqagents.protocol.wire.records import Phase, Release
+from zmqagents.protocol.wire.records import AppVersion, Phase
 
 
 def host(wiring: Wiring, name: int, classes: str, version=1, *, saves_state=True, **settings) -> Site:
-    release = Release(frozenset(["Text", *classes.split()]), version, saves_state)
+    release = AppVersion(frozenset(["Text", *classes.split()]), version, saves_state)
     return wiring.join(name, ["worker"], release=release, **settings)
 
 

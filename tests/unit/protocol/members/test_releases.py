@@ -8,15 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.protocol.builders import node_id
-from zmqagents.protocol.members.releases import rank_hosts
-from zmqagents.protocol.wire.records import HostedType, Release
+from zmqagents.protocol.members.app_versions import rank_hosts
+from zmqagents.protocol.wire.records import AppVersion, HostedType
 
 
 def ranks(*releases):
     """The ranks of hosts that started in this order. A release is the letters of its classes, and maybe a version."""
     given = [(one, 1) if isinstance(one, str) else one for one in releases]
     hosts = {
-        node_id(number): HostedType("by_key", 1, release=Release(frozenset(classes), version))
+        node_id(number): HostedType("by_key", 1, release=AppVersion(frozenset(classes), version))
         for number, (classes, version) in enumerate(given)
     }
     return list(rank_hosts(hosts, {host: number for number, host in enumerate(hosts)}).values())

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 import zmqagents
 from zmqagents.runtime.durable.core.endings import AttemptEnd, HandlerEnd, Interruption, end_of
-from zmqagents.runtime.durable.core.entries import Entry, released_by
+from zmqagents.runtime.durable.core.entries import Entry, reset_by
 from zmqagents.runtime.durable.core.matching import Match, MatchKind, NameUse, match_step
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
-from zmqagents.runtime.durable.core.transitions import Releasing
+from zmqagents.runtime.durable.core.transitions import ResetRule
 
 RUNNING = DurableMessage(Kind.JOB, "shop/1", "order", "Order", 1_000, 1, state="running")
 CLEANING_UP = replace(RUNNING, cleanup="running")
@@ -75,8 +75,8 @@ def test_attempt_releases_the_failure_that_it_raised_and_those_that_nothing_foll
     ignored = Entry("step", (("mail", 0),), 0, outcome="failed", index=2, seen=(1,))
     raised = Entry("step", (("ship", 0),), 0, outcome="failed", index=3, seen=(2,))
     entries = [acted_on, fallback, ignored, raised]
-    assert released_by(Releasing.RAISED, [raised], entries) == [raised]
-    assert {one.index for one in released_by(Releasing.UNUSED, [raised], entries)} == {2, 3}
+    assert reset_by(ResetRule.RAISED, [raised], entries) == [raised]
+    assert {one.index for one in reset_by(ResetRule.UNUSED, [raised], entries)} == {2, 3}
 
 
 def test_only_the_core_writes_the_fields_of_a_phase():

@@ -111,7 +111,7 @@ async def test_events_that_are_released_between_two_pages_stay_in_order(wired, s
     assert started == list(range(6))
 
 
-@pytest.mark.parametrize("end", [Outbox.finish, Outbox.release])
+@pytest.mark.parametrize("end", [Outbox.finish, Outbox.requeue])
 async def test_event_that_is_sent_again_during_its_last_write_is_held_again(end):
     requests = []
 

@@ -27,7 +27,7 @@ class Cut(NamedTuple):
     """The entries that remain, as they must be stored."""
     discarded: list[Entry]
     repeated: list[Entry]
-    """The discarded entries, and the failures among the others that a failed attempt has released."""
+    """The discarded entries, and the failures among the others that a failed attempt has reset."""
     risks: list[str]
     """The reasons why the redo needs ``force=True``; empty if it doesn't."""
 
@@ -60,7 +60,7 @@ def cut_at(job: DurableMessage, entries: Sequence[Entry], start: FromStep, *, ha
     }
     discarded = [entry for entry in entries if entry.index in indexes]
     kept = [_reinstated(entry, step) for entry in entries if entry.index not in indexes]
-    repeated = [*discarded, *(entry for entry in kept if entry.released)]
+    repeated = [*discarded, *(entry for entry in kept if entry.reset_at)]
     if step.is_shared:  # a replay must know that concurrent tasks use the name, or one could take another's result
         identity = {name: getattr(step, name) for name in ("seen", "arguments", "closure", "digest", "origin", "index")}
         kept.append(Entry("step", step.path, step.started_ms, is_shared=True, **identity))
@@ -87,9 +87,9 @@ def _is_inside(entry: Entry, step: Entry) -> bool:
 
 
 def _reinstated(entry: Entry, step: Entry) -> Entry:
-    """Undo the release of a failure that has led to ``step``. Otherwise the job might not get to that step again."""
+    """Undo the reset of a failure that has led to ``step``. Otherwise the job might not get to that step again."""
     has_led_to_step = len(entry.path) == 1 and entry.index <= seen_by(step)
-    return replace(entry, released=0) if entry.released and has_led_to_step else entry
+    return replace(entry, reset_at=0) if entry.reset_at and has_led_to_step else entry
 
 
 def _risks_of(
@@ -110,7 +110,7 @@ def _risks_of(
             f"its child {label_of(child)} remains: a submit with its job_id returns its old result, and any other"
             " starts a second job"
         )
-    outcomes = (replace(entry, released=0, is_used=False) for entry in repeated if entry.kind in ("step", "result"))
+    outcomes = (replace(entry, reset_at=0, is_used=False) for entry in repeated if entry.kind in ("step", "result"))
     failures = [entry for entry in outcomes if entry.is_failure]
     effects = [entry for entry in entries if entry.is_effect]
     unused = {entry.index for entry in unused_failures([*failures, *effects])}

@@ -64,8 +64,8 @@ CANCELLED_LATE = "it was cancelled after its last step had finished, so nothing 
 _OUTAGES = (Cause.OUTAGE, Cause.LOST_PEER)
 
 
-class Releasing(Enum):
-    """Selects which failed steps run again in a job's next attempt; see ``entries.released_by``."""
+class ResetRule(Enum):
+    """Selects which failed steps run again in a job's next attempt; see ``entries.reset_by``."""
 
     NOTHING = auto()
     RAISED = auto()
@@ -94,7 +94,7 @@ class Transition(Struct, frozen=True, gc=False):
     """Whether the message stays in the store. If False, its record is deleted."""
     keeps_changes: bool = False
     """Whether the handler's changes to its agent are committed. Otherwise they are rolled back."""
-    releasing: Releasing = Releasing.NOTHING
+    reset_rule: ResetRule = ResetRule.NOTHING
     dead_occurrence: DurableMessage | None = None
     """A dead letter to store for the failed occurrence of a repeating reminder; see ``store/occurrences.py``."""
     log: LogLine | None = None
@@ -198,8 +198,8 @@ class Interrupted(JobEvent, frozen=True):
     """Whether a shutdown or migration caused an exception, so that a step that failed with it runs again."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
-        releasing = Releasing.RAISED if self.has_raised else Releasing.NOTHING
-        return Transition(_excused(message, INTERRUPTED, now_ms), releasing=releasing)
+        reset_rule = ResetRule.RAISED if self.has_raised else ResetRule.NOTHING
+        return Transition(_excused(message, INTERRUPTED, now_ms), reset_rule=reset_rule)
 
 
 class Crashed(JobEvent, frozen=True):
@@ -227,10 +227,10 @@ class Crashed(JobEvent, frozen=True):
         )
         decision = decide(message.work, Cause.CRASH, History(crashes=after.crashes, losses=after.losses))
         is_given_up = decision.action is Action.DEAD_LETTER
-        releasing = Releasing.RAISED if self.has_raised else Releasing.NOTHING
+        reset_rule = ResetRule.RAISED if self.has_raised else ResetRule.NOTHING
         if is_given_up:
             after = _dead_lettered(after, decision.reason, now_ms)
-        return Transition(after, releasing=releasing)
+        return Transition(after, reset_rule=reset_rule)
 
 
 class Failed(JobEvent, frozen=True):
@@ -266,20 +266,20 @@ class Failed(JobEvent, frozen=True):
         log = None
         if is_new_outage:
             log = LogLine("attempt-awaits-recovery", "%s waits for an outage to end: %r", (message.label, after.error))
-        return Transition(after, releasing=Releasing.RAISED, log=log)
+        return Transition(after, reset_rule=ResetRule.RAISED, log=log)
 
     def _after_own_failure(self, message: DurableMessage, after: DurableMessage, now_ms: int) -> Transition:
         """Build the transition, with its log line, for a failure that counts against the message's retry policy."""
         # A reminder that has moved on to its next occurrence is pending too, but its failure count was reset.
         if after.is_pending and after.failures:
-            return Transition(after, releasing=Releasing.UNUSED, log=_retry_line(after, now_ms))
+            return Transition(after, reset_rule=ResetRule.UNUSED, log=_retry_line(after, now_ms))
         when = f"in attempt {message.attempts}" if message.is_running else "before its handler started"
         log = LogLine("attempt-not-retried", "%s failed %s, and is not retried", (message.label, when), is_error=True)
         body = self.body or message.body
         if after.is_pending:  # the reminder goes on
             occurrence = replace(_dead_lettered(message, self.summary, now_ms), body=body)
             return Transition(after, dead_occurrence=occurrence, log=log)
-        return Transition(replace(after, body=body), releasing=Releasing.UNUSED, log=log)
+        return Transition(replace(after, body=body), reset_rule=ResetRule.UNUSED, log=log)
 
     def _decided(self, message: DurableMessage, now_ms: int, jitter: float) -> DurableMessage:
         """Return the message as queued for a retry, failed or dead-lettered."""

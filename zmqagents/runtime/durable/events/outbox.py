@@ -2,7 +2,7 @@
 
 These events are sent like any others; the stored record is only a fallback. The record's ``runner`` field names this
 process, the event's *owner*. The record is deleted once the recipient has handled the event. If the owner dies, or
-*releases* the event by clearing ``runner``, ``EventRelay`` delivers the event from the store.
+*requeues* the event by clearing ``runner``, ``EventRelay`` delivers the event from the store.
 
 Records are written without a version check, so that a conflict can't fail an agent's commit. A delayed write may
 therefore recreate a deleted record. ``owners.py`` detects and requeues such a record, so its event is delivered again.
@@ -46,23 +46,23 @@ class HeldEvent:
     """The number of crashes while handling this event. ``message.crashes`` may count one more in advance."""
     is_finished: bool = False
     is_deferred: bool = False
-    """Whether the event is unsent, and will be released once the recipient's earlier events leave the outbox."""
+    """Whether the event is unsent, and will be requeued once the recipient's earlier events leave the outbox."""
     writing: asyncio.Task[None] | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     is_first: asyncio.Event | None = None
-    """A flag that is set when the event is next in its recipient's order of releases; None outside a release."""
+    """A flag that is set when the event is next in its recipient's order of requeuing; None at other times."""
     position: ExitStack | None = None
-    """The event's position in its recipient's order of releases, until it is closed."""
+    """The event's position in its recipient's order of requeuing, until it is closed."""
 
     @property
-    def is_released(self) -> bool:
+    def is_requeued(self) -> bool:
         """Whether this process has left the event's delivery to the recipient's scheduler."""
         return not self.is_finished and not self.message.runner
 
     @property
     def is_ending(self) -> bool:
-        """Whether the event is handled or released, so that only its record remains to be updated."""
-        return self.is_finished or self.is_released
+        """Whether the event is handled or requeued, so that only its record remains to be updated."""
+        return self.is_finished or self.is_requeued
 
 
 class Outbox:
@@ -79,7 +79,7 @@ class Outbox:
         self.keys: set[str] = set()
         """The store keys of all events in the outbox."""
         self._by_recipient: dict[AgentKey, OrderedDict[HeldEvent, None]] = {}
-        self._releases = AgentQueues()
+        self._requeue_order = AgentQueues()
         self._failing: dict[AgentKey, set[HeldEvent]] = {}
         """The events whose writes to the store are being retried, by recipient."""
         self.left_behind: set[tuple[str, AgentKey]] = set()
@@ -95,9 +95,9 @@ class Outbox:
         last = next(reversed(self._by_recipient.get(recipient, ())), None)
         if last is None:
             return False
-        is_release_late = recipient in self._failing and recipient in self._releases.busy
+        is_requeue_late = recipient in self._failing and recipient in self._requeue_order.busy
         is_waiting = not self._records.has_host(recipient) or self._records.is_cut_off(recipient)
-        return last.is_deferred or is_release_late or is_waiting
+        return last.is_deferred or is_requeue_late or is_waiting
 
     def hold(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> HeldEvent:
         """Add an event to the outbox, unless it is already being delivered.
@@ -160,7 +160,7 @@ class Outbox:
             if held.is_written:
                 # Deleting the record could lose an earlier, successful publication of the same event, which has the
                 # same key.
-                self.release_in_order(held)
+                self.requeue_in_order(held)
             else:
                 self._forget(held)
 
@@ -170,28 +170,28 @@ class Outbox:
         held.message = replace(held.message, crashes=crashes + 1)
         return self._write_soon(held)
 
-    def release(self, held: HeldEvent, crashes: int | None = None) -> asyncio.Task[None]:
+    def requeue(self, held: HeldEvent, crashes: int | None = None) -> asyncio.Task[None]:
         """Leave an event to its recipient's scheduler, and return the writing task."""
         held.is_deferred = False
         held.message = replace(held.message, runner=b"", crashes=crashes or held.crashes)
         if held.position is None:  # now, because its write may be asleep between two retries
             held.position = ExitStack()
-            held.is_first = held.position.enter_context(self._releases.enter(held.message.agent))
+            held.is_first = held.position.enter_context(self._requeue_order.enter(held.message.agent))
         return self._write_soon(held)
 
-    def release_in_order(self, held: HeldEvent) -> None:
-        """Arrange to release an unsent event once the outbox has no earlier one for its recipient."""
+    def requeue_in_order(self, held: HeldEvent) -> None:
+        """Arrange to requeue an unsent event once the outbox has no earlier one for its recipient."""
         held.is_deferred = True
-        self._release_deferred(held.message.agent)
+        self._requeue_deferred(held.message.agent)
 
-    def _release_deferred(self, agent: AgentKey) -> None:
+    def _requeue_deferred(self, agent: AgentKey) -> None:
         for held in takewhile(attrgetter("is_deferred"), self._by_recipient.get(agent, ())):
-            self.release(held)
+            self.requeue(held)
 
-    def release_all(self) -> Sequence[asyncio.Task[None]]:
-        """Release all events at shutdown, without counting crashes, and return the writing tasks."""
+    def requeue_all(self) -> Sequence[asyncio.Task[None]]:
+        """Requeue all events at shutdown, without counting crashes, and return the writing tasks."""
         self.left_behind.update(self._held)
-        return [self.release(held) for held in self._held.values()]
+        return [self.requeue(held) for held in self._held.values()]
 
     def orphan_all(self) -> Sequence[asyncio.Task[None]]:
         """Store all events after a crash, with this process still as their owner, and return the writing tasks."""
@@ -236,8 +236,8 @@ class Outbox:
         agent = held.message.agent
         if written is not None and written == _request_for(held):  # it has changed back while a write was failing
             return written
-        # Retried writes can land in any order, and a released event is delivered at once. So wait for earlier ones.
-        if held.is_released and held.is_first is not None and agent in self._failing:
+        # Retried writes can land in any order, and a requeued event is delivered at once. So wait for earlier ones.
+        if held.is_requeued and held.is_first is not None and agent in self._failing:
             await held.is_first.wait()
         request = _request_for(held)
         # Through a peer, as after an outage here, it could overtake the commit that creates the record.
@@ -254,7 +254,7 @@ class Outbox:
             self.keys.discard(held.message.key)
             self._states.detach(held.publisher or "", held.message.key)
             held.ended.set()
-            self._release_deferred(agent)
+            self._requeue_deferred(agent)
 
 
 def _write_with_state(held: HeldEvent) -> list[Write]:

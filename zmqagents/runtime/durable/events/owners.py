@@ -129,11 +129,11 @@ class OwnerAudit:
                     if event.key not in held:
                         denied.setdefault(event.agent, []).append(event)
                 with suppress(StoreError):
-                    await asyncio.gather(*map(self._release_in_order, denied.values()))
+                    await asyncio.gather(*map(self._requeue_in_order, denied.values()))
         finally:
             del self._unchecked[owner]
 
-    async def _release_in_order(self, denied: list[DurableMessage]) -> None:
+    async def _requeue_in_order(self, denied: list[DurableMessage]) -> None:
         """Requeue events of one recipient and one owner, oldest first.
 
         An event is skipped if it would overtake earlier ones that its publisher still holds.
@@ -146,16 +146,16 @@ class OwnerAudit:
                 has_same_owner = other.kind is Kind.EVENT and other.runner == first.runner
                 if has_same_owner and other.key not in keys:
                     held_since_us = min(held_since_us, other.created_us)
-        # A scheduler's claim is released at once: the handler of an earlier event may be waiting for it.
+        # An event that a scheduler has claimed is requeued at once: an earlier event's handler may await it.
         free = [event for event in denied if event.started_ms or event.created_us < held_since_us]
-        await asyncio.gather(*map(self._release, sorted(free, key=attrgetter("rank"))))
+        await asyncio.gather(*map(self._requeue, sorted(free, key=attrgetter("rank"))))
 
-    async def _release(self, event: DurableMessage) -> None:
+    async def _requeue(self, event: DurableMessage) -> None:
         """Clear an event's owner and notify the scheduler, unless the record has changed."""
-        is_applied, released = await self._store.swap(event, replace(event, runner=b""))
-        if is_applied and released is not None:
+        is_applied, requeued = await self._store.swap(event, replace(event, runner=b""))
+        if is_applied and requeued is not None:
             self.report(event)
-            await self._announce(released)
+            await self._announce(requeued)
 
     def report(self, event: DurableMessage) -> None:
         """Log a requeued event, with at most one warning per ``WARN_EVERY_S``, since an outage affects many."""

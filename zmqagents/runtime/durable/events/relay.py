@@ -162,7 +162,7 @@ class EventRelay:
         latest = await self._store.get(key)
         if latest is None or not latest.is_pending or not self.is_ours(latest):
             return Swap(applied=False, latest=latest)
-        if self.is_held(latest):  # by a process that will finish or release it, or deny that it has it
+        if self.is_held(latest):  # by a process that will finish or requeue it, or deny that it has it
             self._audit.check(latest)
             # Its handler may be waiting for a later event.
             if self._has_former_scheduler(latest) and await self._audit.is_sent(latest):
@@ -180,7 +180,7 @@ class EventRelay:
         with ExitStack() as attempt:
             attempt.callback(self._liveness.release, agent)
             swap = await self._claim(latest, is_orphan=status is RunnerStatus.LOST)
-            if not swap.applied and swap.latest is not None:  # its owner may only have released it once more
+            if not swap.applied and swap.latest is not None:  # its owner may only have requeued it once more
                 return None
             reservation.push(attempt.pop_all())
             return swap
@@ -207,8 +207,8 @@ class EventRelay:
 
     async def dead_letter(self, message: DurableMessage, reason: str) -> Swap:
         """Turn a stored event, which must include its payload, into a dead letter. Raises StoreError."""
-        released = replace(message, runner=b"", attempts=max(message.starts, message.crashes))
-        letter = apply(released, GivenUp(reason), now_ms=self._store.clock.now_ms()).message
+        requeued = replace(message, runner=b"", attempts=max(message.starts, message.crashes))
+        letter = apply(requeued, GivenUp(reason), now_ms=self._store.clock.now_ms()).message
         swap = await self._store.swap(message, letter)
         if swap.applied:
             try:

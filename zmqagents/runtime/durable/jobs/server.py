@@ -534,7 +534,7 @@ class JobServer:
         steps = [
             StepReport(entry.name, entry.started_ms, entry.ended_ms, result)
             for entry, result in history.entries
-            if entry.kind == "step" and entry.outcome == "done" and not entry.released and result is not None
+            if entry.kind == "step" and entry.outcome == "done" and not entry.reset_at and result is not None
         ]
         steps.sort(key=lambda step: step.ended_ms)  # so that steps which finish between two requests come last
         return self._fitting(steps[request.skip :], MAX_LISTED)

@@ -130,7 +130,7 @@ class Sink(Protocol):
         ``is_scanned`` is True if this host read it, and False if another host sent it.
         """
 
-    def release(self) -> None:
+    def start_due(self) -> None:
         """Start the offered messages that are due. Called after each read, and when a scan becomes slow."""
 
 
@@ -233,7 +233,7 @@ class QueueReader:
         if is_adjacent and batch.is_complete and not self._view.is_split:
             if batch.begins_pass:
                 self._passed.clear()
-            # Earlier events that were skipped as held may have been released since. Only a scan can tell.
+            # Earlier events that were skipped as held may have been requeued since. Only a scan can tell.
             if self._passed_before(batch.messages):
                 self.rewind(0)
                 self.scan()
@@ -244,7 +244,7 @@ class QueueReader:
             self._cursor = self.complete_ms + 1, ""
             for message in batch.messages:
                 self._sink.offer(message)
-            self._sink.release()
+            self._sink.start_due()
 
     def scan(self, *, is_leading: bool = False) -> None:
         """Start a background scan from the cursor, unless one is running. A leading scan shares its results."""
@@ -270,7 +270,7 @@ class QueueReader:
         if self._is_rescanning:
             self._is_rescanning = False
             asyncio.get_running_loop().call_later(RESCAN_AHEAD_MS / 2_000, self._lead)
-        self._sink.release()
+        self._sink.start_due()
 
     def _note_failure(self, error: Exception) -> bool:
         logger.debug("queue-unreadable", "the queue of %r can't be read: %s", self._agent_type, error)
@@ -305,7 +305,7 @@ class QueueReader:
         horizon_ms = self._now_ms() + self._ahead_ms()
         self._was_rewound = self._is_page_stale = False
         page = await self._storage.pending(self._agent_type, start, self._limits.page_size)
-        # An owner may have released its events since the earlier pages were read, and this page's would overtake them.
+        # An owner may have requeued its events since the earlier pages were read, and this page's would overtake them.
         passed = self._passed_before(page.messages)
         if passed and any(map(self._is_ours, await self._storage.headers(passed))):
             self.rewind(0)
@@ -352,7 +352,7 @@ class QueueReader:
         self._note_passed(messages)
         for message in messages:
             self._sink.offer(message, is_scanned=True)
-        self._sink.release()
+        self._sink.start_due()
         # The sink had no room for some future messages. A sweep or the sink's timer resumes the scan in time.
         if self._was_rewound:
             return self.complete_ms < self._now_ms()
@@ -378,7 +378,7 @@ class QueueReader:
                 self._passed.setdefault(message.agent, {})[message.runner] = message.key
 
     def _passed_before(self, messages: Sequence[DurableMessage]) -> list[str]:
-        """Return the keys of skipped events that ``messages`` would overtake if their owners released them."""
+        """Return the keys of skipped events that ``messages`` would overtake if their owners requeued them."""
         later = [message for message in messages if message.kind is Kind.EVENT and message.agent in self._passed]
         agents = dict.fromkeys(message.agent for message in later if self._is_ours(message))
         return [key for agent in agents for key in self._passed[agent].values()]
@@ -387,7 +387,7 @@ class QueueReader:
         """Mark the scan as slow, so that the sink looks up individual agents instead of waiting."""
         if not self.is_lagging:
             self.is_lagging = True
-            self._sink.release()
+            self._sink.start_due()
 
 
 # -- backlogs ------------------------------------------------------------------------------------------------------
@@ -469,10 +469,10 @@ class Backlogs:
 
 
 # -- blocked work --------------------------------------------------------------------------------------------------
-# Releases durable work that no live host could handle, once one may, or once it has waited for ``event_retention_s``.
+# Unblocks durable work that no live host could handle, once one may, or once it has waited for ``event_retention_s``.
 #
 # A blocked message stands in a queue of its own, which the scheduler doesn't read, so it costs nothing and delays
-# nobody. Releasing only makes it due again. Its next attempt runs it, blocks it again, or dead-letters it if it is
+# nobody. Unblocking only makes it due again. Its next attempt runs it, blocks it again, or dead-letters it if it is
 # overdue.
 
 RESCAN_S = 5.0  # after a change of hosts, until all have heard of it and have written what they blocked before
@@ -495,7 +495,7 @@ class BlockedWork:
         self._rescans_s: dict[str, float] = {}
         """The event-loop time of the follow-up scan for blocked messages, by agent type."""
 
-    async def release_own(self, agent_type: str, is_ours: Callable[[DurableMessage], bool]) -> None:
+    async def unblock_own(self, agent_type: str, is_ours: Callable[[DurableMessage], bool]) -> None:
         """Requeue this process's blocked messages if a host may now be able to handle them.
 
         Call this before reading the type's queue, or later jobs would overtake them. Raises StoreError.
@@ -503,11 +503,11 @@ class BlockedWork:
         loop = asyncio.get_running_loop()
         until_s = loop.time() + MAX_HOLD_S
         async for page in self._store.in_queue(blocked_queue_of(agent_type)):
-            await self._release([message for message in page if is_ours(message) and self._may_run(message)])
+            await self._unblock([message for message in page if is_ours(message) and self._may_run(message)])
             if loop.time() > until_s:
                 break
 
-    async def release_runnable(self, agent_types: Collection[str]) -> None:
+    async def unblock_runnable(self, agent_types: Collection[str]) -> None:
         """Requeue the blocked messages of any home that may run after a change of hosts. Raises StoreError."""
         now_s = asyncio.get_running_loop().time()
         hosts = {name: dict(self._view.claimants(name)) for name in agent_types}
@@ -522,20 +522,20 @@ class BlockedWork:
             runnable: list[DurableMessage] = []
             async for page in self._store.in_queue(blocked_queue_of(agent_type)):
                 runnable += filter(self._may_run, page)
-            await self._release(runnable)
+            await self._unblock(runnable)
         # Remember the hosts last, so that a scan that fails is repeated.
         self._hosts = hosts
         self._hosted = hosted
         self._rescans_s = {name: at_s for name, at_s in self._rescans_s.items() if name not in rescans}
         self._rescans_s.update(dict.fromkeys(changed, now_s + RESCAN_S))
 
-    async def release_overdue(self, agent_types: Collection[str]) -> None:
+    async def unblock_overdue(self, agent_types: Collection[str]) -> None:
         """Requeue the messages that have been blocked too long, to run or become dead letters. Raises StoreError."""
         now_ms = self._store.clock.now_ms()
         for agent_type in await self._with_work(agent_types, now_ms):
             async for page in self._store.in_queue(blocked_queue_of(agent_type)):
                 overdue = [message for message in page if message.due_ms <= now_ms]
-                await self._release(overdue)
+                await self._unblock(overdue)
                 if len(overdue) < len(page):
                     break
 
@@ -559,7 +559,7 @@ class BlockedWork:
             for hosted in self._view.hosts(agent_type_of(message.agent)).values()
         )
 
-    async def _release(self, messages: list[DurableMessage]) -> None:
+    async def _unblock(self, messages: list[DurableMessage]) -> None:
         # Their original order.
         messages = sorted(messages, key=lambda message: (message.position_ms, message.created_us))
         for start in range(0, len(messages), PAGE):

@@ -16,7 +16,7 @@ Any other member goes                  What is due since its arrival: it held no
 These bounds are estimates, since clocks are wrong and writes are late. A wrong one strands nothing, because the
 leader's next pass reads the whole queue. Nor does it reorder events: a host that finds a new one reads everything.
 
-*Rejected:* no read after a graceful exit. A process releases its last events when it can no longer notify anybody.
+*Rejected:* no read after a graceful exit. A process requeues its last events when it can no longer notify anybody.
 """
 
 from __future__ import annotations
@@ -108,10 +108,10 @@ class Rereads:
         """Return whether the ``earlier`` hosts all remain, and any new ones do nothing but take agents from them."""
         if self._view.own not in earlier or not earlier.items() <= self._hosts.items():
             return False
-        releases = {hosted.release for hosted in earlier.values()}
+        app_versions = {hosted.release for hosted in earlier.values()}
         joined = self._hosts.keys() - earlier.keys()
-        # Others schedule the events of a host without a store. A new release unblocks messages of any age.
-        return all(self._view.has_store(host) and self._hosts[host].release in releases for host in joined)
+        # Others schedule the events of a host without a store. A new app version unblocks messages of any age.
+        return all(self._view.has_store(host) and self._hosts[host].release in app_versions for host in joined)
 
     def _note_hosts(self) -> None:
         self._hosts_digest = self._view.hosts_digest(self._agent_type)

@@ -58,7 +58,7 @@ async def prepare_redo(store: RecordStore, job: DurableMessage, start: FromStep,
     }
     consumed = sorted(entry.signal for entry in cut.kept if entry.signal is not None)
     for entry in cut.kept:
-        # The new epoch would void a wait, and release a failure that nothing follows any more.
+        # The new epoch would void a wait, and reset a failure that nothing follows any more.
         needs_epoch = entry.is_failure or not outlasts_requeueing(entry)
         if needs_epoch or entry is not entries[entry.index]:
             signal = None if entry.signal is None else consumed.index(entry.signal)

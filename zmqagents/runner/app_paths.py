@@ -1,6 +1,6 @@
-"""Follows a symbolic link such as ``current`` to the release that it points to now.
+"""Follows a symbolic link such as ``current`` to the app version that it points to now.
 
-The kernel resolves the working directory when a process starts, so a relative path would name the first release for
+The kernel resolves the working directory when a process starts, so a relative path would name the first app version for
 ever. The path with its links comes from ``--app-dir``, or from the shell's ``PWD``.
 
 Relative paths follow a switched link, except that of an SQLite store in ``ZMQAGENTS_STATE``.
@@ -18,7 +18,7 @@ from zmqagents.errors import ConfigError
 from zmqagents.state import urls
 
 
-class ReleasePaths:
+class AppPaths:
     """The runner's working directory, application directory and interpreter, with their links unresolved."""
 
     def __init__(self, app_dir: Path) -> None:
@@ -31,7 +31,7 @@ class ReleasePaths:
         self._python = Path(sys.executable)
         if self._directory != resolved:
             _pin_state_file()
-            if self._python.is_relative_to(resolved):  # each release has its own virtual environment
+            if self._python.is_relative_to(resolved):  # each app version has its own virtual environment
                 self._python = self._directory / self._python.relative_to(resolved)
 
     @property
@@ -40,7 +40,7 @@ class ReleasePaths:
         return str(self._python) if self._python.exists() else sys.executable
 
     def enter(self) -> None:
-        """Change to the present release, which new workers inherit. Raises ConfigError if the link is broken."""
+        """Change to the present app version, which new workers inherit. Raises ConfigError if the link is broken."""
         if _is_same(self._directory, Path()):
             return
         try:
