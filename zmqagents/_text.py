@@ -29,7 +29,7 @@ def has_control(text: str) -> bool:
 
 
 def printable(text: str, *, lines: bool = False) -> str:
-    """Escape the text's control characters. With ``lines``, line ends and tabs are kept."""
+    """Escape the text's control characters. With ``lines``, line ends and tabs are retained."""
     return (_CONTROL_IN_LINES if lines else _CONTROL).sub(_escaped, text)
 
 

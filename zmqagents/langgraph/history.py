@@ -17,8 +17,8 @@ guardrail will block. The graph says so by writing to ``messages``. Hence the ru
 Tool calls stay as they ran, since ``messages`` lacks a subagent's calls, and has the results of ``nostream`` tools.
 Nothing is stored for the rule: a retry passes through the logged checkpoints again.
 
-*Rejected:* comparing what a node has streamed with what it writes. That kept the text of nodes that write no message,
-and lost the messages of nodes that also call a hidden model. Equal text now only finds a message's speaker and
+*Rejected:* comparing what a node has streamed with what it writes. That retained the text of nodes that write no
+message, and lost the messages of nodes that also call a hidden model. Equal text now only finds a message's speaker and
 position.
 """
 
@@ -76,9 +76,11 @@ class GainedMessages:
         now = by_id(messages) or _by_identity(messages)
         if self._earlier is None:
             self._earlier = set(now)
-        last_kept = next((index for index in reversed(range(len(self._present))) if self._present[index] in now), -1)
-        is_cleared = last_kept < 0 and not any(map(speech_of, now.values()))
-        for key in () if is_cleared else self._present[last_kept + 1 :]:
+        last_remaining = next(
+            (index for index in reversed(range(len(self._present))) if self._present[index] in now), -1
+        )
+        is_cleared = last_remaining < 0 and not any(map(speech_of, now.values()))
+        for key in () if is_cleared else self._present[last_remaining + 1 :]:
             self._gained.pop(key, None)
         self._gained |= {key: now[key] for key in filterfalse(self._earlier.__contains__, now)}
         self._present = list(now)

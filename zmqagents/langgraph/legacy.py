@@ -213,7 +213,9 @@ def _dump(scope: NodeScope, outcome: _Outcome | None) -> dict[str, Any] | None:
     record = {
         "writes": Blob.of(outcome.writes, saver.serde).stored(),
         "subgraphs": {
-            thread_namespace.namespace: [kept.stored(Blob.stored) for kept in saver.needed(thread_namespace)]
+            thread_namespace.namespace: [
+                checkpoint.stored(Blob.stored) for checkpoint in saver.needed(thread_namespace)
+            ]
             for thread_namespace in stateful
         },
     }

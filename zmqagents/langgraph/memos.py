@@ -13,7 +13,7 @@ for a retry. While the graph waits for an answer, they are saved in the conversa
 | ``tasks`` | a ``@task`` call, with the ``index`` under which LangGraph stores the result |
 | ``calls`` | a finished ``ToolNode`` call, with its output |
 | ``tools`` | any finished tool call, so that a rerun can warn if it repeats the call |
-| ``refusals`` | the blocking or unblocking of a rejected tool call; kept for the whole graph, not for one task |
+| ``refusals`` | the blocking or unblocking of a rejected tool call; retained for the whole graph, not for one task |
 """
 
 from __future__ import annotations

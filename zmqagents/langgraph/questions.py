@@ -154,7 +154,7 @@ class Questions:
     def _answered(self, task: Task, new: Memo, unused: list[Memo], *, has_fixed_position: bool) -> Memo | None:
         """Return the answered question that matches ``new``, or None. Warn if it has changed since the answer."""
         predecessor = predecessor_of(new, unused, has_fixed_position=has_fixed_position)
-        # Without a digest, an earlier release has asked it, and has not kept its value.
+        # Without a digest, an earlier release has asked it, and has not stored its value.
         matches_by_position = predecessor is not None and (predecessor["digest"] is None or not self.bind_answers)
         if matches_by_position:
             return predecessor

@@ -77,9 +77,9 @@ class GraphWrites:
                 case {"entry": {"place": _, "record": {"id": checkpoint, "values": values}}}:
                     self._keep({f"{checkpoint} {channel}": value for channel, value in values.items()})
                 case {"entry": {"place": _, "record": {"writes": writes}} as entry, "revision": revision}:
-                    kept = self._keep({f"{write['task']} {write['index']}": write["value"] for write in writes})
+                    stored = self._keep({f"{write['task']} {write['index']}": write["value"] for write in writes})
                     channels = [write["channel"] for write in writes]
-                    self._add(entry.get("task", ""), revision, list(zip(channels, kept, strict=True)))
+                    self._add(entry.get("task", ""), revision, list(zip(channels, stored, strict=True)))
                 case {"entry": {"task": task, "memo": [_, "calls", {"output": output}]}, "revision": revision}:
                     self._add(task, revision, [("__return__", _Value(output, {}))])
 

@@ -218,7 +218,7 @@ PIN = RecordKind("pin/", (OWNED,), Owner.JOB)
 MARKER = RecordKind("backlog/", (MARKERS,), Owner.TYPE, is_exported=False)
 """Records that each tell schedulers that one agent has a backlog queue.
 
-A marker can outlive a deleted agent. It is kept for as long as the agent's home may still add jobs to that queue.
+A marker can outlive a deleted agent. It is retained for as long as the agent's home may still add jobs to that queue.
 """
 USAGE_SCAN = RecordKind("@expire-scan/", (USAGE_SCANS,), Owner.TYPE)
 """Records of when each agent type was last scanned for stored agents without a ``USAGE`` record."""

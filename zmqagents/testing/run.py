@@ -30,7 +30,7 @@ from zmqagents.testing.effects import ReportedEffect
 from zmqagents.testing.ledger import EffectLedger
 from zmqagents.testing.outcomes import CrashOutcome, snapshot
 from zmqagents.testing.store import ObservedStore, histories_in
-from zmqagents.testing.timeline import KEPT_LOCKS, Timeline, report, source_lines
+from zmqagents.testing.timeline import HELD_LOCKS, Timeline, report, source_lines
 from zmqagents.testing.worker import Worker, current_worker, effect_caller, freezable_loop, is_cut_off
 
 FIRST_SETUP_TIMEOUT_S = 60.0  # enough to import a framework
@@ -139,7 +139,7 @@ class CrashRun(AgentCluster):
             self._timeline.add("STUCK", "at the timeout", source_lines((frame, frame.f_lineno) for frame in frames))
             raise self.failure(
                 f"the run did not end within timeout_s={self._subject.timeout_s:g}",
-                f"Skip durable waits with cluster.advance().\n{KEPT_LOCKS}\nIts connections to a fake server stay open"
+                f"Skip durable waits with cluster.advance().\n{HELD_LOCKS}\nIts connections to a fake server stay open"
                 " too, so that must accept several at once, as ThreadingHTTPServer does.",
             )
         if (error := ended.exception()) is None:
@@ -148,7 +148,7 @@ class CrashRun(AgentCluster):
             raise error
         self._timeline.add("RAISED", type(error).__name__, source_lines(traceback.walk_tb(error.__traceback__)))
         advice = "A call fails with its worker. Use submit(), or retry with the same message_id or turn_id."
-        advice = advice if isinstance(error, PeerLost) else "" if isinstance(error, AssertionError) else KEPT_LOCKS
+        advice = advice if isinstance(error, PeerLost) else "" if isinstance(error, AssertionError) else HELD_LOCKS
         raise self.failure(f"after a crash, {type(error).__name__}: {error}", advice)
 
     async def _end(self) -> None:

@@ -20,7 +20,7 @@ _SAMPLING = (
     "Only the wording differs. A model's sampling does that even without a crash: pass check= to assert on effects"
     " instead of words, or use a scripted model. If no model has written this text, read on."
 )
-KEPT_LOCKS = (
+HELD_LOCKS = (
     "A killed worker keeps its locks, also in an SQL database. In setup, close the previous worker's connections, and"
     " create new locks and connection pools."
 )
@@ -117,7 +117,7 @@ def advice_for(differences: Sequence[Difference]) -> str:
             ),
             "Data was only in memory. Return it from save_state, and in a step change it with commit=True.",
         ]
-        causes += [KEPT_LOCKS] if path.startswith("failures") else []
+        causes += [HELD_LOCKS] if path.startswith("failures") else []
     lines = ["Common causes:", *(f"- {cause}" for cause in causes)]
     if all(map(_is_wording, differences)):
         return "\n".join([_SAMPLING, *lines])

@@ -212,7 +212,7 @@ class Candidates:
         return None
 
     def up(self, connection: DataConnection, now_s: float) -> None:
-        """Ask the unidentified node on a new connection for its id. Only one connection per endpoint is kept.
+        """Ask the unidentified node on a new connection for its id. Only one connection per endpoint is retained.
 
         A ROUTER keeps the newest connection of a node and closes the others. Their DEALERs would reconnect and displace
         that one in turn, faster than a distant node can respond. A connection of a known peer takes precedence, then
@@ -222,14 +222,14 @@ class Candidates:
         if any(other.node_id is not None for other in there):
             self.failed(connection, now_s)
             return
-        kept = min(there, key=lambda other: (other.sought is not None, other.path))
+        survivor = min(there, key=lambda other: (other.sought is not None, other.path))
         for other in there:
-            if other is kept:
+            if other is survivor:
                 continue
-            both = self._candidate_for(other), self._candidate_for(kept)
+            both = self._candidate_for(other), self._candidate_for(survivor)
             take_turns = all(candidate is not None and candidate.reason is Reason.FORWARDED for candidate in both)
             self.failed(other, now_s, soon=take_turns)
-        if kept is connection:
+        if survivor is connection:
             self._request_id(connection, now_s)
 
     def _request_id(self, connection: DataConnection, now_s: float) -> None:

@@ -43,7 +43,7 @@ def ring_position(node_id: NodeId) -> float:
 
 
 class Ring:
-    """The live members in the order of the ring. Kept between changes, because sorting is the expensive part."""
+    """The live members in the order of the ring. Cached between changes, because sorting is the expensive part."""
 
     def __init__(self) -> None:
         self._members: list[bytes] = []

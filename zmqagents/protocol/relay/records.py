@@ -39,7 +39,7 @@ class RecordCache:
 
     @property
     def nodes(self) -> Collection[NodeId]:
-        """The nodes whose records are kept; a view."""
+        """The nodes whose records are retained; a view."""
         return self._entries.keys()
 
     def gossip_of(self, node_id: NodeId) -> list[bytes]:

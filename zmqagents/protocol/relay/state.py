@@ -23,7 +23,7 @@ class RelayLimits:
     max_sends: int = 65_536
     """Messages waiting for ``take``; further ones that peers cause are dropped."""
     max_record_bytes: int = 0
-    """The nodes' records in all, which are kept for newcomers; further ones are not. With 0, no gossip is decoded."""
+    """The bytes of records retained for newcomers; further ones are not retained. With 0, no gossip is decoded."""
 
 
 @dataclass(slots=True)

@@ -68,7 +68,7 @@ class Rope:
 
 
 class Attached:
-    """A JSON payload, kept as ``texts`` with an attachment between each two. Its Base64 is written only on demand."""
+    """A JSON payload, held as ``texts`` with an attachment between each two. Its Base64 is written only on demand."""
 
     __slots__ = ("_json", "_size_bytes", "attachments", "sizes", "texts")
 
@@ -87,7 +87,7 @@ class Attached:
         return memoryview(bytes(self))[part]
 
     def __bytes__(self) -> bytes:
-        if not self._json:  # it is kept, since an event may go to many peers that need it
+        if not self._json:  # it is cached, since an event may go to many peers that need it
             from pybase64 import b64encode  # noqa: PLC0415 - a forwarder runs without it
 
             pieces = [self.texts[0]]

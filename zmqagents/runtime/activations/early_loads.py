@@ -88,7 +88,7 @@ def _are_equal(first: bytes, second: bytes) -> bool:
     if first == second:
         return True
     with suppress(ValueError):  # one is empty, or holds arrays, which have no truth value
-        # A state that the application has kept as JSON has lists in place of tuples.
+        # A state that the application has stored as JSON has lists in place of tuples.
         if split_state(first)[0] == split_state(second)[0]:
             return True
         return decode_state(first) == decode_state(second)  # equal sets may be written in different orders

@@ -1,7 +1,7 @@
 """Tracks which handler made each state change, so that one handler can be rolled back alone.
 
 The handler that holds an agent's lock is the *holder*. An interleaved or re-entrant handler runs without the lock, and
-can respond before the holder commits. If the holder is then rolled back, the other handler's changes must be kept.
+can respond before the holder commits. If the holder is then rolled back, the other handler's changes must be retained.
 
 In this module, a *step* is not a job's step. It is the code that a handler runs between two pauses at an ``await``.
 Nothing else runs during a step, so comparing the agent's state before and after the step reveals the handler's changes.

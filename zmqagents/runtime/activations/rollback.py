@@ -2,7 +2,7 @@
 
 Only a handler that holds its agent's exclusive lock (``per_agent=1``) can be rolled back. The agent is reloaded from
 the state that it had before the handler, plus the changes of other handlers that have responded meanwhile
-(``interleaving.py``). If the handler has changed nothing, the instance is kept, including the attributes that
+(``interleaving.py``). If the handler has changed nothing, the instance is retained, including the attributes that
 ``save_state`` doesn't save.
 
 If the failed handler's changes can't be separated from the others', all changes are committed and a warning is logged.

@@ -1,1 +1,1 @@
-"""Durable execution: jobs, reminders and events that are kept in a store, and so survive their processes."""
+"""Durable execution: jobs, reminders and events that are written to a store, and so survive their processes."""

@@ -231,7 +231,7 @@ class Sweeper:
 
     async def _purge(self, now_ms: int) -> None:
         """Delete expired records from the store."""
-        # Jobs go first, because the records that a job owns are kept while the job exists.
+        # Jobs go first, because the records that a job owns are retained while the job exists.
         first = [queue for queue in self._purged if queue.expiry is Expiry.WHEN_DUE]
         for queues in (first, [queue for queue in self._purged if queue not in first]):
             await gather_all(purge(self._records.store, queue, now_ms) for queue in queues)

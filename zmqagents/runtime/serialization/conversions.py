@@ -14,7 +14,7 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any
 
-_originals: dict[int, tuple[Any, Any]] = {}  # by the id of the converted value, which is kept so that its id is too
+_originals: dict[int, tuple[Any, Any]] = {}  # by the id of the converted value, which is retained so that its id is too
 
 
 def note_conversion(model: Any, converted: Any, original: Any) -> None:

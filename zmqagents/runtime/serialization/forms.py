@@ -102,8 +102,8 @@ def _in_form(data: bytes, codec: Any, classes: list[_OwnClass], release: str, *,
         if own is None:
             return members
         has_instance = True
-        kept = own.explicit(value) if is_sparse else own.released[release]
-        members = {name: members[name] for name in value if name in kept or value[name] != own.defaults[name]}
+        included = own.explicit(value) if is_sparse else own.released[release]
+        members = {name: members[name] for name in value if name in included or value[name] != own.defaults[name]}
         # msgspec chooses a map's header by the number of the class's fields, even if it then skips some.
         if codec is msgspec.msgpack and len(members) <= _MAX_IN_FIXMAP < len(own.released[release]):
             return msgspec.Raw(_MAP_16 + len(members).to_bytes(2, "big") + codec.encode(members)[1:])

@@ -231,7 +231,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     has_steps: bool = False
     """Whether the job's journal contains any steps or waits."""
     blocked: Blocked | None = None
-    """The wait for a suitable host. It is kept until an attempt starts, so blocking again doesn't extend it."""
+    """The wait for a suitable host. It is retained until an attempt starts, so blocking again doesn't extend it."""
     cleanup: State | None = None
     """The mark of a cancelled job that still has to clean up; None for any other message.
 

@@ -23,7 +23,7 @@ from zmqagents.runtime.durable.core.message import DurableMessage
 class Cut(NamedTuple):
     """A job's journal, divided for a redo."""
 
-    kept: list[Entry]
+    remaining: list[Entry]
     """The entries that remain, as they must be stored."""
     discarded: list[Entry]
     repeated: list[Entry]
@@ -59,12 +59,12 @@ def cut_at(job: DurableMessage, entries: Sequence[Entry], start: FromStep, *, ha
         entry.index for entry in later if entry.kind == "note" and not entry.seen and entry.started_ms <= latest_ms
     }
     discarded = [entry for entry in entries if entry.index in indexes]
-    kept = [_reinstated(entry, step) for entry in entries if entry.index not in indexes]
-    repeated = [*discarded, *(entry for entry in kept if entry.reset_at)]
+    remaining = [_reinstated(entry, step) for entry in entries if entry.index not in indexes]
+    repeated = [*discarded, *(entry for entry in remaining if entry.reset_at)]
     if step.is_shared:  # a replay must know that concurrent tasks use the name, or one could take another's result
         identity = {name: getattr(step, name) for name in ("seen", "arguments", "closure", "digest", "origin", "index")}
-        kept.append(Entry("step", step.path, step.started_ms, is_shared=True, **identity))
-    return Cut(kept, discarded, repeated, list(_risks_of(job, entries, repeated, has_state=has_state)))
+        remaining.append(Entry("step", step.path, step.started_ms, is_shared=True, **identity))
+    return Cut(remaining, discarded, repeated, list(_risks_of(job, entries, repeated, has_state=has_state)))
 
 
 def _step_of(job: DurableMessage, entries: Sequence[Entry], start: FromStep) -> Entry:

@@ -75,7 +75,7 @@ class SchedulerLimits:
     max_unspilled: int = 1_024
     """The number of jobs yet to be written to backlogs at which reading pauses."""
     max_upcoming: int = 50_000
-    """The most messages kept in memory before they are due (about 25 MiB). Others are read when due."""
+    """The most messages held in memory before they are due (about 25 MiB). Others are read when due."""
     sweep_s: float = 5.0
     """The interval at which the store is polled for messages that this process was not notified of."""
     lookahead_ms: int = 12_000
@@ -87,7 +87,7 @@ class SchedulerLimits:
 
     @property
     def retain_ms(self) -> int:
-        """How long before its due time a message may be kept in memory."""
+        """How long before its due time a message may be held in memory."""
         return self.lookahead_ms * 5 // 4
 
 

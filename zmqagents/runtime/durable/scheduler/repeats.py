@@ -44,10 +44,10 @@ class Repeats:
             # An event's record stays the same when its owner dies or forgets it, so its home checks it each time.
             if count <= SENDS or message.kind is Kind.EVENT:
                 after_ms = min(after_ms, message.due_ms - 1)
-        kept = [message for message in batch.messages if message.due_ms > after_ms]
-        if len(kept) == len(batch.messages):
+        remaining = [message for message in batch.messages if message.due_ms > after_ms]
+        if len(remaining) == len(batch.messages):
             return batch
-        return replace(batch, after_ms=after_ms, messages=kept)
+        return replace(batch, after_ms=after_ms, messages=remaining)
 
     def _count(self, host: NodeId, message: DurableMessage) -> int:
         mark = hash((host, message.key, message.version))

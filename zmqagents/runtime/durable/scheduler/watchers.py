@@ -163,7 +163,7 @@ VALID_PER_JOB_S = 0.005  # keeps the cost of reading long queues again near 0.2 
 
 
 class _Unfinished(Struct, eq=False):
-    """A snapshot of one agent type's unfinished jobs, kept current with this process's own writes."""
+    """A snapshot of one agent type's unfinished jobs, updated with this process's own writes."""
 
     hosts_version: int
     keys: dict[AgentKey, set[str]] = field(default_factory=dict)

@@ -56,8 +56,8 @@ async def prepare_redo(store: RecordStore, job: DurableMessage, start: FromStep,
         for entry, _ in stored
         if (entry.kind, entry.path) in gone
     }
-    consumed = sorted(entry.signal for entry in cut.kept if entry.signal is not None)
-    for entry in cut.kept:
+    consumed = sorted(entry.signal for entry in cut.remaining if entry.signal is not None)
+    for entry in cut.remaining:
         # The new epoch would void a wait, and reset a failure that nothing follows any more.
         needs_epoch = entry.is_failure or not outlasts_requeueing(entry)
         if needs_epoch or entry is not entries[entry.index]:
@@ -66,7 +66,7 @@ async def prepare_redo(store: RecordStore, job: DurableMessage, start: FromStep,
             writes[entry.index] = entry_write(prefix, replace(entry, epoch=epoch, signal=signal), body)
     signals = encode((job.created_us, epoch, [mailbox.signals[position] for position in consumed]))
 
-    ended_waits = (entry.index for entry in cut.kept if entry.is_wait and entry.outcome in ("done", "timeout"))
+    ended_waits = (entry.index for entry in cut.remaining if entry.is_wait and entry.outcome in ("done", "timeout"))
     earlier = decode_body(job.body or (await load_job(store, job.key)).body or b"")
     event = Redone(epoch, min(ended_waits, default=None), encode_body(replace(earlier, result=None, exception=None)))
     return Redo(cut, event, [*writes.values(), owned_write(prefix + MAILBOX, job, now_ms, None, signals)])
