@@ -139,7 +139,7 @@ def install_patches() -> None:
 async def _notice_guards(turn: TurnContext, execute: partial[Any]) -> Any:
     context, text = named_arguments(execute)["context"], current_text.get()
     if text is not None and not turn.is_streaming and isinstance(context, AgentContext):
-        text.is_guarded = True  # without a stream, nothing tells whether it will change the response
+        text.is_guarded = True  # without a stream, nothing shows whether it will change the response
     result = await execute()
     if text is not None and context.stream and _judges_result(context):
         text.is_guarded = True

@@ -247,7 +247,7 @@ class ConversationService:
 
 
 class TextDigest:
-    """Tells whether the streamed text is the response's, without retaining it."""
+    """Checks whether the streamed text is the response's, without retaining it."""
 
     def __init__(self) -> None:
         self._digest = hashlib.blake2b()

@@ -1,4 +1,4 @@
-"""Tells a faulty peer from a late or repeated envelope (SPEC.md sections 4 and 5).
+"""Distinguishes a faulty peer from a late or repeated envelope (SPEC.md sections 4 and 5).
 
 A link drops frames of another session, duplicates, and frames after a gap, because reconnections cause all three. If a
 peer's own mistake causes them, its calls would hang in silence. So each function here looks for proof that no correct

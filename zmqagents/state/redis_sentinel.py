@@ -1,8 +1,8 @@
 """Follows the primary that Sentinel names, also through a planned failover.
 
 After ``SENTINEL FAILOVER`` the former primary accepts writes for another ten seconds, and then discards them. Its
-clients are not told. But the promoted replica leaves it at once, which its ``ROLE`` shows. Only then are the sentinels
-asked: all of them, since at first only the one that got the command knows.
+clients are not notified. But the promoted replica leaves it at once, which its ``ROLE`` shows. Only then are the
+sentinels asked: all of them, since at first only the one that got the command knows.
 
 *Rejected:* subscribing to the sentinels' events, which takes a connection to each, and is silent when that breaks.
 """

@@ -1,4 +1,4 @@
-"""Tells a backup that was restored from a replica that has taken over.
+"""Distinguishes a backup that was restored from a replica that has taken over.
 
 Both lack a process's latest writes. After a failover the process repeats them (server.py). After a restore it must
 not: the operator wants the older data, and a part of the newer on top of it would be neither. It was a restore if:

@@ -232,7 +232,7 @@ async def stop_turn(runtime: ZmqAgentRuntime, job: Job, *, needs_tools: bool = F
     if view is None or is_behind:
         return is_stopped
     may_have_requests = not is_stopped and (has_asked or status.state != "succeeded")
-    if may_have_requests:  # only the stop's own result tells whether it has dismissed any
+    if may_have_requests:  # only the stop's own result shows whether it has dismissed any
         return bool(await stop.result(runtime.config.call_timeout_s))
     with suppress(CallTimeoutError):
         return bool(await stop.result(KEEP_WAIT_S))

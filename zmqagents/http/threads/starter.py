@@ -128,7 +128,7 @@ class TurnStarter(ABC):
             given: Its contents.
             context: The context of a new turn.
             intent: What it does to the earlier messages.
-            version: Tells a second click on Regenerate from a request that was sent twice.
+            version: Distinguishes a second click on Regenerate from a request that was sent twice.
         """
         is_new_version = intent.replaces == message_id  # Regenerate, or an edit that retains the message's id
         attempt = await self._attempt_at(message_id)

@@ -1,8 +1,8 @@
 """Tells from a member's features whether its release can share a cluster with this one (docs/compatibility.md).
 
 A record has no release number. But each release announces all features of those before it, whatever its settings, so
-its newest feature dates it. Releases that have added none can't be told from their predecessor, and count as supported
-if any of them is. C# announces only features of the first releases, which stay supported.
+its newest feature dates it. Releases that have added none can't be distinguished from their predecessor, and count as
+supported if any of them is. C# announces only features of the first releases, which stay supported.
 """
 
 from __future__ import annotations

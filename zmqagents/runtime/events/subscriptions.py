@@ -38,7 +38,7 @@ class Subscriptions:
 
     def __init__(self) -> None:
         self._entries: dict[str, SubscriptionEntry] = {}
-        self._told: Mapping[str, SubscriptionEntry] = {}
+        self._announced: Mapping[str, SubscriptionEntry] = {}
         """The entries as published in the record."""
         self._known: dict[SubscriptionEntry, set[str]] = {}
         self._opaque: dict[str, Subscription] = {}
@@ -85,7 +85,7 @@ class Subscriptions:
 
     def _put(self, identity: str, entry: SubscriptionEntry, owner: AgentKey | None) -> None:
         self._entries[identity] = entry
-        self._told = changed(self._told, identity, entry)
+        self._announced = changed(self._announced, identity, entry)
         if entry.kind is not SubscriptionKind.OPAQUE:
             self._known.setdefault(entry, set()).add(identity)
         if owner is not None:
@@ -97,7 +97,7 @@ class Subscriptions:
         entry = self._entries.pop(identity, None)
         if entry is None:
             raise ValueError("Subscription does not exist")
-        self._told = changed(self._told, identity, None)
+        self._announced = changed(self._announced, identity, None)
         self.owned.pop(identity, None)
         self.adopted.discard(identity)
         if self._opaque.pop(identity, None) is None:
@@ -107,7 +107,7 @@ class Subscriptions:
 
     def entries(self) -> Mapping[str, SubscriptionEntry]:
         """Return the subscriptions' entries in the record, by id. A returned mapping never changes."""
-        return self._told
+        return self._announced
 
     def match(self, topic: TopicId) -> list[AgentKey]:
         """Return the agents that custom subscriptions send a topic to, each once.

@@ -2,7 +2,7 @@
 
 A shape is compiled from a type annotation. ``dump`` converts a value to what JSON can represent. What this plain data
 omits goes into a *type table*: the class of each value that the annotation doesn't determine. ``load`` builds
-the value from both, innermost first. ``exact`` tells whether the plain data alone would be enough.
+the value from both, innermost first. ``exact`` says whether the plain data alone would be enough.
 
 A type table mirrors the data::
 

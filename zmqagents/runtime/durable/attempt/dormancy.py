@@ -13,8 +13,8 @@ job's replays have cost, the longer its handler stays. A replay is still forced 
 a handler which polls inside ``async with lock`` can't hold that lock for ever. If the journal grows steadily, the
 forced replays together read at most about twice its length.
 
-*Rejected:* delaying the suspension itself. The record of a waiting job would then say ``running``. All code that tells
-waiting jobs from running jobs would need a third case, which older zmqagents versions lack.
+*Rejected:* delaying the suspension itself. The record of a waiting job would then say ``running``. All code that
+distinguishes waiting jobs from running jobs would need a third case, which older zmqagents versions lack.
 """
 
 from __future__ import annotations

@@ -141,7 +141,7 @@ class JobWarning(Struct, frozen=True, array_like=True, gc=False):
 
 
 class JobReference(Struct, frozen=True, array_like=True, gc=False):
-    """Identifies a job's attempt number ``starts``. ``created_us`` tells the job from a later one with its id."""
+    """Identifies a job's attempt number ``starts``. A later job with its id has another ``created_us``."""
 
     key: str
     created_us: int

@@ -247,7 +247,7 @@ class _IncomingFeed(PartQueue):
 
     def _request_ended(self, request: asyncio.Task[object]) -> None:
         if not request.cancelled():
-            request.exception()  # dropped: each reader's next request tells whether the failure lasts
+            request.exception()  # dropped: each reader's next request shows whether the failure lasts
         for number in list(self.subscriptions):
             self.end(number)
 

@@ -1,4 +1,4 @@
-"""Tells a turn's replayed code from its new code, for ``is_replaying``.
+"""Distinguishes a turn's replayed code from its new code, for ``is_replaying``.
 
 A job's own rule ends at its last stored outcome. That is too early for a framework's hooks: the one after that call has
 run before, and so has the one before the call that failed or asked. Nor does the job know the steps of a paused turn.
