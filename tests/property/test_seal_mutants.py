@@ -70,7 +70,7 @@ UNDONE = [
     Undone("11 unsealed", SealedPaths.receive, "receive_from_forwarder", "receive", cluster, "has not opened"),
     Undone("11 frames", unsealed.decode_unsealed, "> MAX_FRAMES", "> 1_000", frame_limit),
     Undone("11 texts", unsealed._with_own_text, '_BYE_TEXTS.get(frame.code, "")', "frame.text", cluster, "is quoted"),
-    Undone("11 rosters", Attachments._contact_unknown, "min(count, room)", "count", cluster, "peers holds"),
+    Undone("11 rosters", Attachments._contact_unknown, "min(count, capacity)", "count", cluster, "peers holds"),
     Undone(
         "12 a refusal changes nothing",
         Seals.open,

@@ -55,7 +55,7 @@ class Registrations:
         size_bytes = _size_of([agent_type, *hosted.idempotent])
         if hosted.release is not None:
             size_bytes += _size_of(hosted.release.messages)
-        self._require_room(size_bytes, f"agent type {agent_type!r}")
+        self._require_capacity(size_bytes, f"agent type {agent_type!r}")
         if expected_class is not None:
             payloads.add_handler_class(expected_class)
         else:
@@ -84,8 +84,8 @@ class Registrations:
         running = self._lifecycle.running
         key = check_text("the agent id", agent_key(identity))
         size_bytes = _size_of([key, key])  # the second is for a subscription that it inherits
-        has_room = self._has_room(size_bytes)
-        if not has_room and running is not None and not running.record.is_reached_unannounced(key):
+        has_capacity = self._has_capacity(size_bytes)
+        if not has_capacity and running is not None and not running.record.is_reached_unannounced(key):
             raise record_is_full(f"the instance {key!r:.100}")
         self._registry.payloads.add_handler_class(agent.__class__)
         limits = TypeLimits(config, identity.type, agent.__class__)
@@ -95,7 +95,7 @@ class Registrations:
             warn_if_not_persisted(config, identity.type, agent.__class__, is_keyed=True)
         if limits:
             self._registry.limits[identity.type] = limits
-        if has_room:
+        if has_capacity:
             self._instance_subscriptions.inherit(key)
             self._lifecycle.record_changed(size_bytes)
         elif running is not None:
@@ -108,7 +108,7 @@ class Registrations:
         self._instance_subscriptions.make_way_for(subscription)
         entry = self._subscriptions.check(subscription)  # first, since AutoGen repeats one, and expects ValueError
         size_bytes = size_of(subscription.id, entry)
-        self._require_room(size_bytes, "a subscription")
+        self._require_capacity(size_bytes, "a subscription")
         running = self._lifecycle.running
         handler = running_handler()
         # Only a handler of this runtime can own the subscription; the process may have other runtimes.
@@ -132,21 +132,21 @@ class Registrations:
             self._subscriptions.remove(identity)
         self._lifecycle.record_changed()
 
-    # -- room in the record ------------------------------------------------------------------------------------
+    # -- capacity in the record --------------------------------------------------------------------------------
 
-    def _require_room(self, size_bytes: int, what: str) -> None:
-        if not self._has_room(size_bytes):
+    def _require_capacity(self, size_bytes: int, what: str) -> None:
+        if not self._has_capacity(size_bytes):
             raise record_is_full(what)
 
-    def _has_room(self, size_bytes: int) -> bool:
+    def _has_capacity(self, size_bytes: int) -> bool:
         """Return whether the record can grow by so much. Before the start it can, since ``start`` checks it whole."""
         self._lifecycle.check_process()
         running = self._lifecycle.running
-        if running is None or running.record.has_room(size_bytes):
+        if running is None or running.record.has_capacity(size_bytes):
             return True
         if self._teams.remove_collected(running.node):  # that would otherwise wait for a new team to fit
             running.record.invalidate()
-        return running.record.has_room(size_bytes)
+        return running.record.has_capacity(size_bytes)
 
     # -- forgetting --------------------------------------------------------------------------------------------
 

@@ -130,7 +130,7 @@ class Evictor:
         return {evicted: evicted.checked_s for evicted in expired + self._beyond_bounds(idle, now_s)}
 
     def _beyond_bounds(self, idle: Sequence[Activation], now_s: float) -> list[Activation]:
-        """Return those of the idle agents that can be restored, and that the bounds leave no room for."""
+        """Return those of the idle agents that can be restored, and that exceed the bounds."""
         if len(idle) <= MAX_EVICTABLE and sum(activation.stored_bytes for activation in idle) <= self._max_idle_bytes:
             return []
         restorable = [activation for activation in idle if cast("Evictable", activation.agent).is_restorable()]

@@ -58,7 +58,7 @@ class PartQueue:
         self.changed = asyncio.Event()
         """An event that is set when a part or the response has arrived."""
         self.taken: Callable[[Any], None] = lambda _: None
-        """The callback for a part that leaves ``waiting``, and so makes room for another."""
+        """The callback for a part that leaves ``waiting``, and so frees capacity for another."""
         self.read: Callable[[Any], Any] = lambda part: part
         """The function that decodes a part."""
         self.left: Callable[[], None] = lambda: None

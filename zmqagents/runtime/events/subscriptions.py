@@ -167,7 +167,8 @@ UNSUBSCRIBE = OperationSpec[tuple[str, bool], bool](Operation.UNSUBSCRIBE, tuple
 class SubscriptionHandoff:
     """Both ends of SUBSCRIBE and UNSUBSCRIBE.
 
-    ``changed`` publishes this process's subscriptions. Both it and ``has_room`` take the bytes that its record gains.
+    ``changed`` publishes this process's subscriptions. Both it and ``has_capacity`` take the bytes that its record
+    gains.
     """
 
     def __init__(
@@ -177,14 +178,14 @@ class SubscriptionHandoff:
         operations: Operations,
         tasks: Tasks,
         changed: Callable[[int], None],
-        has_room: Callable[[int], bool],
+        has_capacity: Callable[[int], bool],
     ) -> None:
         self._node = node
         self._subscriptions = subscriptions
         self._operations = operations
         self._tasks = tasks
         self._changed = changed
-        self._has_room = has_room
+        self._has_capacity = has_capacity
         self._refusing: set[NodeId] = set()
         self._handed_over: set[str] = set()
         self._handing_over: asyncio.Task[None] | None = None
@@ -238,7 +239,7 @@ class SubscriptionHandoff:
 
     async def _adopt(self, batch: _Batch) -> bool:
         size_bytes = sum(size_of(identity, entry) for identity, (entry, _) in batch.items())
-        if self._node.record.phase is not Phase.ACTIVE or not self._has_room(size_bytes):
+        if self._node.record.phase is not Phase.ACTIVE or not self._has_capacity(size_bytes):
             return False
         for identity, (entry, owner) in batch.items():
             if entry.kind is not SubscriptionKind.OPAQUE:

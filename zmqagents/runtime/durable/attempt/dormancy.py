@@ -88,9 +88,9 @@ class DormantJobs:
             dormancy.evict()
         return Dormancy(self, attempt, job)
 
-    def has_room(self, size_bytes: int) -> bool:
+    def has_capacity(self, size_bytes: int) -> bool:
         """Return whether a dormant handler of ``size_bytes`` fits in the remaining memory budget."""
-        # No handler is evicted to make room: the oldest one tends to belong to the job that is due next.
+        # No handler is evicted to free capacity: the oldest one tends to belong to the job that is due next.
         return not self._is_closed and size_bytes <= self._free_bytes
 
     def add(self, dormancy: Dormancy, size_bytes: int) -> None:
@@ -192,7 +192,7 @@ class Dormancy:
         )
         if must_end:
             return False
-        return self._jobs.has_room(self._size_bytes()) and self._is_alone() and self._has_no_changes()
+        return self._jobs.has_capacity(self._size_bytes()) and self._is_alone() and self._has_no_changes()
 
     def _is_alone(self) -> bool:
         """Return whether no other message uses or awaits the job's agent, or waits for a slot."""

@@ -193,7 +193,7 @@ class WaitRunner:
                 return await self._fetch(scope, entry, partial(read, await self._until_end(wait, entry)))
 
     async def _fetch(self, scope: Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
-        """Await another job's result with ``fetch``, and store the outcome if the journal has room."""
+        """Await another job's result with ``fetch``, and store the outcome if the journal has capacity."""
         control, journal = self._control, self._journal
         # Steps need the rest of the journal. Without an entry, a replay looks the job up again.
         has_capacity = journal.entries.count < MAX_STEPS and journal.entries.size_bytes < MAX_JOURNAL_BYTES // 2

@@ -353,7 +353,7 @@ class QueueReader:
         for message in messages:
             self._sink.offer(message, is_scanned=True)
         self._sink.start_due()
-        # The sink had no room for some future messages. A sweep or the sink's timer resumes the scan in time.
+        # The sink had no capacity for some future messages. A sweep or the sink's timer resumes the scan in time.
         if self._was_rewound:
             return self.complete_ms < self._now_ms()
         return end is not None
