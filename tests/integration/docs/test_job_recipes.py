@@ -88,6 +88,25 @@ async def test_endless_job_loses_no_signal_in_a_crash():
     await crash_test(meter["setup"], scenario, check=check, max_runs=kill_points(10), strict_replay=True)
 
 
+async def test_endless_poll_outlasts_a_failure_in_each_job():
+    polls = []
+
+    def check_prices():
+        polls.append(len(polls))
+        if len(polls) % 3 == 2:
+            raise ConnectionError
+
+    watcher = recipe("Watcher", check_prices=check_prices, POLLS_PER_JOB=2)
+    async with AgentCluster() as cluster:
+        runtime = cluster.runtime(state=cluster.store, strict_replay=True)
+        await watcher["setup"](runtime)
+        await runtime.start()
+        await runtime.submit(0, ANN, job_id="run-0", retry=watcher["RETRY"])
+        await cluster.advance(600)
+        states = [(await runtime.job(ANN, f"run-{run}").status()).state for run in range(4)]
+    assert states == ["succeeded"] * 4
+
+
 async def test_scheduled_jobs_do_not_overlap():
     async def slow_step(name, *arguments):
         await step(name, *arguments)
