@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from . import chat_measures, job_measures, measures, memory_measures, stores, token_measures, turn_measures
+from . import call_counts, chat_measures, job_measures, measures, memory_measures, stores, token_measures, turn_measures
 from .contenders import BASELINE, DISTANCE_S, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS, USER_JOBS
 from .measures import ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT
 from .results import Better, Goal
@@ -72,6 +72,22 @@ RELEASE_ROWS = (
         "µs",
         {"zmqagents": _SMALL_MESSAGE},
         how=measures.cpu_of_events,
+        prepare=measures.prepare_publish,
+    ),
+    *(
+        _time_row(name, f"function calls for {work}", "calls", {own: _SMALL_MESSAGE}, how=call_counts.of_calls)
+        for name, work, own in (
+            ("count-local-call", "a call within one process", "zmqagents-local"),
+            ("count-call", "a lone call", "zmqagents"),
+            ("count-job", "a lone job on PostgreSQL that changes a state", _ON_POSTGRESQL),
+        )
+    ),
+    _time_row(
+        "count-events",
+        "function calls for each delivery of events to 4 processes",
+        "calls",
+        {"zmqagents": _SMALL_MESSAGE},
+        how=call_counts.of_events,
         prepare=measures.prepare_publish,
     ),
     _time_row(

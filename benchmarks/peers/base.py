@@ -6,6 +6,7 @@ at a time; ``Caller`` and ``Server`` define those that every peer has.
 
 from __future__ import annotations
 
+import cProfile
 import socket
 import time
 from collections.abc import Mapping
@@ -37,11 +38,26 @@ class Side:
 
     def commands(self) -> dict[str, Command]:
         """The commands that the conductor can send."""
-        return {"start": self.start, "cpu_s": self.cpu_s}
+        return {
+            "start": self.start,
+            "cpu_s": self.cpu_s,
+            "begin_counting": self.begin_counting,
+            "end_counting": self.end_counting,
+        }
 
     async def cpu_s(self) -> float:
         """What this process has used so far, with all its threads."""
         return time.process_time()
+
+    async def begin_counting(self) -> None:
+        """Count the function calls of this thread from now on."""
+        self._profile = cProfile.Profile()
+        self._profile.enable()
+
+    async def end_counting(self) -> int:
+        """The number of function calls since ``begin_counting``."""
+        self._profile.disable()
+        return sum(function.callcount for function in self._profile.getstats())
 
     async def start(self, address: Address) -> Address:
         """Start, and return ``address`` extended with what the next sides need."""
