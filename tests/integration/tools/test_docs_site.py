@@ -152,8 +152,9 @@ def test_real_manual_for_language_models_is_complete_and_its_links_resolve(tmp_p
     tree.write(tmp_path / "sources")
     write_llms_files(ROOT, [*tree.files, *tree.docstring_files], site)
     included = set(re.findall(r"^<!-- markdown/(\S+) -->$", (site / "llms-full.txt").read_text(), re.MULTILINE))
-    manual = {f"docs/{page.name}" for page in ROOT.glob("docs/*.md")} - {"docs/index.md"}
-    assert included == {"README.md", "examples/README.md", *manual}
+    patterns = ("README.md", "docs/**/*.md", "examples/README.md", "examples/*/*.md", "benchmarks/README.md")
+    manual = {page.relative_to(ROOT).as_posix() for pattern in patterns for page in ROOT.glob(pattern)}
+    assert included == manual - {"docs/index.md"}
     for page in (site / "llms.txt", site / "llms-full.txt", *site.rglob("*.md")):
         prose = re.sub(r"^```.*?^```|`[^`]*`", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
         links = re.findall(r"\]\((?!\w+:)([^)#\s]+)", prose)
