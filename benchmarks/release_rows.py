@@ -63,7 +63,7 @@ RELEASE_ROWS = (
         "cpu-local-call",
         "CPU of a lone call within one process",
         "µs",
-        {"zmqagents-local": _NO_SLOWER},
+        {"zmqagents-local": _SMALL_MESSAGE},
         how=measures.cpu_of_lone_calls,
     ),
     _time_row(
