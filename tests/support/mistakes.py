@@ -13,8 +13,6 @@ from typing import Any
 
 import pytest
 
-from zmqagents._logging import name_of
-
 # The tests of these warnings use the same constants, so a wrong name can't disable the check.
 NOT_PERSISTED = "state-not-persisted"
 NO_SUBSCRIBERS = "event-unsubscribed"
@@ -52,6 +50,11 @@ _FORK_SERVER = Path(__file__).with_name("fork_server.py")
 _MARK = "logged mistake: "  # as that hook writes it
 _own_mistakes: list[str] = []
 """What this process has logged since the last test's report."""
+
+
+def name_of(record: logging.LogRecord) -> str | None:
+    """Not the package's own function, since ``tools/simulate --compare`` runs this file on commits that lack it."""
+    return getattr(record, "zmqagents_name", None)
 
 
 def messages_named(caplog: pytest.LogCaptureFixture, name: str) -> list[str]:
