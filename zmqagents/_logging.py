@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Callable, Hashable
 from pathlib import Path
+from typing import Any
 
 from zmqagents._secrets import HIDDEN, redacted
 from zmqagents._text import printable, traceback_of
@@ -20,6 +21,7 @@ NAME_ATTRIBUTE = "zmqagents_name"
 MAX_KEYS = 1_024  # for each name; keys are mostly agent types or classes, but some come from peers
 
 _ExceptionInfo = BaseException | bool | None
+_METHODS = {logging.DEBUG: "debug", logging.INFO: "info", logging.WARNING: "warning", logging.ERROR: "error"}
 
 _PACKAGE = f"{Path(__file__).parent}{os.sep}"
 _MARGIN = "  | "  # marks the further lines of an exception's message, which could otherwise pass for log records
@@ -70,7 +72,7 @@ class Log:
         self._write(logging.ERROR, name, text, arguments, exc_info=True)
 
     def log(self, level: int, name: str, text: str, *arguments: object, exc_info: _ExceptionInfo = None) -> None:
-        """Log at a level that the caller has computed."""
+        """Log at one of those four levels, which the caller has chosen."""
         self._write(level, name, text, arguments, exc_info)
 
     def warn_once(
@@ -110,8 +112,11 @@ class Log:
                 logged_s.pop(key, None)
 
     def _write(self, level: int, name: str, text: str, arguments: tuple[object, ...], exc_info: _ExceptionInfo) -> None:
-        # The stack level gives the record the file and line of our caller's caller.
-        self._logger.log(level, text, *arguments, exc_info=exc_info, extra={NAME_ATTRIBUTE: name}, stacklevel=3)
+        options: dict[str, Any] = {"exc_info": exc_info, "extra": {NAME_ATTRIBUTE: name}}
+        if type(self._logger)._log is logging.Logger._log:  # noqa: SLF001 - an override may not take a stack level
+            options["stacklevel"] = 3  # the record gets the file and line of our caller's caller
+        write = getattr(self._logger, _METHODS[level])  # an application may have overridden or mocked it
+        write(text, *arguments, **options)
 
 
 def name_of(record: logging.LogRecord) -> str | None:

@@ -102,3 +102,19 @@ def test_forgotten_key_is_due_again() -> None:
     assert [log.has_logged("cold", key) for key in "ab"] == [False, True]
     log.forget("cold")
     assert log.is_due("cold", "b")
+
+
+def test_logger_class_of_the_application_gets_each_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    seen = []
+
+    class Alerting(logging.Logger):
+        def warning(self, msg, *args, **options):
+            seen.append("warning")
+            super().warning(msg, *args, **options)
+
+        def _log(self, level, msg, args, exc_info=None, extra=None):  # as before Python 3.8 added stacklevel
+            seen.append(msg % args)
+
+    monkeypatch.setattr("zmqagents._logging.get_logger", Alerting)
+    Log().warning("tea-cold", "the tea is %s", "cold")
+    assert seen == ["warning", "the tea is cold"]
