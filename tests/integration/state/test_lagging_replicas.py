@@ -7,6 +7,7 @@ import pytest
 from tests.integration.state.stored import opened
 from tests.support.clusters import eventually
 from tests.support.databases import PostgresqlServer, running
+from tests.support.mistakes import messages_named
 from tests.support.replication import PgBouncer, Standby, TcpRedis, sql
 from zmqagents.errors import StoreError
 from zmqagents.state import Change
@@ -47,7 +48,8 @@ async def assert_read_only(request):
 
 async def assert_unchanged(store, caplog):
     assert [row.value for row in await store.rows("account/", "", 9)] == [b"101"]
-    assert not caplog.messages
+    # A promotion that takes over a second counts as an outage.
+    assert caplog.messages == messages_named(caplog, "store-recovered")
 
 
 async def pause_replay(primary, standby):
