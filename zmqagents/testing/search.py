@@ -146,9 +146,8 @@ class Search:
             )
         if all(fault.startswith(("kill@after-effect", "stop", "cut")) for fault in self._baseline.next_faults):
             yield "the worker stored nothing, so no recovery was tested: submit a job, or use a persisted agent"
-        # The number of other writes depends on timing, so a fault at one of those may come after the last effect.
         if missed := [
-            faults for faults in self._unreached if re.search("effect|apply", faults) and "write" not in faults
+            faults for faults in self._unreached if re.search("effect|apply", faults) and not _depends_on_timing(faults)
         ]:
             yield f"{missed} were not tried, since those runs had fewer effects: does the scenario reset its fakes?"
         if paths := sorted({re.sub(r"\[\d+](?=\[)", "[*]", path) for path in self._comparison.varying}):
@@ -169,3 +168,13 @@ class Search:
             outcome.failures and f"failed without a crash too: {outcome.failures}",
         ]
         return "; ".join(str(part) for part in parts if part)
+
+
+def _depends_on_timing(schedule: str) -> bool:
+    """Return whether a correct scenario may or may not reach the last fault of this schedule."""
+    *earlier, _ = schedule.split()
+    # The number of other writes varies, so a fault at one of those may come after the last effect.
+    has_other_write = "write" in schedule
+    # A stop races with the end of the running step. If the step wins, the next worker has nothing to repeat.
+    follows_stop = any(fault.startswith("stop") for fault in earlier)
+    return has_other_write or follows_stop

@@ -203,6 +203,41 @@ async def test_sample_of_the_runs_warns(max_runs):
         await crash_test(setup, scenario_of(zoo.right_key), faults=2, max_runs=max_runs)
 
 
+async def test_fake_that_is_not_reset_warns(monkeypatch):
+    charged = set()
+
+    async def service(name, *details, key):
+        if key not in charged:
+            charged.add(key)
+            effect(name, *details, key=key, apply=lambda: None)
+
+    monkeypatch.setattr(zoo, "service", service)
+    with pytest.warns(CrashTestWarning, match=f"{FIRST_EFFECT}', 'stop@after-effect-1.*reset its fakes"):
+        await crash_test(setup, scenario_of(zoo.right_key), check=lambda outcome: True)
+
+
+@pytest.mark.soak
+async def test_step_that_ends_during_a_stop_is_not_blamed_on_the_fakes(monkeypatch, capsys):
+    """Only the run with the stop alone cancels the step, so it finds points in a retry that later runs don't have."""
+    must_hang = False
+
+    async def service(name, *details, key):
+        nonlocal must_hang
+        effect(name, *details, key=key, apply=lambda: None)
+        if must_hang:
+            must_hang = False
+            await asyncio.Event().wait()
+
+    async def scenario(runtime, cluster):
+        nonlocal must_hang
+        must_hang = cluster.schedule == ("stop@after-effect-1",)
+        return await scenario_of(zoo.right_key)(runtime, cluster)
+
+    monkeypatch.setattr(zoo, "service", service)
+    await crash_test(setup, scenario, faults=2)
+    assert "more had no crash" in capsys.readouterr().out
+
+
 async def test_run_with_two_faults_can_be_repeated():
     with pytest.raises(AssertionError, match="happened 3 times"):
         await crash_test(setup, scenario_of(zoo.wrong_no_key), only=f"{FIRST_EFFECT} {FIRST_EFFECT}")
