@@ -80,11 +80,15 @@ def instrumentation() -> Path:
     """A folder for PYTHONPATH with Logfire and OpenInference. Logfire needs an older OpenTelemetry than the tests."""
     frameworks = ["agent-framework", "autogen-agentchat", "langchain", "openai-agents", "pydantic-ai"]
     requirements = ["logfire", *(f"openinference-instrumentation-{name}" for name in frameworks)]
+    absent = 'raise ModuleNotFoundError(f"No module named {__name__!r}", name=__name__)\n'
 
     def install(folder: Path, constraints: Path) -> None:
         uv("pip", "install", "--python", sys.executable, "--target", folder, "--constraint", constraints, *requirements)
+        # Both releases share a namespace, so Agent Framework would import the newer one's module, which fails.
+        if not (folder / "opentelemetry/logs").exists():
+            (folder / "opentelemetry/logs.py").write_text(absent)
 
-    return cached_packages("instrumentation", [sys.version, *requirements], install)
+    return cached_packages("instrumentation", [sys.version, *requirements, absent], install)
 
 
 def declared_requirements(extras: Sequence[str], **platform: str) -> list[str]:
