@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from . import call_counts, chat_measures, job_measures, measures, memory_measures, stores, token_measures, turn_measures
-from .contenders import BASELINE, DISTANCE_S, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS, USER_JOBS
+from .contenders import BASELINE, DISTANCE_S, HTTP_STREAMS, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS, USER_JOBS
 from .measures import ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT
 from .results import Better, Goal
 from .row import Row
@@ -178,6 +178,13 @@ RELEASE_ROWS = (
         "µs",
         {"zmqagents-steps": _NO_SLOWER},
         how=partial(job_measures.cpu_per_job, in_flight=STEP_JOBS_IN_FLIGHT),
+    ),
+    _time_row(
+        "http-stream-cpu",
+        f"open event streams, {chat_measures.HTTP_PARTS_PER_S:,} parts a second, server's and worker's CPU per part",
+        "µs",
+        dict.fromkeys(HTTP_STREAMS, _NO_SLOWER),
+        how=chat_measures.cpu_per_part,
     ),
     _time_row(
         "cpu-tokens",
