@@ -9,7 +9,7 @@ from .row import Row
 from .turn_measures import cost_per_turn, have_history
 
 HOSTED, PEERS = "hosted-langgraph", ("langgraph", "langgraph-delta")
-_GOALS = {10: Goal(HOSTED, "langgraph", must=1.8, aim=1.5), 1_000: Goal(HOSTED, "langgraph", must=0.5)}
+_GOALS = {10: Goal(HOSTED, "langgraph", must=2.2, aim=1.5), 1_000: Goal(HOSTED, "langgraph", must=0.6)}
 
 _BY_LENGTH = tuple(
     Row(

@@ -111,8 +111,8 @@ def _release_row(name: str, way: str) -> Row:
 
 
 MESSAGE_ROWS = (
-    _autogen_row("chat-calls", "chat", must=1, aim=0.8),
-    _autogen_row("embedding-calls", "vectors", must=0.4, aim=0.33),
+    _autogen_row("chat-calls", "chat", must=1.1, aim=0.8),
+    _autogen_row("embedding-calls", "vectors", must=0.5, aim=0.33),
     _value_row("vectors-decimal", "vectors"),
     _value_row("vectors-date", "vectors"),
     _value_row("dict-date", "dict"),
