@@ -14,13 +14,13 @@ import hashlib
 import os
 import threading
 import time
+from concurrent.futures import Future
 from pathlib import Path
 from typing import NamedTuple
 
 from starlette.requests import Request
 
 from zmqagents._logging import Log
-from zmqagents._platform.threads import in_own_pool
 from zmqagents._secret_files import SecretFile, explain
 from zmqagents._secrets import masked
 from zmqagents.errors import ConfigError
@@ -81,6 +81,7 @@ class TokenFile:
         """The digest of the last read, or why that has failed."""
         self._read_s = self._changed_s = time.monotonic()
         self._lock = threading.Lock()
+        self._reading: Future[None] | None = None
 
     async def __call__(self, request: Request) -> User | str | None:
         """Return the user of the request's token, if it has one: its id, or a ``User`` if its line names groups."""
@@ -101,7 +102,7 @@ class TokenFile:
     async def _user_of(self, digest: bytes) -> User | str | None:
         for _ in range(MAX_POLLS):
             if self._is_stale():
-                await in_own_pool(self._reload)
+                await asyncio.wrap_future(self._shared_read())
             user = self._latest.users.get(digest)
             if user == self._settled.users.get(digest):
                 return user
@@ -111,6 +112,28 @@ class TokenFile:
 
     def _is_stale(self) -> bool:
         return not self._is_pipe and time.monotonic() - self._read_s >= POLL_S
+
+    def _shared_read(self) -> Future[None]:
+        """Return the read that is running, or begin one.
+
+        It has a thread of its own, because every request and stream waits for it, and tools or photos may fill a pool.
+        """
+        if self._reading is not None and not self._reading.done():
+            return self._reading
+        reading: Future[None] = Future()
+        reading.set_running_or_notify_cancel()  # so that a request that leaves can't cancel it for the others
+
+        def read() -> None:
+            try:
+                self._reload()
+            except Exception as error:  # noqa: BLE001 - it is raised in the requests
+                reading.set_exception(error)
+            else:
+                reading.set_result(None)
+
+        threading.Thread(target=read, name="zmqagents-token-file", daemon=True).start()
+        self._reading = reading
+        return reading
 
     def _reload(self) -> None:
         with self._lock:

@@ -48,7 +48,7 @@ class Server:
 def server(tmp_path_factory, monkeypatch):
     server = Server(tmp_path_factory.mktemp("users") / "file")
     monkeypatch.setattr(token_file, "time", SimpleNamespace(monotonic=lambda: server.now_s))
-    monkeypatch.setattr(token_file, "asyncio", server)
+    monkeypatch.setattr(token_file, "asyncio", SimpleNamespace(sleep=server.sleep, wrap_future=asyncio.wrap_future))
     server.start(BOTH)
     return server
 
