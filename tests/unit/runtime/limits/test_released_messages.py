@@ -36,6 +36,18 @@ class Darkroom(RoutedAgent):
         return self.runtime.config.instance_id
 
 
+class Studio(RoutedAgent):
+    def __init__(self):
+        super().__init__("Takes pictures")
+
+    @rpc
+    async def on_order(self, message: int, ctx: MessageContext) -> None:
+        token = ctx.cancellation_token
+        await token.link_future(asyncio.ensure_future(asyncio.sleep(1, Negative(is_damaged=False))))  # as tools do
+        if message:
+            await self.send_message(message - 1, AgentId("studio", str(message)), cancellation_token=token)
+
+
 @pytest.fixture(autouse=True)
 def _without_collections():
     alive.clear()
@@ -63,3 +75,10 @@ async def test_host_frees_the_calls_whose_handlers_have_raised(wired):
     errors = await send_batch(await wired.host(), sent := Negative(is_damaged=True))
     assert {type(error) for error in errors} == {ValueError}
     await eventually(lambda: set(alive) == {sent})
+
+
+@pytest.mark.parametrize("nested_calls", [0, 2])
+async def test_local_call_frees_the_results_that_were_linked_to_its_token(wired, nested_calls):
+    runtime = await wired.host(Studio)
+    await runtime.send_message(nested_calls, AgentId("studio", "front"))
+    await eventually(lambda: not alive)
