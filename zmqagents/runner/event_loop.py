@@ -13,6 +13,7 @@ and a tool that is meant to end a program with its own loop would no longer do s
 from __future__ import annotations
 
 import asyncio
+import inspect
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -54,8 +55,8 @@ _Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
 @contextmanager
-def _open_loop() -> Iterator[_Run]:
-    """Yield a function that runs the loop that ``asyncio.run`` would use, and then cancel that loop's tasks."""
+def _open_loop(main: Coroutine[Any, Any, None]) -> Iterator[_Run]:
+    """Yield a function that runs the loop that ``asyncio.run`` would use for ``main``, and then clean up."""
     if not getattr(asyncio, "_nest_patched", False):
         with Runner() as runner:
             yield runner.run
@@ -65,7 +66,9 @@ def _open_loop() -> Iterator[_Run]:
     try:
         yield loop.run_until_complete
     finally:
-        asyncio.runners._cancel_all_tasks(loop)  # type: ignore[attr-defined]  # noqa: SLF001
+        # It doesn't cancel the tasks that outlive `main`, and one with a bare `except:` would never end.
+        if inspect.getcoroutinestate(main) != inspect.CORO_CLOSED:
+            asyncio.runners._cancel_all_tasks(loop)  # type: ignore[attr-defined]  # noqa: SLF001
 
 
 class _Deferral(NamedTuple):
@@ -114,7 +117,7 @@ class WorkerLoop:
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
         """Run ``main`` to its end, and clean up. Raises its error, or else the first exit that was deferred."""
-        with _open_loop() as run:
+        with _open_loop(main) as run:
             try:
                 self._run_past_exits(run, main)
             finally:

@@ -188,6 +188,29 @@ async def setup(runtime):
     await runner.logs("restarting worker 1")
 
 
+async def test_worker_with_nest_asyncio_stops_although_a_task_ignores_cancellation(run):
+    pytest.importorskip("nest_asyncio")
+    app = """
+import contextlib, nest_asyncio
+nest_asyncio.apply()
+
+async def poll():
+    while True:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(0.01)
+
+async def setup(runtime):
+    task = asyncio.create_task(poll())
+    await register(runtime)
+"""
+    runner = run("--drain", "1", app=CLERK_APP + app)
+    await runner.ready()
+
+    runner.process.send_signal(signal.SIGTERM)
+
+    assert await runner.exit_status() == 0
+
+
 async def test_job_that_outlasts_the_drain_after_an_exit_uses_no_attempt(run, caller, tmp_path):
     runner = run("--drain", "0.1", app=CLERK_APP + CLEANING_UP)
     await runner.ready()
