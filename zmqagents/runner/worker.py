@@ -161,6 +161,8 @@ class _Worker:
                 problems.append("no forwarder is reachable")
             if services.node.is_alone_by_its_clock:
                 problems.append("its clock differs from that of the other processes")
+            if self._loop.has_deferred_exit:  # a first report would make a reload retire the workers that still work
+                return
             self._update(Report("running", tuple(problems), services.node.record.endpoints[0]))
             await asyncio.sleep(HEARTBEAT_S if problems else CHECK_S)
 

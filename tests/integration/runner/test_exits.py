@@ -236,6 +236,20 @@ async def test_exit_before_the_worker_has_joined_fails_its_start(run, then):
     assert "SystemExit: 3" in runner.log
 
 
+async def test_exit_before_the_worker_has_reported_ready_fails_its_start(run):
+    setup = """
+async def setup(runtime):
+    await runtime.start()
+    task = asyncio.create_task(leave())
+"""
+    runner = run(app=CLERK_APP + setup, ZMQAGENTS_STATE="memory")  # a check of the store would delay the report
+
+    await runner.logs("SystemExit: 3")
+
+    assert "is ready" not in runner.log
+    assert await runner.exit_status() == 1
+
+
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
 async def test_exit_in_a_task_group_of_setup_blames_no_mcp_client(run, tmp_path):
     setup = """
