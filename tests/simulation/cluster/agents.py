@@ -266,6 +266,8 @@ class Shop(Book):
 
     async def reserve(self, replay):
         replay.reach(f"reserve in {type(self).__name__}")
+        if not isinstance(self, NewShop) and (replay.id, "audit") in self.world.reached_s:
+            self.oracle.back_on_old_code.add(replay.id)
         await replay.step("reserve")
 
     async def move(self, replay, move, name):

@@ -172,7 +172,10 @@ class Process(asyncio.AbstractEventLoop):
         """The exceptions of callbacks, and those of tasks that nobody has looked at."""
         # The run or the process may have ended just before a task's waiter was woken.
         announced = {id(argument) for handle in self._ready for argument in handle._args or ()}
-        ignored = (task for task in self._tasks if task.done() and task._log_traceback and id(task) not in announced)
+        # A ``gather`` that returns exceptions looks at them only when its last task has ended.
+        gathered = {id(child) for task in self._tasks for child in getattr(task._fut_waiter, "_children", ())}
+        awaited = announced | gathered
+        ignored = (task for task in self._tasks if task.done() and task._log_traceback and id(task) not in awaited)
         return [*self._errors, *(task.exception() for task in ignored)]
 
     def _wake(self, when_s):

@@ -29,6 +29,7 @@ BROKEN_AFTER = 8  # failures, after which it passes its own work on
 MAX_PROBES = 6  # for each slot: the message that it had admitted by then, and one after each rest
 BROKEN_PROCESS = 1
 IDLE_S = 1.5  # for which a host may idle beside another's queue
+RENEWAL_S = 10  # until a giver repeats its request, which then includes a host that was cut off; see SPEC.md 8.2
 LOST = Harm.KILLED | Harm.STOPPED | Harm.DISCONNECTED
 EVENTS = ("event", "durable event")
 JOBS = ("job", "workflow")
@@ -125,7 +126,8 @@ class Queues:
         self._kernel.after(IDLE_S / 3, self._check_nobody_idles, host, message_id, is_stored)
         plan, incidents = self._world.plan, self._world.incidents
         queued_s, since_s = host.queued_s[message_id], self._kernel.now_s - IDLE_S
-        is_disturbed = plan.faults and incidents.between(~Harm(0), since_s)
+        was_cut_off = incidents.between(Harm.SPLIT, since_s - RENEWAL_S)
+        is_disturbed = plan.faults and (incidents.between(~Harm(0), since_s) or was_cut_off)
         may_lack_caller = not is_stored and incidents.between(LOST, queued_s)  # only that can send it elsewhere
         if queued_s > since_s or is_disturbed or may_lack_caller or plan.settings.limit == "per_cluster":
             return
