@@ -600,3 +600,31 @@ async def test_retry_asks_the_callers_model_again_if_its_answer_has_made_a_calle
     await add_agent(shop.runtime, build("pydantic_ai", pay, "Done")[1])
     await shop.host_function(act)
     assert (await (await shop.chat.submit("Go", retry=Retry(attempts=2))).result()).text == "7"
+
+
+@pytest.mark.parametrize("is_callee", [True, False])
+async def test_kept_request_retains_a_tool_that_has_finished_after_another_agents_steps(shop, is_callee):
+    pydantic_ai = pytest.importorskip("pydantic_ai")
+    prompts, has_called, run = [], asyncio.Event(), shop.paying_run()
+
+    async def confirm() -> str:
+        await (shop.call() if is_callee else run())
+        has_called.set()
+        return await ask("Go on?")
+
+    async def book() -> str:
+        await has_called.wait()
+        return "seat 7"
+
+    async def respond(messages, _):
+        prompts.append(repr(messages))
+        calls = [pydantic_ai.ToolCallPart(name, {}, name) for name in ("confirm", "book")]
+        return pydantic_ai.ModelResponse(calls if len(prompts) == 1 else [pydantic_ai.TextPart("Done")])
+
+    agent = pydantic_ai.Agent(pydantic_ai.models.function.FunctionModel(respond), tools=[confirm, book])
+    await add_agent(shop.runtime, run)
+    await host(shop.runtime, agent, name="shop", stream=False)
+    await shop.chat.send("Go")
+    await shop.chat.dismiss(keep=True)
+    await shop.chat.send("Next")
+    assert ("seat 7" in prompts[-1], shop.payments) == (True, 1)
