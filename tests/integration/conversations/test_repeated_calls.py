@@ -628,3 +628,20 @@ async def test_kept_request_retains_a_tool_that_has_finished_after_another_agent
     await shop.chat.dismiss(keep=True)
     await shop.chat.send("Next")
     assert ("seat 7" in prompts[-1], shop.payments) == (True, 1)
+
+
+async def test_replay_does_not_overwrite_a_callees_context_that_others_have_changed(shop):
+    agents = pytest.importorskip("agents")
+    stock = iter([{"seats": 10}, reloaded := {"seats": 5}])
+
+    async def book(ctx: agents.RunContextWrapper[dict]) -> str:
+        """Book a seat."""
+        ctx.context["seats"] -= 1
+        return "booked"
+
+    agent, _ = build("openai_agents", book, "Done")
+    await add_agent(shop.runtime, lambda: agents.Runner.run(agent, "Go", context=next(stock)))
+    await shop.host_function(shop.call_and_ask)
+    await shop.ask_and_answer()
+    assert reloaded == {"seats": 5}
+    assert ["context.seats is not made again" in line for line in shop.warnings] == [True]
