@@ -645,3 +645,14 @@ async def test_replay_does_not_overwrite_a_callees_context_that_others_have_chan
     await shop.ask_and_answer()
     assert reloaded == {"seats": 5}
     assert ["context.seats is not made again" in line for line in shop.warnings] == [True]
+
+
+async def test_callee_may_use_one_session_for_all_its_callers(shop):
+    agents = pytest.importorskip("agents")
+    agent, _ = build("openai_agents", look_up, "Done")
+    with contextlib.closing(agents.SQLiteSession("minutes")) as session:
+        await add_agent(shop.runtime, lambda: agents.Runner.run(agent, "Go", session=session))
+        await shop.host_function(lambda _: shop.call())
+        for name in ("ann", "bob"):
+            await Conversation(shop.runtime, "shop", name).send("Go")
+    assert shop.warnings == []
