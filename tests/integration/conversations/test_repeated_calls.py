@@ -656,3 +656,11 @@ async def test_callee_may_use_one_session_for_all_its_callers(shop):
         for name in ("ann", "bob"):
             await Conversation(shop.runtime, "shop", name).send("Go")
     assert shop.warnings == []
+
+
+async def test_answer_warns_if_a_callees_memory_gets_a_tool_call_twice(shop):
+    _, run_same_agent = build("agentchat", look_up, "Done")
+    await add_agent(shop.runtime, run_same_agent)
+    await shop.host_function(shop.call_and_ask)
+    await shop.ask_and_answer()
+    assert shop.has_warned_once("some providers refuse: put that call into a step()")

@@ -3,7 +3,8 @@
 The handler of a local call gets a context of its own, which shares only the notes of the turn. So an answer replays its
 model calls and tools, but its parts, its usage and its finished tools are not the turn's.
 
-A call on the way back to a question gives a warning, unless its handler has replayed something and run nothing.
+A call on the way back to a question gives a warning, unless its handler has replayed something and run nothing. So
+does one that replays a tool call into a memory, which then has that call's id twice.
 """
 
 from __future__ import annotations
@@ -96,10 +97,14 @@ async def watch_call(caller: TurnContext, message: Any, recipient: AgentId, send
         if isinstance(caller, CalleeContext):  # only the turn's own code can prevent a repeat
             caller.recording.trail.add(trail)
         elif trail.is_repeat and trail.is_unreplayed:
-            _warn_of_repeat(caller, recipient)
+            _warn_of_repeat(caller, recipient, "which may have acted twice or responded differently")
+        elif trail.is_repeat and trail.has_doubled_call and not trail.has_asked:
+            _warn_of_repeat(
+                caller, recipient, "whose memory may now hold a tool call twice, which some providers refuse"
+            )
 
 
-def _warn_of_repeat(turn: TurnContext, recipient: AgentId) -> None:
+def _warn_of_repeat(turn: TurnContext, recipient: AgentId, consequence: str) -> None:
     function = turn.recording.function()
     if function is not None and function.scope is turn.recording.scope() and not function.scope.names:
         remedy = "put that call into a step()"
@@ -107,8 +112,7 @@ def _warn_of_repeat(turn: TurnContext, recipient: AgentId) -> None:
         remedy = "ask before that call, or move it into a tool, node or @task of its own: a step() here is repeated too"
     turn.warn_once(
         f"repeated call {recipient.type}",
-        f"an answer has repeated the call to {recipient.type!r}, which may have acted twice or responded differently:"
-        f" {remedy}",
+        f"an answer has repeated the call to {recipient.type!r}, {consequence}: {remedy}",
         name="answer-repeats-call",
     )
 

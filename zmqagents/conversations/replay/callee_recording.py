@@ -51,6 +51,8 @@ class CallTrail:
     """Whether some of it has really run, instead of being replayed."""
     has_asked: bool = False
     """Whether it has asked the turn's current question. Like a tool that asks, it is meant to run again."""
+    has_doubled_call: bool = False
+    """Whether a tool call was replayed into a memory that has grown, and so has its id already."""
 
     @property
     def is_unreplayed(self) -> bool:
@@ -62,6 +64,7 @@ class CallTrail:
         self.has_replayed |= inner.has_replayed
         self.has_run |= inner.is_unreplayed
         self.has_asked |= inner.has_asked
+        self.has_doubled_call |= inner.has_doubled_call
 
 
 class CalleeRecording(Recording):
@@ -96,6 +99,7 @@ class CalleeRecording(Recording):
         """None until the first step, so that a call without one costs nothing."""
         self._changed_prompts: set[tuple[str, str]] = set()
         """The paths and names under which a model call has got the record of another prompt."""
+        self._has_memory_grown = False
         self._has_ended = False
         self._is_given_up = asyncio.Event()
         self._scopes: set[StepScope] = set()
@@ -210,7 +214,8 @@ class CalleeRecording(Recording):
         scope = super()._new_scope(outer, names, call)
         self._scopes.add(scope)
         if self._call is not None and call.prompt_size is not None:
-            self._notes.prompt_sizes.setdefault(scope.path, call.prompt_size)
+            first_size = self._notes.prompt_sizes.setdefault(scope.path, call.prompt_size)
+            self._has_memory_grown |= call.prompt_size > first_size
         return scope
 
     def _as_running_call(self, scope: StepScope, call: StepArguments[Any]) -> AbstractContextManager[None]:  # noqa: ARG002
@@ -227,6 +232,7 @@ class CalleeRecording(Recording):
     async def _record_of(self, scope: StepScope, call: StepArguments[Any], *, is_noted: bool) -> Any:
         if is_noted:
             self.trail.has_replayed = True
+            self.trail.has_doubled_call |= self._has_memory_grown and call.tool_name is not None
         else:
             self.trail.has_run = True
         return await super()._record_of(scope, call, is_noted=is_noted)
