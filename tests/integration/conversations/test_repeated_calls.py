@@ -664,3 +664,24 @@ async def test_answer_warns_if_a_callees_memory_gets_a_tool_call_twice(shop):
     await shop.host_function(shop.call_and_ask)
     await shop.ask_and_answer()
     assert shop.has_warned_once("some providers refuse: put that call into a step()")
+
+
+async def test_callees_own_timeout_expires_again_without_a_warning(shop):
+    pydantic_ai = pytest.importorskip("pydantic_ai")
+    run, is_asked = shop.paying_run(), asyncio.Event()
+
+    async def hang(*_):
+        is_asked.set()
+        await asyncio.Event().wait()
+
+    async def handle():
+        slow = asyncio.create_task(pydantic_ai.Agent(pydantic_ai.models.function.FunctionModel(hang)).run("Go"))
+        await is_asked.wait()
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(slow, 0.2)
+        return await run()
+
+    await add_agent(shop.runtime, handle)
+    await shop.host_function(shop.call_and_ask)
+    await shop.ask_and_answer()
+    assert (shop.payments, shop.warnings) == (1, [])

@@ -233,6 +233,8 @@ class CalleeRecording(Recording):
         if is_noted:
             self.trail.has_replayed = True
             self.trail.has_doubled_call |= self._has_memory_grown and call.tool_name is not None
-        else:
-            self.trail.has_run = True
         return await super()._record_of(scope, call, is_noted=is_noted)
+
+    async def _perform(self, scope: StepScope, call: StepArguments[Any]) -> Any:
+        self.trail.has_run = True  # no sooner: a step without a record may only wait to time out again
+        return await super()._perform(scope, call)
