@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import datetime
 import itertools
 
 import pytest
-from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+from autogen_core import AgentId, CancellationToken, MessageContext, RoutedAgent, rpc
+from autogen_core.tools import FunctionTool
 
 from tests.differential.harness import warnings_logged
 from tests.differential.location.frameworks import FRAMEWORKS, build
@@ -682,6 +684,18 @@ async def test_callees_own_timeout_expires_again_without_a_warning(shop):
         return await run()
 
     await add_agent(shop.runtime, handle)
+    await shop.host_function(shop.call_and_ask)
+    await shop.ask_and_answer()
+    assert (shop.payments, shop.warnings) == (1, [])
+
+
+async def test_callee_may_pass_a_tool_arguments_that_are_not_json(shop):
+    async def pay(prices: dict[datetime.date, int]) -> int:
+        shop.payments += 1
+        return sum(prices.values())
+
+    arguments = {"prices": {datetime.date(2026, 1, 2): 3}}
+    await add_agent(shop.runtime, lambda: FunctionTool(pay, "Pays").run_json(arguments, CancellationToken()))
     await shop.host_function(shop.call_and_ask)
     await shop.ask_and_answer()
     assert (shop.payments, shop.warnings) == (1, [])
