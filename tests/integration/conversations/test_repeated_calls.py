@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import datetime
 import itertools
+import threading
 
 import pytest
 from autogen_core import AgentId, CancellationToken, MessageContext, RoutedAgent, rpc
@@ -699,3 +700,23 @@ async def test_callee_may_pass_a_tool_arguments_that_are_not_json(shop):
     await shop.host_function(shop.call_and_ask)
     await shop.ask_and_answer()
     assert (shop.payments, shop.warnings) == (1, [])
+
+
+async def test_callee_that_blocks_on_another_event_loop_runs_again_with_a_warning(shop):
+    run, loop = shop.paying_run(), asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+
+    async def handle():
+        return asyncio.run_coroutine_threadsafe(run(), loop).result(20)
+
+    await add_agent(shop.runtime, handle)
+    await shop.host_function(shop.call_and_ask)
+    thread.start()
+    try:
+        await shop.chat.send("Go")
+        await shop.answer()
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()
+    assert sum(REPEATED in line for line in shop.warnings) == 1

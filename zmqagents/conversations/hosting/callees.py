@@ -27,12 +27,14 @@ from zmqagents.conversations.model_clients import speaker
 from zmqagents.conversations.replay.callee_recording import CalleeRecording, CallTrail
 from zmqagents.conversations.replay.changed_objects import attempt_changed_objects
 from zmqagents.conversations.replay.recording import function_scope
+from zmqagents.conversations.tool_calls import is_responsive
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.runtime.api.replay import enclosure, step_prefix
 
 _PLACING: tuple[ContextVar[Any], ...] = (function_scope, enclosure, speaker, attempt_changed_objects)
 """The sender's variables that a callee needs to name and replay its steps."""
 _TEAM_MESSAGES = "autogen_agentchat.teams."  # a team on our runtime is part of whatever runs it
+_MAX_LOOP_WAIT_S = 1.0  # for the turn's event loop, which a handler may block while it waits for another
 
 
 class CalleeContext(TurnContext):
@@ -58,6 +60,12 @@ class CalleeContext(TurnContext):
     def log(self, entry: Any) -> None:
         """Drop the entry, from which a stopped turn would tell its model of the callee's tools."""
 
+    async def log_from_any_loop(self, entry: Any) -> None:
+        """Drop the entry, without waiting for the turn's event loop."""
+
+    async def unrecorded(self, what: str, why: str) -> None:
+        """Report nothing, since a retry repeats all of a callee."""
+
     def note_unrecorded_work(self) -> None:
         """Make the caller warn if an answer has repeated this call."""
         self.recording.trail.has_run = True
@@ -77,6 +85,8 @@ class CalleeContext(TurnContext):
         return self.has_ended or self._turn.has_ended or self.notes.callee_steps == "unrecorded"
 
     def _records(self, name: str, key: object) -> bool:
+        if not (self._is_on_loop() or self._is_outlived() or is_responsive(self._loop, _MAX_LOOP_WAIT_S)):
+            self.refuse(RuntimeError("the turn's event loop is blocked"))  # the step would wait for it for ever
         self.recording.meet_step(name, key)
         return super()._records(name, key)
 
