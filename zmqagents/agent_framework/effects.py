@@ -90,6 +90,8 @@ class StepEffects:
     """The changes that one step makes. Create it before the step, also in a replay."""
 
     def __init__(self, turn: TurnContext, session: AgentSession | None, containers: Mapping[str, Container]) -> None:
+        if turn.is_callee and session is not None:  # a called agent's session may serve other turns
+            containers, session = {**containers, "session.state": Container(session.state)}, None
         self._turn = turn
         self._attempt = _attempts.setdefault(turn, _Attempt())
         self._session = Container({} if session is None else session.state)

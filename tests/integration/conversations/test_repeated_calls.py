@@ -720,3 +720,22 @@ async def test_callee_that_blocks_on_another_event_loop_runs_again_with_a_warnin
         thread.join()
         loop.close()
     assert sum(REPEATED in line for line in shop.warnings) == 1
+
+
+async def test_replay_does_not_overwrite_a_callees_session_state_that_others_have_changed(shop):
+    af = pytest.importorskip("agent_framework")
+
+    async def book(ctx: af.FunctionInvocationContext) -> str:
+        """Book a seat."""
+        ctx.session.state["seats"] -= 1
+        return "booked"
+
+    agent, _ = build("agent_framework", book, "Done")
+    session = agent.create_session()
+    session.state["seats"] = 10
+    await add_agent(shop.runtime, lambda: agent.run("Go", session=session))
+    await shop.host_function(shop.call_and_ask)
+    await shop.chat.send("Go")
+    session.state["seats"] = 5
+    await shop.answer()
+    assert session.state["seats"] == 5
