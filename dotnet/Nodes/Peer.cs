@@ -57,8 +57,8 @@ namespace ZmqAgents.Nodes
         /// <summary>When the last path was lost; infinity if there is one.</summary>
         public double LostAt { get; set; } = double.PositiveInfinity;
 
-        /// <summary>Whether a path was ever up.</summary>
-        public bool WasReached { get; set; }
+        /// <summary>Whether a direct path was ever up.</summary>
+        public bool WasReachedDirectly { get; set; }
 
         /// <summary>When the next SEEK for it is due.</summary>
         public double SeekAt { get; set; }

@@ -144,7 +144,7 @@ namespace ZmqAgents.Nodes
         /// <summary>Handles a new or lost path.</summary>
         public void PathChanged(Peer peer, bool isNew)
         {
-            peer.WasReached |= peer.HasPath;
+            peer.WasReachedDirectly |= peer.IsAccepted || (peer.Dialled?.IsUp ?? false);
             peer.LostAt = peer.HasPath ? double.PositiveInfinity : Math.Min(peer.LostAt, _node.Now);
             if (peer.HasPath && isNew)
             {

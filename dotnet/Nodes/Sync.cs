@@ -272,7 +272,8 @@ namespace ZmqAgents.Nodes
         /// <summary>Decides whether a lost member is gone, when there is no full member to do so.</summary>
         private void Judge(Peer peer)
         {
-            bool isRefused = peer.WasReached && peer.Dialled != null && peer.Dialled.IsRefused;
+            // The endpoint of a member behind NAT may always refuse, and only its forwarder may be lost.
+            bool isRefused = peer.WasReachedDirectly && peer.Dialled != null && peer.Dialled.IsRefused;
             if (isRefused || peer.LostAt + GoneAfter < _node.Now)
             {
                 _node.Dialling.LookFor(_node.Table.Find(peer.Id));

@@ -9,7 +9,7 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, TypeSubscription, event, type_subscription
 
 from tests.dotnet.programs import MARKS, StartActor
-from tests.support.agents import Counter, Echo, agent
+from tests.support.agents import Counter, Echo, Patient, agent
 from tests.support.clusters import (
     Cluster,
     activated,
@@ -22,6 +22,7 @@ from tests.support.clusters import (
 )
 from tests.support.forwarders import Lab, new_lab
 from tests.support.messages import Number, Text
+from tests.support.ports import free_port
 from zmqagents import ZmqAgentRuntime
 from zmqagents.errors import PeerLost
 from zmqagents.keys import make_key
@@ -125,6 +126,25 @@ async def test_processes_behind_a_forwarder_reach_each_other(start_actor: StartA
             actor.kill()
             with pytest.raises(PeerLost):
                 await within(call)
+
+
+async def test_call_outlasts_a_forwarders_restart_although_direct_dials_are_refused(start_actor: StartActor) -> None:
+    key, endpoint = make_key(), f"tcp://127.0.0.1:{free_port()}"
+    async with new_lab() as lab:
+        forwarder = await lab.forwarder(bind=(endpoint,), cluster_key=key)
+        async with node_behind(lab, endpoint, key) as python:
+            await Patient.register(python, "patient", Patient)
+            actor = await start_actor(cluster=lab.name, broker_url=endpoint, cluster_key=key, listen="none")
+            await actor.tell("call", agent="patient/a", content="still there")
+            patient = await activated(python, "patient/a")
+            await within(patient.begun.wait())
+
+            await within(forwarder.stop())
+            await asyncio.sleep(1.2)  # the outage; C# looks for lost members once a second
+            await lab.forwarder(bind=(endpoint,), cluster_key=key)
+            patient.go_on.set()
+
+            assert (await actor.report("call"))["value"] == {"content": "still there"}
 
 
 async def test_process_detaches_from_a_forwarder_that_shuts_down(start_actor: StartActor) -> None:
