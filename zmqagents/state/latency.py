@@ -3,6 +3,9 @@
 A call also lasts longer if its batch is large or the event loop is busy. So each call counts only as long as the
 quickest recent one of its kind. Reads and writes are separate kinds, since a write also waits for a disk or a replica.
 
+A store that spends its time on each item may get no small batch during a backlog. Larger batches would then make its
+calls time out. So if even the quickest call is too slow to be explained by distance, nothing counts.
+
 *Rejected:* the quickest call ever. It would outlast a failover to a distant server, which a proxy can hide.
 """
 
@@ -11,6 +14,7 @@ from __future__ import annotations
 from zmqagents._platform import environment
 
 PERIOD_US = 5_000_000  # long enough to include a small batch on an idle event loop, even during a backlog
+MAX_LATENCY_US = 500_000  # more than a round trip to the other side of the world
 
 
 class _RecentMinimum:
@@ -43,4 +47,6 @@ class Latency:
         """Count a call that has just returned. It began at the uptime ``began_us``."""
         now_us = environment.current.uptime_us()
         quickest = self._writes if is_write else self._reads
-        self.total_us += quickest.including(now_us - began_us, now_us=now_us)
+        latency_us = quickest.including(now_us - began_us, now_us=now_us)
+        if latency_us <= MAX_LATENCY_US:
+            self.total_us += latency_us

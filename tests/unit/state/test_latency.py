@@ -46,9 +46,13 @@ def test_slow_call_counts_as_the_quickest_of_its_kind():
 
 
 def test_one_quick_call_is_remembered_for_more_than_a_period_but_not_for_good():
-    latencies_ms = counted_ms((write, 1), *[(write, PERIOD_MS // 5)] * 12)
-    assert latencies_ms[:8] == [1] * 8
-    assert latencies_ms[-1] == PERIOD_MS // 5
+    latencies_ms = counted_ms((write, 1), *[(write, PERIOD_MS // 20)] * 48)
+    assert latencies_ms[:32] == [1] * 32
+    assert latencies_ms[-1] == PERIOD_MS // 20
+
+
+def test_calls_that_are_all_slower_than_any_distance_are_not_taken_for_latency():
+    assert counted_ms(*[(write, 2_000)] * 8) == [0] * 8
 
 
 def test_slow_call_after_an_idle_time_is_not_taken_for_latency():
