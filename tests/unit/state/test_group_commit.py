@@ -57,6 +57,12 @@ async def test_changes_of_one_row_are_never_in_one_call(front: GroupCommit, stor
     assert store.data.rows["cart/1"].value == b"3"
 
 
+async def test_keys_to_forget_may_be_a_set(front: GroupCommit, data: MemoryData) -> None:
+    await front.claim(["cart/1", "cart/2"])
+    await asyncio.wait_for(front.forget({"cart/1"}), 5)
+    assert list(data.rows) == ["cart/2"]
+
+
 async def test_calls_are_bounded_in_number_and_size(front: GroupCommit, store: MemoryStore) -> None:
     rows = await front.claim([f"cart/{number}" for number in range(MAX_BATCH + 5)])
     await asyncio.gather(*(front.commit([change(row)]) for row in rows))
