@@ -29,6 +29,7 @@ import agent_framework
 from agent_framework import _tools
 from agent_framework._mcp import MCPTool
 from agent_framework._middleware import AgentMiddlewarePipeline, ChatMiddlewarePipeline, FunctionMiddlewarePipeline
+from agent_framework._sessions import _STATE_CLASS_REGISTRY
 from agent_framework._workflows._runner import RunnerImpl
 from agent_framework._workflows._typing_utils import is_instance_of, try_coerce_to_type
 
@@ -46,6 +47,7 @@ __all__ = [
     "_tools",
     "intercept",
     "is_instance_of",
+    "is_state_type",
     "named_arguments",
     "try_coerce_to_type",
 ]
@@ -114,6 +116,11 @@ def intercept(owner: object, name: str, handler: Callable[[TurnContext, partial[
         return wrapper
 
     patch(owner, name, wrap)
+
+
+def is_state_type(cls: type) -> bool:
+    """Return whether the class was passed to ``register_state_type``."""
+    return cls in _STATE_CLASS_REGISTRY
 
 
 def named_arguments(call: partial[Any]) -> dict[str, Any]:

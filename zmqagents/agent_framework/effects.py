@@ -1,7 +1,8 @@
 """Records what a step has changed in the objects of its run, and makes the same changes in a replay.
 
-A session belongs to the attempt. Any other object, such as a tool's keyword argument, may have outlived the attempt or
-be shared with other turns. Its member is restored only if this attempt has found it as the recorded one did.
+A hosted agent's session belongs to the attempt. Any other object, such as a tool's keyword argument or a local callee's
+session, may have outlived the attempt or be shared with other turns. Its member is restored only if this attempt has
+found it as the recorded one did.
 
 A change that can't be stored or restored gives a warning in the replay. The step has finished, and doesn't run again.
 """
@@ -16,7 +17,8 @@ import pathlib
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -25,6 +27,7 @@ from agent_framework import AgentSession, Message
 from pydantic import BaseModel
 
 from zmqagents.agent_framework import checkpoints
+from zmqagents.agent_framework.compat import is_state_type
 from zmqagents.agent_framework.sessions import read_state, write_state
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.replay.changed_objects import current_changed_objects
@@ -50,6 +53,8 @@ class _Attempt:
     """The ``_digests_of`` each container's members, before the first step that could change them."""
     applied: dict[tuple[object, Any], int] = dataclasses.field(default_factory=dict)
     """The order of each member's last replayed change. Of parallel steps, the last to finish has the changes of all."""
+    sessions: dict[int, tuple[object, dict[str, str]]] = dataclasses.field(default_factory=dict)
+    """The state of each of a callee's sessions, by its ``id``, with the digests of its members before any step."""
 
 
 _attempts: WeakKeyDictionary[TurnContext, _Attempt] = WeakKeyDictionary()
@@ -63,6 +68,8 @@ class Container:
     includes: Callable[[Any, Any], bool] = lambda _name, _member: True
     is_shared: bool = False
     """Whether other turns usually change it too, so that a replay is expected to find other values."""
+    in_place: Collection[str] = ()
+    """The members whose attributes a step has changed. A callee's handler may refer to such an object."""
 
     def members(self) -> dict[Any, Any]:
         """Return the watched members by name."""
@@ -76,6 +83,11 @@ class Container:
         old: Any = self.members().get(name)
         if type(old) is type(new) and isinstance(old, MUTABLE_CONTAINERS):
             refill(old, new)
+        elif type(old) is type(new) and name in self.in_place and hasattr(old, "__dict__"):
+            vars(old).update(vars(new))
+            if isinstance(old, BaseModel):  # for exclude_unset
+                old.model_fields_set.update(new.model_fields_set)
+                object.__setattr__(old, "__pydantic_extra__", new.model_extra)
         elif isinstance(self.value, dict):
             self.value[name] = new
         else:
@@ -90,23 +102,27 @@ class StepEffects:
     """The changes that one step makes. Create it before the step, also in a replay."""
 
     def __init__(self, turn: TurnContext, session: AgentSession | None, containers: Mapping[str, Container]) -> None:
-        if turn.is_callee and session is not None:  # a called agent's session may serve other turns
-            containers, session = {**containers, "session.state": Container(session.state)}, None
         self._turn = turn
         self._attempt = _attempts.setdefault(turn, _Attempt())
         self._session = Container({} if session is None else session.state)
         self._containers = containers
         self._before: dict[str | None, dict[Any, Any]] = {}
+        self._session_before: dict[Any, Any] = {}
         self._lost: list[str] = []
         self._changed_objects = current_changed_objects()
         for label in containers.keys() - self._attempt.initial.keys():
             self._attempt.initial[label] = {
                 name: _digests_of(member) for name, member in containers[label].members().items()
             }
+        state = self._session.value
+        if turn.is_callee and id(state) not in self._attempt.sessions:
+            digests = {str(name): digest_of(outline) for name, outline in self._outline(None).items()}
+            self._attempt.sessions[id(state)] = state, digests
 
     def begin(self) -> None:
         """Take a snapshot just before the step runs."""
         self._before = {label: self._outline(label) for label in (None, *self._containers)}
+        self._session_before = self._session.members()
 
     def lose(self, what: str, error: Exception) -> None:
         """Record that the step's change of ``what`` can't be stored."""
@@ -118,9 +134,16 @@ class StepEffects:
         record: dict[str, Any] = {"changed": {}, "dropped": dropped, "order": time.time_ns()}
         for name, value in changed.items():
             try:
-                _dump_session_member(record, str(name), value)
+                if self._turn.is_callee and not _needs_frameworks_form(value):
+                    record.setdefault("packed", {})[str(name)] = pack(value)
+                else:
+                    _dump_session_member(record, str(name), value)
             except UNSTORABLE as error:
                 self.lose(f"session.state[{name!r}]", error)
+        if self._turn.is_callee and (changed or dropped):
+            record["found"] = {str(name): self._initial_in_session(name) for name in (*changed, *dropped)}
+            record["in_place"] = [str(name) for name in changed if changed[name] is self._session_before.get(name)]
+            record["session_token"] = self._changed_objects.token_of(self._session.value)
         for label in self._containers:
             self._dump_container(record, label)
         has_own_objects = any(not self._containers[label].is_shared for label in record.get("tokens", ()))
@@ -143,11 +166,14 @@ class StepEffects:
         """Apply the changes that ``dump`` has recorded."""
         for text in record.get("lost", ()):
             warn_of_tool_change(text)
-        state = self._session
         changed = read_state(record.get("changed", {}))
         changed |= {name: unpack(data) for name, data in record.get("packed", {}).items()}
+        state = dataclasses.replace(self._session, in_place=record.get("in_place", ()))
         for name in (*changed, *record.get("dropped", ())):
-            self._apply(id(state.value), state, name, [changed[name]] if name in changed else [], record["order"])
+            if "found" not in record or record["found"][str(name)] == self._initial_in_session(name):
+                self._apply(id(state.value), state, name, [changed[name]] if name in changed else [], record["order"])
+            elif not self._changed_objects.has_survived(record["session_token"], state.value):
+                _warn_of_other_value(name, "session.state")
         for label, name, initial, value in record.get("objects", ()):
             if (container := self._containers.get(label)) is None:
                 continue
@@ -158,10 +184,11 @@ class StepEffects:
             elif initial in self._initial(label, name):
                 self._apply(label, container, name, checkpoints.load(value), record["order"])
             elif not has_survived and not container.is_shared:
-                warn_of_tool_change(
-                    f"a replayed step's change of {name!r} in {label} is not made again: the attempt began with"
-                    " another value"
-                )
+                _warn_of_other_value(name, label)
+
+    def _initial_in_session(self, name: Any) -> str | None:
+        _, digests = self._attempt.sessions[id(self._session.value)]
+        return digests.get(str(name))
 
     def _initial(self, label: str, name: Any) -> list[str | None]:
         return self._attempt.initial[label].get(name, [None])
@@ -183,12 +210,22 @@ class StepEffects:
 
     def _outline(self, label: str | None) -> dict[Any, Any]:
         members = self._container(label).members()
+        if label is None and self._turn.is_callee:  # nothing stores that session, so it may also hold services
+            return {
+                name: _outline_of(member, (), is_all_data=False, opaque=_written) for name, member in members.items()
+            }
         return {name: _outline_of(member, (), is_all_data=label is None) for name, member in members.items()}
 
     def _changes(self, label: str | None) -> tuple[dict[Any, Any], list[Any]]:
         before, now, members = self._before[label], self._outline(label), self._container(label).members()
         changed = {name: members[name] for name in now if name not in before or before[name] != now[name]}
         return changed, [name for name in before if name not in now]
+
+
+def _warn_of_other_value(name: Any, label: str) -> None:
+    warn_of_tool_change(
+        f"a replayed step's change of {name!r} in {label} is not made again: the attempt began with another value"
+    )
 
 
 def is_data(value: object) -> bool:
@@ -242,6 +279,12 @@ def _dump_session_member(record: dict[str, Any], name: str, value: Any) -> None:
         record.setdefault("packed", {})[name] = pack(value)
 
 
+def _needs_frameworks_form(value: Any) -> bool:
+    """Return whether only the framework can rebuild the value. It makes an unregistered object a dict, or warns."""
+    opaque = Packed(value, extended=True).opaque
+    return bool(opaque) and all(is_state_type(type(inner)) for inner in opaque)
+
+
 def _fits_a_state(value: Any) -> bool:
     try:
         encode_state({"value": value})
@@ -255,7 +298,26 @@ def _digests_of(member: Any) -> list[str | None]:
     return [digest_of(_outline_of(member, (), is_all_data=False, extended=extended)) for extended in (True, False)]
 
 
-def _outline_of(value: Any, outer: tuple[int, ...], *, is_all_data: bool, extended: bool = True) -> Any:
+def _name_of_class(value: object) -> str:
+    return type(value).__name__
+
+
+def _written(value: object) -> bytes | str:
+    """Return an object as the framework writes it in a session, or the name of its class if it can't."""
+    if is_state_type(type(value)):
+        with suppress(Exception):  # the application's encoder may raise anything
+            return encode_state({"value": write_state(value)})
+    return _name_of_class(value)
+
+
+def _outline_of(
+    value: Any,
+    outer: tuple[int, ...],
+    *,
+    is_all_data: bool,
+    extended: bool = True,
+    opaque: Callable[[Any], Any] = _name_of_class,
+) -> Any:
     """Return a copy for comparison. A session holds nothing but data, in any class that was registered for it."""
     if type(value) in _SCALARS:
         return value
@@ -263,7 +325,7 @@ def _outline_of(value: Any, outer: tuple[int, ...], *, is_all_data: bool, extend
         return id(value), dict(value.additional_properties)
     if id(value) in outer or is_lazy(value):
         return None if id(value) in outer else type(value).__name__
-    outline = partial(_outline_of, outer=(*outer, id(value)), is_all_data=is_all_data, extended=extended)
+    outline = partial(_outline_of, outer=(*outer, id(value)), is_all_data=is_all_data, extended=extended, opaque=opaque)
     if extended and not is_all_data and is_data(value) and (row := row_of(value)):
         return [repr(row.key), outline(without_committed(value, vars(value)))]
     if isinstance(value, list | tuple) or (extended and isinstance(value, deque)):
@@ -278,4 +340,4 @@ def _outline_of(value: Any, outer: tuple[int, ...], *, is_all_data: bool, extend
     if isinstance(value, _VALUES):
         return repr(value)
     packed = Packed(value, extended=extended)
-    return type(value).__name__ if packed.opaque else packed.data
+    return opaque(value) if packed.opaque else packed.data

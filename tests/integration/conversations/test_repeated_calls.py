@@ -739,3 +739,48 @@ async def test_replay_does_not_overwrite_a_callees_session_state_that_others_hav
     session.state["seats"] = 5
     await shop.answer()
     assert session.state["seats"] == 5
+
+
+class Cart:
+    """A class that Agent Framework can store in a session, and that is neither a dataclass nor a model."""
+
+    def __init__(self, items):
+        self.items = items
+
+    def to_dict(self):
+        return {"items": list(self.items)}
+
+    @classmethod
+    def from_dict(cls, data):
+        return cls(data["items"])
+
+
+@pytest.mark.parametrize("order", [("new", "shared"), ("shared", "new")], ids="-".join)
+async def test_replay_restores_a_callees_new_session_and_leaves_its_shared_one(shop, order):
+    af = pytest.importorskip("agent_framework")
+    af.register_state_type(Cart)
+
+    async def buy(ctx: af.FunctionInvocationContext) -> str:
+        """Buy tea."""
+        ctx.session.state["cart"].items.append("tea")
+        return "bought"
+
+    def new_session():
+        session = af.AgentSession()
+        session.state["cart"] = Cart([])
+        return session
+
+    async def handle():
+        sessions["new"] = new_session()
+        carts.update({name: session.state["cart"] for name, session in sessions.items()})
+        for name in order:
+            await build("agent_framework", buy, "Done")[0].run(name, session=sessions[name])
+
+    sessions, carts = {"shared": new_session()}, {}
+    await add_agent(shop.runtime, handle)
+    await shop.host_function(shop.call_and_ask)
+    await shop.chat.send("Go")
+    carts["shared"].items.append("milk")
+    await shop.answer()
+    assert (carts["new"].items, carts["shared"].items) == (["tea"], ["tea", "milk"])
+    assert all(session.state["cart"] is carts[name] for name, session in sessions.items())
