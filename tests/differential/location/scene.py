@@ -195,6 +195,7 @@ def libraries_variables():
     """The names of the context variables that libraries have set. The default topic shows AutoGen's handler."""
     names = {variable.name for variable in copy_context()} - {"tenant", "decimal_context", OPENTELEMETRY}
     names.discard("_MESSAGE_HANDLER_CONTEXT")
+    names.discard("_GENERIC_TYPES_CACHE")  # an old Pydantic sets it wherever a generic model is first used
     return sorted(name for name in names if not name.startswith("zmqagents"))
 
 
