@@ -1,15 +1,14 @@
-"""A small application. Run with an earlier release, it fills the stores whose URLs are its arguments."""
+"""States, reminders, and the outcome of a call with an id."""
 
 import asyncio
-import sys
-import uuid
 from dataclasses import dataclass
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, message_handler
 
-from zmqagents import ZmqAgentRuntime
+RELEASES = tuple(f"0.{minor}.0" for minor in range(1, 13))
+ON_SERVERS = True
 
-ANN, BOB = AgentId("cart", "ann"), AgentId("cart", "bob/ü 🛒")
+ANN, BOB, EVE = AgentId("cart", "ann"), AgentId("cart", "bob/ü 🛒"), AgentId("closed", "eve")
 WEEK_S = 7 * 24 * 3600
 DETAILS = {"text": "é\0\n🍵", "numbers": [0, -1, 2**63 - 1, 0.1], "nested": {"none": None, "yes": True, "empty": {}}}
 
@@ -45,8 +44,8 @@ class Closed(Cart):
         await asyncio.Event().wait()
 
 
-async def fill(url):
-    runtime = ZmqAgentRuntime(cluster=uuid.uuid4().hex, discovery="none", state=url, drain_timeout_s=0.1)
+async def begin(scene):
+    runtime = scene.runtime(drain_timeout_s=0.1)
     await Cart.register(runtime, "cart", Cart)
     await Closed.register(runtime, "closed", Closed)
     async with runtime:
@@ -54,9 +53,22 @@ async def fill(url):
         await runtime.send_message(Item("milk"), ANN)
         await runtime.send_message(Item("x" * 100_000), BOB)
         await runtime.remind(ANN, Item("bread"), in_s=WEEK_S, every_s=WEEK_S, name="weekly")
-        await runtime.remind(AgentId("closed", "eve"), Item("overdue"), in_s=0.5, name="once")
+        await runtime.remind(EVE, Item("overdue"), in_s=0.5, name="once")
 
 
-if __name__ == "__main__":
-    for argument in sys.argv[1:]:
-        asyncio.run(fill(argument))
+async def finish(scene):
+    runtime = scene.runtime()
+    for agent_type in ("cart", "closed"):
+        await Cart.register(runtime, agent_type, Cart)
+    await runtime.start()
+    assert await runtime.agent_save_state(ANN) == {"items": ["tea", "milk"], "details": DETAILS}
+    assert await runtime.agent_save_state(BOB) == {"items": ["x" * 100_000]}
+    [weekly] = await runtime.reminders(ANN)
+    assert (weekly.name, weekly.every_s, weekly.message_type) == ("weekly", WEEK_S, "Item")
+    assert (weekly.due - scene.now()).days == 6
+    while not (items := (await runtime.agent_save_state(EVE))["items"]):  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
+    assert items == ["overdue"]
+    if not scene.is_imported:  # an export has no outcomes
+        assert await runtime.send_message(Item("tea"), ANN, message_id="order-1") == 1
+    assert await runtime.send_message(Item("jam"), ANN) == 3

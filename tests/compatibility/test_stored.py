@@ -1,0 +1,45 @@
+"""What each release has stored or exported opens whole, and its unfinished work continues. See stored/README.md."""
+
+import pytest
+
+from tests.compatibility.releases import RELEASES
+from tests.compatibility.stored import captures, dumps
+from tests.compatibility.stored.loading import restored
+from tests.compatibility.stored.scene import SCENARIOS, module_of
+
+pytest.register_assert_rewrite(*(f"{SCENARIOS}.{name}" for name in captures.SCENARIOS))
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+BASIC = ("shop", "office")
+"""CI opens these in every form. Of the other scenarios, it opens the SQLite dumps."""
+
+
+def cases():
+    for release, scenario, engine in captures.captured():
+        for kind in ("sqlite", "export") if engine == "sqlite" else (engine,):
+            marks = () if kind == "sqlite" or scenario in BASIC else pytest.mark.soak
+            yield pytest.param(release, scenario, kind, marks=marks, id=f"{scenario}-{release}-{kind}")
+
+
+@pytest.fixture
+def empty_store(request, kind, tmp_path):
+    if kind == "redis":
+        return request.getfixturevalue("redis_server").fresh_url()
+    if kind == "postgresql":
+        return dumps.new_database(request.getfixturevalue("postgresql_server"))
+    return f"sqlite://{tmp_path}/state.db"
+
+
+@pytest.mark.parametrize(("release", "scenario", "kind"), list(cases()))
+async def test_work_continues_after_an_upgrade(release, scenario, kind, empty_store, tmp_path):
+    async with restored(release, scenario, kind, empty_store, tmp_path / "files") as scene:
+        await scene.play(scenario)
+
+
+@pytest.mark.parametrize("scenario", captures.SCENARIOS)
+def test_every_release_has_its_captures(scenario):
+    assert set(module_of(scenario).RELEASES) <= set(RELEASES)
+    expected = {(release, engine) for release in RELEASES for engine in captures.engines_of(release, scenario)}
+    found = {(release, engine) for release, name, engine in captures.captured() if name == scenario}
+    assert found == expected, "run tools/capture-stores RELEASE"
