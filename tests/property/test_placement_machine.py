@@ -58,7 +58,7 @@ class Placement(Machine):
             self.by_name[name] = self.wiring.join(name, ["worker"], phase=phase, policy=policy)
             if not late:
                 self.joined.add(name)
-        if not is_steady:  # as beside a host of release 0.11.0, where no response to a census lasts
+        if not is_steady:  # as beside a host that may give agents away, where no response to a census lasts
             self.by_name[1].announce(keeps_agents=False)
             self.wiring.settle()
         if active:  # so that the third host becomes the home of agents that exist

@@ -24,8 +24,8 @@ from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, short
 from zmqagents.protocol.wire.records import CENSUS_REPORTS, LINK_GOSSIP, SEGMENTS, HostedType, Phase, SubscriptionKind
 from zmqagents.runtime.identities import is_generated_id
 
-FEATURES_OF_0_4 = frozenset({CLOSES_IDLE, CENSUS_REPORTS})
-FEATURES = FEATURES_OF_0_4 | {LINK_GOSSIP, SEGMENTS}
+FEWER_FEATURES = frozenset({CLOSES_IDLE, CENSUS_REPORTS})
+FEATURES = FEWER_FEATURES | {LINK_GOSSIP, SEGMENTS}
 JOIN_TIMEOUT_S = 3.0
 DRAIN_TIMEOUT_S = 10.0  # the default of the runtime
 POLL_S = 0.05

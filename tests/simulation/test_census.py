@@ -199,7 +199,7 @@ def test_reports_from_before_a_withdrawal_are_not_responses_after_it(hosts):
     assert not hosts_of(key, [home])
 
 
-def test_host_of_an_earlier_release_is_sent_census_at_once(hosts):
+def test_host_without_reports_is_sent_census_at_once(hosts):
     old, home = hosts[4:6]
     old.do(lambda: old.node.publish_record(replace(old.node.record, features=frozenset())))
     old.network.run_until(lambda: converged(hosts))

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.simulation.network import Network
-from tests.simulation.process import FEATURES, FEATURES_OF_0_4, Process, converged
+from tests.simulation.process import FEATURES, FEWER_FEATURES, Process, converged
 from zmqagents.protocol.liveness.failure_detector import MemberState
 
 PORTS = ["mapped", "firewalled"]
@@ -50,9 +50,9 @@ def test_laptop_hears_changes_and_the_death_of_a_later_member(port):
 
 
 @pytest.mark.parametrize("port", PORTS)
-def test_laptop_learns_of_a_later_member_through_a_seed_of_an_earlier_release(port):
-    network, first, laptop = laptop_with_seed(port, FEATURES_OF_0_4)
-    second = server(network, "second", port, features=FEATURES_OF_0_4)
+def test_laptop_learns_of_a_later_member_through_a_seed_without_link_gossip(port):
+    network, first, laptop = laptop_with_seed(port, FEWER_FEATURES)
+    second = server(network, "second", port, features=FEWER_FEATURES)
     network.run_until(lambda: second.is_active and laptop.knows(second), within_s=3.0)
     assert not first.strays
 

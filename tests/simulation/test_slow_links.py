@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.application import FETCH
 from tests.simulation.forwarders import Forwarder
 from tests.simulation.network import Network
-from tests.simulation.process import FEATURES, FEATURES_OF_0_4, Process, converged
+from tests.simulation.process import FEATURES, FEWER_FEATURES, Process, converged
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import SubscriptionKind
@@ -155,8 +155,8 @@ def test_upload_to_a_blocked_process_continues_when_it_resumes():
     assert not laptop.lost(worker)
 
 
-def test_response_reaches_an_earlier_release():
-    network, laptop, [worker] = laptop_and_workers(features=FEATURES_OF_0_4)
+def test_response_reaches_a_member_without_segments():
+    network, laptop, [worker] = laptop_and_workers(features=FEWER_FEATURES)
     network.run_until(are_answered(fetch(laptop, worker, 300_000)), within_s=2 * need_s(300_000))
 
 

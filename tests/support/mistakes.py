@@ -29,7 +29,6 @@ IDLE_HOSTS = "hosts-idle"
 TOO_MANY_HOSTS = "hosts-exceed-limit"
 SHARED_SESSION = "session-shared"
 SHARED_WORKFLOW = "workflow-shared"
-UNSUPPORTED_RELEASE = "release-unsupported"
 # No crash or partition causes these, so tools/chaos fails on them too.
 OF_DESIGN = (NOT_PERSISTED, IGNORED_EVENTS, IMMOVABLE, IDLE_HOSTS, TOO_MANY_HOSTS, SHARED_SESSION, COPIED_STORE)
 WARNINGS = (
@@ -42,7 +41,6 @@ WARNINGS = (
     REPLACED_STATE,
     UNANNOUNCED,
     SHARED_WORKFLOW,
-    UNSUPPORTED_RELEASE,
 )
 
 _HOOK_FOLDER = Path(__file__).with_name("mistake_hook")

@@ -305,7 +305,7 @@ class BlockingClient:
             timeout_s: How long to wait for its hosts.
 
         Raises:
-            UnsupportedError: A host runs C#, or a release before 0.13.0.
+            UnsupportedError: A host runs C#.
             CallTimeoutError: A host doesn't respond.
             PeerLost: A host was lost meanwhile.
             UndeliverableException: A host has left meanwhile.

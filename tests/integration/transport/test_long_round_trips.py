@@ -81,7 +81,7 @@ async def test_overloaded_process_completes_and_reports_a_slow_handshake_with_a_
 @pytest.mark.parametrize("heartbeat_s", [0.75, 5], ids=["neither has it", "the seed lacks it"])
 async def test_slow_handshake_is_reported_with_the_setting(cluster, caplog, monkeypatch, heartbeat_s):
     monkeypatch.setattr("zmqagents.transport.zeromq.dialling._QUICK_S", ())  # report the first failure
-    monkeypatch.setattr(TransportOptions, "for_overload", lambda self: self)  # the seed's limit before 0.12.0
+    monkeypatch.setattr(TransportOptions, "for_overload", lambda self: self)  # a seed that doesn't raise its limit
     worker = await cluster.host(**SETTINGS)
     async with distant(endpoint_of(worker)) as seed:
         await cluster.host(seeds=[seed], zmtp_heartbeat_s=heartbeat_s, join_timeout_s=0, **SETTINGS)

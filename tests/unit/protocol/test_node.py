@@ -12,7 +12,6 @@ from tests.unit.protocol.builders import event, make_record, node_id, reply, req
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.connections.discovered import CROWD
-from zmqagents.protocol.connections.handshake import PROBE_TOKEN
 from zmqagents.protocol.link.events import EventLimits
 from zmqagents.protocol.link.link import LinkLimits
 from zmqagents.protocol.liveness.failure_detector import VERIFY_EVERY_S
@@ -701,11 +700,6 @@ class TestRaces:
         wire.hear()
         wire.say(f.Ack(gap=False))
         assert wire.frames_during(VERIFY_EVERY_S + 0.5) == [f.Ping(0, 0)]
-
-    def test_late_response_to_the_version_probe_does_not_end_a_link(self, wire: Wire) -> None:
-        wire.session = 0
-        wire.say(f.Pong(PROBE_TOKEN))
-        assert wire.is_up
 
     def test_seed_that_has_refused_us_is_asked_until_it_responds_after_its_restart(self) -> None:
         wire = Wire()

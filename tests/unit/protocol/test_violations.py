@@ -182,10 +182,6 @@ class TestGreetings:
         assert bye.text.startswith("invalid greeting")
         assert cause in bye.text
 
-    def test_that_of_a_prerelease_is_an_incompatible_version(self):
-        bye = self.refusal(1, 1, ["features"], "default", 0, b"")
-        assert (bye.code, bye.text[:21]) == (WireCode.VERSION_MISMATCH, "incompatible versions")
-
     def test_garbage_is_no_greeting(self):
         wire = Wire()
         wire.node.receive(PEER, [b"\x91\x01"], wire.now_s)

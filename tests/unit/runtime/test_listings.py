@@ -105,7 +105,9 @@ async def test_frozen_host_is_an_error_and_not_a_shorter_list(wired):
     wired.hub.thaw(node_of(first).node_id)
 
 
-@pytest.mark.parametrize(("quiet", "text"), [(0, "upgrade node-1"), (1, "hosted in C# by node-1")])
+@pytest.mark.parametrize(
+    ("quiet", "text"), [(0, "node-1 .* hosts 'room', but doesn't report them"), (1, "hosted in C# by node-1")]
+)
 async def test_host_that_cannot_list_its_agents_is_named(wired, quiet, text):
     host, client = await wired.pair(Room)
     node = node_of(host)

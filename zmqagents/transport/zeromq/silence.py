@@ -10,7 +10,7 @@ connection is shut down. To libzmq it looks as if the peer had gone, and the fai
 **No false alarms.**
 
 - The TTL is the peer's own, for each connection. libzmq doesn't reveal that of a PING, so a DEALER also announces it
-  in its handshake. A peer that announces none, as before release 0.12.0, may ping rarely or never, and isn't watched.
+  in its handshake. A peer that announces none may ping rarely or never, and isn't watched.
 - Watching begins with the first message, so a slow handshake is safe.
 - Any byte counts, so a large message on a slow link is safe.
 - If this process was frozen or starved, its full receive window may have silenced the peer. So the silence must last
