@@ -232,28 +232,27 @@ class ClusterMonitor:
         return sorted(found, key=lambda summary: (-summary.traffic.per_s, -summary.traffic.handled, summary.type))
 
     def _add_unhandled(self, traffic: TrafficSummary, name: str) -> None:
-        failed, cancelled = _caller_failures((samples.now for samples in self._samples.values()), name)
-        traffic.handled += failed - cancelled
+        failed = _caller_failures((samples.now for samples in self._samples.values()), name)
+        traffic.handled += failed
         traffic.failed += failed
-        traffic.cancelled -= cancelled
         twice = [
             (samples.now, samples.before)
             for samples in self._samples.values()
             if samples.before is not None and samples.seconds
         ]
         if twice:
-            failed, cancelled = _caller_failures((now for now, _ in twice), name)
-            failed_before, cancelled_before = _caller_failures((before for _, before in twice), name)
-            failed, cancelled = failed - failed_before, cancelled - cancelled_before
+            failed = _caller_failures((now for now, _ in twice), name)
+            failed_before = _caller_failures((before for _, before in twice), name)
             seconds = max(samples.seconds for samples in self._samples.values())
-            traffic.failed_per_s = round(traffic.failed_per_s + max(failed, 0) / seconds, 1)
-            traffic.per_s = max(round(traffic.per_s + max(failed - cancelled, 0) / seconds, 1), traffic.failed_per_s)
+            per_s = max(failed - failed_before, 0) / seconds
+            traffic.failed_per_s = round(traffic.failed_per_s + per_s, 1)
+            traffic.per_s = max(round(traffic.per_s + per_s, 1), traffic.failed_per_s)
 
     def _failure_ratio(self, name: str) -> float:
         def totals(samples: list[Stats]) -> tuple[int, int]:
             rows = [row for stats in samples for row in _to(stats.handled, name)]
-            failed, cancelled = _caller_failures(samples, name)
-            return _failures(rows) + failed, _count(rows) + failed - cancelled
+            failed = _caller_failures(samples, name)
+            return _failures(rows) + failed, _count(rows) + failed
 
         failed, ended = totals([samples.now for samples in self._samples.values()])
         failed_before, ended_before = totals(
@@ -319,11 +318,8 @@ def _is_failure(error: str) -> bool:
     return error.partition(":")[0] not in ("", CANCELLED)
 
 
-def _caller_failures(samples: Iterable[Stats], name: str) -> tuple[int, int]:
-    """Count the calls to a type that failed only for their callers, and the cancelled handlers among them.
-
-    A handler may raise the same exception that its caller sees. Release 0.1.0 counts a timeout as a cancellation.
-    """
+def _caller_failures(samples: Iterable[Stats], name: str) -> int:
+    """Count the calls to a type that failed only for their callers. A handler may raise what its caller sees."""
     called: Counter[str] = Counter()
     handled: Counter[str] = Counter()
     for stats in samples:
@@ -333,8 +329,7 @@ def _caller_failures(samples: Iterable[Stats], name: str) -> tuple[int, int]:
         for row in _to(stats.handled, name):
             if row.kind == "call":
                 handled[row.error] += row.count
-    failed = called - handled
-    return failed.total(), min(failed["CallTimeoutError"], handled[CANCELLED])
+    return (called - handled).total()
 
 
 def _to(rows: Iterable[StatsRow], name: str | None) -> list[StatsRow]:

@@ -166,7 +166,7 @@ class SampleFeed:
         return process
 
     async def _stats_of(self, peer: PeerInfo) -> Stats | None:
-        """Return a process's statistics, or None if it has just left, or its release or language can't report them."""
+        """Return a process's statistics, or None if it has just left, or its language can't report them."""
         stats = None
         with contextlib.suppress(*POLL_ERRORS):
             stats = await self._runtime.stats(

@@ -94,7 +94,7 @@ def calls(count: int, error: str = "", place: int = 5, to: str = "browser") -> S
 
 
 async def test_failed_calls_count_once_whichever_process_reports_them(show: Show) -> None:
-    handled = [calls(60), calls(30, "CancelledError")]
+    handled = [calls(60), calls(30, "CallTimeoutError")]
     called = [calls(60, place=13), calls(40, "CallTimeoutError", place=13), calls(10, "AgentNotFound", to="nobody")]
     page = await show([sample(0, stats(0, [])), sample(5, stats(5, handled, called=called))])
     await expect(page.locator("[data-name=failures]")).to_contain_text("45 % of calls")  # 50 of 110

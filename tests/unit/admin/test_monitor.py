@@ -16,10 +16,10 @@ from zmqagents.runtime.telemetry.stats import Backlog, Queue, Run, Runs, Stats, 
 
 
 def stats_of(now_s: float, answered: int, failed: int = 0, *, process: str = "field-1", **more: Any) -> Stats:
-    """A process that has handled so many calls of type browser, each within 2 to 5 ms."""
+    """A process that has handled so many calls of type browser, each in 2 ms."""
     rows = [
-        StatsRow("browser", "Fetch", "call", "planner", count=answered, buckets=[0, 0, 0, 0, 0, answered]),
-        StatsRow("browser", "Fetch", "call", "planner", "TimeoutError", count=failed, buckets=[0, 0, 0, 0, 0, failed]),
+        StatsRow("browser", "Fetch", "call", "planner", count=answered, histogram_us={2_000: answered}),
+        StatsRow("browser", "Fetch", "call", "planner", "TimeoutError", count=failed, histogram_us={2_000: failed}),
     ]
     return Stats(process, process, now_ms=int(now_s * 1_000), handled=rows, agents={"browser": 2}, **more)
 
@@ -106,11 +106,11 @@ async def test_undeliverable_calls_are_failures_of_their_type() -> None:
     assert (nobody.traffic.per_s, nobody.traffic.failed_per_s) == (3.0, 3.0)
 
 
-async def test_call_that_timed_out_is_one_failure_with_its_cancelled_handler() -> None:
+async def test_call_that_timed_out_is_one_failure_with_its_handler() -> None:
     reported = stats_of(1.0, 5, called=[called("CallTimeoutError", 4)])
-    reported.handled.append(called("CancelledError", 3))
+    reported.handled += [called("CallTimeoutError", 3), called("CancelledError", 2)]
     [browser] = (await Cluster("field-1").poll(reported)).types
-    assert (browser.traffic.handled, browser.traffic.failed) == (9, 4)
+    assert (browser.traffic.handled, browser.traffic.failed, browser.traffic.cancelled) == (11, 4, 2)
 
 
 @pytest.mark.parametrize("seconds", [0.0, 1.0])

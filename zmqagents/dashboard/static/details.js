@@ -52,13 +52,12 @@ function agentView(view) {
   const total = (name) => live.reduce((sum, report) => sum + report[name], 0);
   const [handlers, queue] = [live.flatMap((report) => report.handlers), live.flatMap((report) => report.queue)];
   const queued = total("queued");
-  const isQueueKnown = live.every((report) => report.queued !== null);
   const { stored } = view;
   const state = stored?.state_bytes ? payload(stored.state) : empty(stored ? "Nothing is persisted." : view.store_error ? "Unknown." : "In memory only: there is no store.");
   return html`${requests(stored?.requests)}<section class="wide"><h2>Running <small>${plural(total("running"), "handler")}, and where each awaits</small></h2>
       ${handlers.length ? handlers.map((report) => handler(report, view)) : empty("Nothing.")}${omitted(total("running") - handlers.length)}</section>
-    <section class="narrow"><h2>Queue <small>${isQueueKnown ? plural(queued, "message") : ""}</small></h2>
-      ${queue.length ? table("queue", ["Message", "waiting for"], queue.map((message) => html`<tr><td>${message.message_type}</td><td>${duration(message.waited_s)}</td></tr>`)) : empty(isQueueKnown ? "Nothing." : "Unknown: its host runs an earlier release.")}
+    <section class="narrow"><h2>Queue <small>${plural(queued, "message")}</small></h2>
+      ${queue.length ? table("queue", ["Message", "waiting for"], queue.map((message) => html`<tr><td>${message.message_type}</td><td>${duration(message.waited_s)}</td></tr>`)) : empty("Nothing.")}
       ${omitted(queued - queue.length)}
       <h2 class="below">State <small>${stored?.state_bytes ? `${plural(stored.state_bytes, "byte")} in ${view.store}${stored.state_version > 1 ? `, version ${stored.state_version}` : ""}` : ""}</small></h2>${state}</section>
     ${stored ? Object.keys(KINDS).map((kind) => messages(view, kind)) : ""}`;

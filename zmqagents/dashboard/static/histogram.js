@@ -5,7 +5,7 @@ const BOUNDS_S = [
   1e-4, 2e-4, 5e-4, 1e-3, 2e-3, 5e-3, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500,
 ];
 
-// Event loop lag, and the rows of release 0.1.0, have only buckets, which count at their lower bounds.
+// Event loop lag has only buckets, which count at their lower bounds.
 function histogramOf(row) {
   if (row?.histogram_us) return new Map(Object.entries(row.histogram_us).map(([us, count]) => [Number(us), count]));
   return new Map((row?.buckets ?? []).map((count, place) => [place ? Math.round(1e6 * BOUNDS_S[place - 1]) : 1, count]));

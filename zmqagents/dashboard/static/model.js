@@ -257,24 +257,18 @@ export class Cluster {
     this.total = { ...total, hasLatencies, failures: total.callCount ? total.failed / total.callCount : 0, median: percentile(times, 50), high: percentile(times, 99) };
   }
 
-  // Calls that failed for their callers, but in no handler. A handler may raise the same exception that its caller sees,
-  // and release 0.1.0 counts a timeout as a cancellation.
+  // Calls that failed for their callers, but in no handler. A handler may raise the same exception that its caller sees.
   addUnhandled(type, fail, total) {
     for (const process of this.processes.values()) {
       for (const row of process.called) {
         if (!CALLER_ERRORS.has(row.error) || !row.count) continue;
         const of = type(row.to);
-        const match = (error, max) => {
-          const both = Math.min(max, of.calls.get(error) ?? 0);
-          add(of.calls, error, -both);
-          return both;
-        };
-        const count = row.count - match(row.error, row.count);
+        const both = Math.min(row.count, of.calls.get(row.error) ?? 0);
+        add(of.calls, row.error, -both);
+        const count = row.count - both;
         if (!count) continue;
-        const cancelled = row.error === "CallTimeoutError" ? match(CANCELLED, count) : 0;
-        of.cancelled -= cancelled;
-        of.count += count - cancelled;
-        total.callCount += count - cancelled;
+        of.count += count;
+        total.callCount += count;
         fail(of, { ...row, count }, process);
       }
     }
@@ -347,7 +341,7 @@ export class Cluster {
     return found.sort((a, b) => order[a.level] - order[b.level] || a.place - b.place);
   }
 
-  // Splits, lost stores and older releases. Processes with the same problem share one finding.
+  // Splits, lost stores and older app versions. Processes with the same problem share one finding.
   hostFindings() {
     const found = new Map();
     const report = (process, level, kind, [singular, many], text) => {

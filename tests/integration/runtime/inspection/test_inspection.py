@@ -16,13 +16,12 @@ from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.support.analysts import Analyst, Ask
 from tests.support.clusters import endpoint_of, within
 from tests.support.commands import run
-from tests.support.internals import lifecycle_of, limit_scheduler
+from tests.support.internals import limit_scheduler
 from tests.support.timeouts import NEVER_S
 from zmqagents import Retry, conversations, current_user, step, wait_for_signal
 from zmqagents.admin.inspection import ClusterInspector, InspectingRuntime
 from zmqagents.cli.main import app
 from zmqagents.cli.store import StoreTarget
-from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.inspection import stored
 from zmqagents.runtime.inspection.reports import ListRequest
 
@@ -166,16 +165,6 @@ async def test_inspecting_activates_no_agent_and_reads_a_bounded_part_of_a_backl
     assert view.location == "analyst/ann is not active: its next message activates it"
     assert (len(view.stored.messages), view.stored.is_complete) == (stored.MAX_LISTED, False)
     assert not (await host.stats(agent=str(ANN))).has_agent
-
-
-async def test_host_without_the_operation_still_reports_its_handlers(cluster, host, url):
-    del lifecycle_of(host).require_running().operations.services[Operation.INSPECT]
-    await host.submit(Ask("a", via="gather"), ANN, job_id="r-1")
-    async with inspector_of(cluster, url) as inspector:
-        view = await view_when(inspector, lambda view: view.hosts and view.hosts[0].live.is_active, str(ANN))
-    assert [one.message_type for one in view.hosts[0].live.handlers] == ["Ask"]
-    assert view.hosts[0].live.queued is None
-    assert [(one.id, one.state) for one in view.stored.messages] == [("r-1", "running")]
 
 
 async def test_store_is_read_directly_if_no_host_runs(cluster, host, url):
