@@ -10,7 +10,7 @@ from agent_framework import Agent, BaseChatClient
 
 from examples.agent_framework_workflow.scripted import ScriptedClient
 from zmqagents import ZmqAgentRuntime
-from zmqagents.agentchat import host
+from zmqagents.conversations import host
 from zmqagents.migration import TeamParticipant
 
 

@@ -8,7 +8,7 @@ from autogen_agentchat.agents import AssistantAgent
 
 from examples.agentchat_team.models import choose_model
 from zmqagents import ZmqAgentRuntime
-from zmqagents.agentchat import host
+from zmqagents.conversations import host
 
 
 def editor() -> AssistantAgent:

@@ -3,7 +3,6 @@
 import json
 from base64 import b64encode
 from random import Random
-from types import SimpleNamespace
 
 import msgpack
 import pytest
@@ -11,8 +10,6 @@ import pytest
 from zmqagents.conversations.replay.recording import MIN_SAVED_BYTES
 from zmqagents.langgraph.blobs import Blob
 from zmqagents.langgraph_log.writes import GraphWrites
-
-ALLOWED = SimpleNamespace(may_store_differences=True, allow_difference=lambda: True)
 
 
 def text(random, size):
@@ -52,7 +49,7 @@ def test_edited_value_is_restored_from_its_difference(kind):
         value = Blob("bytes", edited(random, random.choice([first, second]).content, make))
         known = {blob.key: blob for blob in (file, first, second)}
 
-        restored = Blob.restored(as_json(value.stored(known.values(), ALLOWED)), known)
+        restored = Blob.restored(as_json(value.stored(known.values(), with_ranges=True)), known)
 
         assert restored.content == value.content, seed
 
@@ -68,23 +65,22 @@ def test_difference_grows_with_the_edits_however_far_apart(kind, trimmed, edits)
         start = random.randrange(len(content))
         content[start : start + 10] = text(random, 20)
 
-    assert len(json.dumps(Blob("bytes", bytes(content)).stored([earlier], ALLOWED))) < 500 + 300 * edits
+    assert len(json.dumps(Blob("bytes", bytes(content)).stored([earlier], with_ranges=True))) < 500 + 300 * edits
 
 
-def test_small_saving_does_not_ask_for_a_difference():
+def test_small_saving_is_not_stored_as_a_difference():
     random = Random(0)
     earlier = Blob("bytes", text(random, MIN_SAVED_BYTES), "earlier", is_fixed=True)
     value = Blob("bytes", earlier.content[1_000:] + text(random, 50_000))
-    never_asked = SimpleNamespace(may_store_differences=True, allow_difference=pytest.fail)
 
-    assert value.stored([earlier], never_asked) == value.stored()
+    assert value.stored([earlier], with_ranges=True) == value.stored()
 
 
 def notes_of(documents, known):
     """The notes of a node that writes each of these values in turn."""
     for number, document in enumerate(documents):
         blob = Blob("msgpack", msgpack.packb(document), f"t{number} 0", is_fixed=True)
-        write = {"task": f"t{number}", "index": 0, "channel": "page", "value": blob.stored(known, ALLOWED)}
+        write = {"task": f"t{number}", "index": 0, "channel": "page", "value": blob.stored(known, with_ranges=True)}
         entry = {"place": ["", ""], "task": f"edit {number}", "record": {"writes": [write]}}
         yield json.dumps({"entry": entry, "revision": 0}).encode()
         known = [blob]

@@ -34,6 +34,7 @@ from zmqagents.conversations.replay.changed_objects import current_changed_objec
 from zmqagents.conversations.replay.rows import ROW_REMEDY, is_lazy, is_mapped, row_of, without_committed
 from zmqagents.conversations.replay.values import MUTABLE_CONTAINERS, Packed, pack, refill, unpack
 from zmqagents.conversations.turn import digest_of
+from zmqagents.conversations.upgrades.digests import all_digests
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 from zmqagents.runtime.api.serialization import decode_state, encode_state, is_json
@@ -294,8 +295,8 @@ def _fits_a_state(value: Any) -> bool:
 
 
 def _digests_of(member: Any) -> list[str | None]:
-    """Return the member's digest, and the one that release 0.4.0 would have stored."""
-    return [digest_of(_outline_of(member, (), is_all_data=False, extended=extended)) for extended in (True, False)]
+    """Return each digest that a record may have of the member."""
+    return all_digests(lambda extended: digest_of(_outline_of(member, (), is_all_data=False, extended=extended)))
 
 
 def _name_of_class(value: object) -> str:

@@ -60,8 +60,7 @@ def _recorded_handler(turn: TurnContext, find_handler: partial[Any]) -> Callable
             setting(source, executor.id),
             setting(is_forwarded, _forwards_updates(executor, context)),
         ):
-            # Release 0.3.0 has recorded the steps within a handler without one around them.
-            if not _is_applications(executor) or turn.notes.is_legacy:
+            if not _is_applications(executor) or not turn.notes.format.wraps_handlers:
                 _record_request_ids(turn, context)
                 await handler(*arguments, **options)
             else:

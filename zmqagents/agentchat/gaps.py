@@ -32,10 +32,11 @@ from zmqagents.runtime.api.agents import patch
 
 OCCUPANCY = "_zmqagents_occupancy"
 
+_REMOTE_THREAD = "its thread is stored by the service: use an AssistantAgent with that service's model client"
 _UNSUPPORTED = {
-    "AzureAIAgent": "its thread is stored by the service",
-    "MultimodalWebSurfer": "its browser's pages and cookies can't be saved",
-    "OpenAIAssistantAgent": "its thread is stored by the service",
+    "AzureAIAgent": _REMOTE_THREAD,
+    "MultimodalWebSurfer": "its browser's pages and cookies can't be saved: create and close it inside a tool",
+    "OpenAIAssistantAgent": _REMOTE_THREAD,
 }
 
 _loading = ContextVar("zmqagents_loading", default=False)

@@ -79,7 +79,7 @@ class Member:
     async def save_for_store(self) -> Mapping[str, Any]:
         """Return the state in a storable form, or else as a ``VolatileState``.
 
-        Release 0.1.0 did not persist inner agents, so their states may hold anything.
+        AgentChat itself never saves such an inner agent, so its state may hold anything.
         """
         state = await self.save()
         if not self.path or _is_storable(state):

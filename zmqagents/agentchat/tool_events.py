@@ -1,7 +1,7 @@
 """The stored form of the events that a tool streams, such as those of an agent inside it.
 
 Adjacent chunks of a model's text are stored as one event with their lengths, and a replay cuts it again: a team's
-termination conditions see each chunk. Earlier releases skip the lengths, and replay one chunk.
+termination conditions see each chunk.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The messages between a ``RemoteAgent`` and its host.
 
-An AgentChat message travels as the key of its class and its JSON, which release 0.1.0 reads with pydantic. What plain
-JSON would lose is in a duplicate first member, which that release skips (see ``serialization/state.py``).
+An AgentChat message travels as the key of its class and its JSON. What plain JSON would lose is in a duplicate first
+member, as in a stored state (see ``serialization/state.py``).
 """
 
 from __future__ import annotations

@@ -168,7 +168,7 @@ class UserQuotas:
         size_bytes = 0
         for prefix in prefixes:
             if await is_hosted(self._runtime, prefix.type):
-                with suppress(UnsupportedError):  # its hosts have no store, or are of release 0.3.0
+                with suppress(UnsupportedError):  # its hosts have no store
                     counted = await summaries.stored_bytes(str(prefix), "states", is_exact=is_exact)
                     if counted is None:
                         counted = sum(summary.size_bytes for summary in await summaries.of(str(prefix)))

@@ -26,7 +26,6 @@ from langgraph.constants import END, START
 from langgraph.types import Command
 
 from zmqagents._logging import Log
-from zmqagents.conversations.replay.recording import Recording
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.blobs import Blob
 from zmqagents.langgraph.recorder import Recorder
@@ -76,10 +75,9 @@ class _RecursionLimit(int):
 class LoggingSaver(TurnSaver):
     """A checkpointer that logs checkpoints and task results for a retry, and retains only what the next step needs."""
 
-    def __init__(self, recorder: Recorder, recording: Recording, *, serde: SerializerProtocol | None = None) -> None:
+    def __init__(self, recorder: Recorder, *, serde: SerializerProtocol | None = None) -> None:
         super().__init__(serde=serde, memos=recorder.memos)
         self._recorder = recorder
-        self._recording = recording
         self._resumptions: dict[ThreadNamespace, _Resumption] = {}
         self._replayed: set[str] = set()
         """The ids of the checkpoints that were restored from earlier attempts at this turn."""
@@ -289,7 +287,7 @@ class LoggingSaver(TurnSaver):
         known = {blob.key: blob for blob in sources}
 
         def store(blob: Blob) -> Stored:
-            stored = blob.stored(sources, self._recording)
+            stored = blob.stored(sources, with_ranges=True)
             blob.note_logged(stored, known)
             return stored
 

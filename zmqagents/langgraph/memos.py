@@ -112,7 +112,7 @@ def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence 
         # difference is tolerated: the approval of one price, for example, must not apply to another price.
         if earlier["timeless"] != new["timeless"]:
             continue
-        # An earlier release has asked this question without recording when, so only its position can confirm the match.
+        # If it is unknown when this question was asked, only its position can confirm the match.
         if earlier["times"] is None:
             is_same = earlier is predecessor
         else:

@@ -4,8 +4,8 @@ Calls are matched by the value passed to ``interrupt``. With ``bind_answers=Fals
 a fixed order are matched by position instead.
 
 LangGraph itself keeps a list of answers for each task, and hands them out in call order. That could give an answer to
-the wrong question. This module fills the list for hosts that run older zmqagents releases. The module reads the list
-only for questions that such a host has asked.
+the wrong question. So this module reads that list only for a task without memos, and stores in it only the answers that
+have a fixed order.
 
 An answer is *missed* if the resumed task asks a different question instead of the answered one. A model-generated
 question could differ every time, so a turn fails after too many consecutive misses.
@@ -29,6 +29,7 @@ from zmqagents.langgraph.refusals import Refusals
 from zmqagents.langgraph.requests import call_ids_of
 from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.tasks import Task
+from zmqagents.langgraph.upgrades.paused_tasks import questions_without_memos
 
 logger = Log()
 
@@ -119,7 +120,9 @@ class Questions:
             new = occurrence_of(value, scope=task.name, position=position, is_alone=is_alone, since_s=self._since_s)
             is_sequential = is_alone and task.owner.call_count <= 1
             if not questions:
-                questions += self._inherited(task, given, is_sequential=is_sequential)
+                questions += questions_without_memos(
+                    task.name, given, self._shown, is_sequential=is_sequential, since_s=self._since_s
+                )
             earlier = [memo["digest"] for scope, memo in used if scope == task.name]
             new["follows"] = earlier[-1] if earlier and is_alone else None
             unused = without((memo for memo in questions if "answer" in memo), (memo for _, memo in used))
@@ -147,14 +150,14 @@ class Questions:
                 self.call_ids |= call_ids_of(questions[-1]["id"], value, task.input)
             answers = copy.deepcopy([memo["answer"] for _, memo in used])
         scratchpad = replace(given[internals.SCRATCHPAD], resume=answers, interrupt_counter=lambda: count)
-        # An earlier release would hand out the persisted answers of concurrent questions in any order.
+        # LangGraph's stored list can't say which of some concurrent questions an answer belongs to.
         send = given[internals.SEND] if is_sequential else lambda _: None
         return {**given, internals.SCRATCHPAD: scratchpad, internals.NAMESPACE: namespace, internals.SEND: send}
 
     def _answered(self, task: Task, new: Memo, unused: list[Memo], *, has_fixed_position: bool) -> Memo | None:
         """Return the answered question that matches ``new``, or None. Warn if it has changed since the answer."""
         predecessor = predecessor_of(new, unused, has_fixed_position=has_fixed_position)
-        # Without a digest, an earlier release has asked it, and has not stored its value.
+        # Without a digest, the value that was shown is unknown.
         matches_by_position = predecessor is not None and (predecessor["digest"] is None or not self.bind_answers)
         if matches_by_position:
             return predecessor
@@ -174,32 +177,3 @@ class Questions:
                 REMEDY,
             )
         return found
-
-    def _inherited(self, task: Task, given: Mapping[str, Any], *, is_sequential: bool) -> list[Memo]:
-        """Rebuild the answered questions of a task that paused under an earlier release.
-
-        Unless the task asks in a fixed order (``is_sequential``), only its last answer is usable.
-        """
-        # Older releases keep no memos. LangGraph stores every answer, but only the last question, so the earlier
-        # answers can be matched only by position.
-        answers, namespace = given[internals.SCRATCHPAD].resume, given[internals.NAMESPACE]
-        inherited = []
-        for position, answer in enumerate(answers):
-            ids = [internals.interrupt_id(namespace, count) for count in (position, 0)]  # older LangGraph: always 0
-            shown = (
-                [self._shown[interrupt_id] for interrupt_id in ids if interrupt_id in self._shown]
-                if position == len(answers) - 1
-                else []
-            )
-            value = shown[0] if shown else None
-            question = occurrence_of(value, scope=task.name, position=position, is_alone=True, since_s=self._since_s)
-            question["times"] = None
-            # An answer with neither a known value nor a reliable position is dropped, or it could go to the wrong
-            # question.
-            if is_sequential and shown:
-                inherited.append(question | {"answer": answer})
-            elif is_sequential:  # the value is unknown, so match by position alone
-                inherited.append(question | {"answer": answer, "digest": None})
-            elif shown:  # any branch may have asked it
-                inherited.append(question | {"answer": answer, "scope": None})
-        return inherited

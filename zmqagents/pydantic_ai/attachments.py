@@ -48,7 +48,7 @@ def readable(messages: list[ModelMessage]) -> Iterator[list[ModelMessage]]:
 
 
 def storable(messages: list[ModelMessage], attached: Sequence[File]) -> list[ModelMessage]:
-    """Return the messages after a turn, with its text files in UTF-8. Release 0.9.0 would fail every later turn."""
+    """Return the messages after a turn, with its text files in UTF-8, so that an export works unhosted too."""
 
     def convert(file: BinaryContent) -> list[UserContent]:
         is_attached = any(file.data == known.content for known in attached)

@@ -34,7 +34,7 @@ class ToolHooks:
         self._option = option
         self.earlier_steps = {name for _, name, *_ in turn.notes.keys if name.startswith("tool ")}
         """The names of the tool steps that earlier attempts have begun."""
-        may_have_tool_steps = turn.notes.is_legacy or bool(self.earlier_steps)
+        may_have_tool_steps = not turn.notes.format.has_log or bool(self.earlier_steps)
         self.are_replayed = _LOG_ENTRY in turn.notes.log or (bool(option) and not may_have_tool_steps)
 
     async def pin(self) -> None:

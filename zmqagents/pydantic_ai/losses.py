@@ -48,7 +48,7 @@ class Losses:
         if self._has_run:
             return
         logged = [entry["warnings"] for entry in self._turn.notes.log if entry.get("losses_of") == self._step]
-        # Releases before 0.6.0 didn't log the use of states.
+        # Without an entry, it is unknown whether the call has used a state.
         possible = [_state_warning("may have used", owner) for owner in self._state_owners]
         for text in sorted(set(further).union(*(logged or [possible]))):
             warn_of_tool_change(text)

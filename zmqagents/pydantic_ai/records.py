@@ -1,4 +1,4 @@
-"""The stored forms of a model's response and of a tool's outcome. Release 0.3.0 skips the members added since."""
+"""The stored forms of a model's response and of a tool's outcome."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter, ModelRe
 from pydantic_core import PydanticCustomError
 
 from zmqagents.conversations.replay.values import Packed, unpack
+from zmqagents.pydantic_ai.upgrades import upgraded_outcome
 
 SIGNALS = (
     ModelRetry,
@@ -69,10 +70,7 @@ def load_outcome(record: dict[str, Any]) -> ToolOutcome:
     """Rebuild an outcome from the record of ``dump_outcome``."""
     raised = _load_signal(record) if "raised" in record else None
     result = None if "raised" in record else _load_result(record)
-    if "effects" in record:
-        return ToolOutcome(result, raised, record["effects"], is_replayed=True)
-    # Release 0.3.0 stored no effects.
-    return ToolOutcome(raised=raised, is_replayed=True) if raised else outcome_without_effects(result)
+    return ToolOutcome(result, raised, upgraded_outcome(record)["effects"], is_replayed=True)
 
 
 def outcome_without_effects(result: Any) -> ToolOutcome:

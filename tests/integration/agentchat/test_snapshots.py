@@ -300,15 +300,14 @@ async def test_agent_that_a_tool_names_is_borrowed_only_while_the_tool_runs(ther
     assert (await waiting).text == "wait"
 
 
-async def test_agent_whose_thread_is_in_a_service_is_refused_or_named(cluster, caplog):
+@pytest.mark.parametrize("serve", [host, agentchat.host], ids=["conversations", "agentchat"])
+async def test_agent_whose_thread_is_in_a_service_is_refused(cluster, serve):
     openai = pytest.importorskip("autogen_ext.agents.openai")
     client = pytest.importorskip("openai").AsyncOpenAI(api_key="none", base_url="http://127.0.0.1:0")
     team = RoundRobinGroupChat([openai.OpenAIAssistantAgent("helper", "", client, "model", "")], name="desk")
 
-    with pytest.raises(TypeError, match="OpenAIAssistantAgent 'helper'"):
-        await host(cluster.make(), team)
-    await agentchat.host(cluster.make(), team)
-    assert "OpenAIAssistantAgent 'helper' can't be isolated" in caplog.text
+    with pytest.raises(TypeError, match=r"OpenAIAssistantAgent 'helper' can't be isolated.*use an AssistantAgent"):
+        await serve(cluster.make(), team)
     await client.close()
 
 

@@ -218,10 +218,15 @@ async def test_limits_queue_turns_but_not_a_pause(there, here):
     await within(ann.on_resume(CancellationToken()))
 
 
-@pytest.mark.parametrize("option", [{"per_agent": 2}, {"per_process": 0}, {"expire_s": -1}], ids=str)
+@pytest.mark.parametrize("option", [{"per_process": 0}, {"expire_s": -1}], ids=str)
 async def test_invalid_option_is_refused(cluster, option):
     with pytest.raises(ConfigError, match=next(iter(option))):
         await host(cluster.make(), assistant(), **option)
+
+
+async def test_per_agent_is_no_option(cluster):
+    with pytest.raises(TypeError, match="per_agent"):
+        await host(cluster.make(), assistant(), per_agent=1)
 
 
 async def test_turn_with_an_id_streams_and_succeeds_once(there, here):

@@ -2,7 +2,6 @@
 
 import base64
 import random
-from dataclasses import replace
 
 import pytest
 from autogen_core import AgentId
@@ -201,18 +200,10 @@ async def paged(chat, last, before):
     return [entry.turn_id for entry in await chat.history(last, before=before) if entry.role == "user"]
 
 
-@pytest.mark.parametrize("is_earlier_worker", [False, True])
-async def test_history_is_read_in_pages_before_a_turn(hosted, is_earlier_worker, monkeypatch):
+async def test_history_is_read_in_pages_before_a_turn(hosted):
     chat = await hosted(max_history=10)
     for turn_id in "0abcdefghij":  # the first is still stored, but beyond max_history
         await chat.send("Hi", turn_id=turn_id)
-    if is_earlier_worker:
-        ask = chat._query
-
-        async def without_before(asked):
-            return replace(await ask(replace(asked, before="")), has_before=None)
-
-        monkeypatch.setattr(chat, "_query", without_before)
     assert await paged(chat, 2, "e") == ["c", "d"]
     assert await paged(chat, 5, "c") == await paged(chat, None, "c") == ["a", "b"]
     assert await paged(chat, 5, "a") == await paged(chat, 0, "e") == []

@@ -9,7 +9,6 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from tests.integration.http.servers import ASYNC, all_events, problem, stream
 from tests.integration.http.shop import SECRET, Order, Shop
 from tests.support.clusters import eventually
-from zmqagents.errors import SerializationError
 from zmqagents.http import user_key
 from zmqagents.runtime.serialization import registry, serializer
 from zmqagents.runtime.serialization.serializer import unreadable
@@ -30,12 +29,9 @@ async def test_call_has_the_same_json_whether_or_not_the_server_hosts_the_agent(
 
 
 @pytest.mark.parametrize("headers", [{}, ASYNC], ids=["call", "job"])
-@pytest.mark.parametrize("is_legacy", [False, True], ids=["attributes alone", "text alone"])
-async def test_validator_of_the_host_gives_a_422(client, monkeypatch, headers, is_legacy):
+async def test_validator_of_the_host_gives_a_422(client, monkeypatch, headers):
     def unreadable_error(*arguments):
         error = unreadable(*arguments)
-        if is_legacy:  # as a host before 0.5.0
-            return SerializationError(str(error))
         error.args = ("in any words",)
         return error
 

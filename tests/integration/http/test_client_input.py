@@ -4,6 +4,7 @@ import json
 
 import pytest
 from a2a.helpers import new_data_part
+from autogen_core import AgentId
 from langchain.agents import AgentState, create_agent
 from langchain_core.messages import AIMessage
 from langgraph.func import entrypoint
@@ -19,6 +20,7 @@ from tests.integration.langgraph.graphs import Model, chain
 from tests.support.clusters import within
 from zmqagents import ConfigError
 from zmqagents.conversations import Conversation, ask, host
+from zmqagents.conversations.messages import ConversationTurn
 from zmqagents.http import user_key
 from zmqagents.langgraph import LangGraphAdapter
 
@@ -87,6 +89,12 @@ async def test_client_cannot_mark_its_own_turn_as_trusted(served):
     assert (await client.put("/conversations/support/c/turns/m1", json={"data": DATA, "is_trusted": True})).is_error
     envelope = {"input": {"data": DATA}, "is_trusted": True}
     assert (await client.post("/agents/support/c/calls/ConversationTurn", json=envelope)).status_code == 404
+
+
+async def test_turn_that_does_not_say_who_has_sent_it_is_not_trusted(worker):
+    await host(worker, support(), name="support")
+    answer = await within(worker.send_message(ConversationTurn({"data": DATA}), AgentId("support", "c")))
+    assert answer.read().text == f"None None {json.dumps(DATA)}"
 
 
 async def test_generated_input_schema_grants_nothing(served):

@@ -83,7 +83,6 @@ def test_reference_of_conversations_has_every_exported_name_but_no_member_for_th
     assert members >= {"emit", "step", "input", "state"}
     assert members.isdisjoint(HOST_MEMBERS)
     assert 'id="zmqagents.conversations.Adapter.run"' in page
-    assert "store_step" not in page
 
 
 @pytest.mark.slow

@@ -61,9 +61,7 @@ FIELDS = list(Deps.__dataclass_fields__)
 
 
 def new_recording():
-    recording = Recording(None, TurnNotes(), Ledger(None, None), TurnToken(), MessageLog(ToolErrors()))
-    recording.may_store_differences = True
-    return recording
+    return Recording(None, TurnNotes(), Ledger(None, None), TurnToken(), MessageLog(ToolErrors()))
 
 
 def changes_by(watcher, tool, *arguments):

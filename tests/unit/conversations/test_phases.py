@@ -17,12 +17,12 @@ PLAIN = {"turns": 1, "ids": IDS, "before": BEFORE, "key": "k"}
 FULL = {"turns": 2, "ids": IDS, "context": {"a": 1}, "user": ["ann", "staff"], "before": BEFORE, "paused": PAUSED}
 STORED = {
     "idle": (None, Idle),
-    "asking in 0.3.0": ({"turns": 1, "key": "k", "before": BEFORE, "ids": IDS}, Asking),
-    "paused in 0.3.0": ({"turns": 1, "paused": PAUSED, "key": "k", "ids": IDS}, Paused),
+    "asking, in another order": ({"turns": 1, "key": "k", "before": BEFORE, "ids": IDS}, Asking),
+    "paused": ({"turns": 1, "paused": PAUSED, "key": "k", "ids": IDS}, Paused),
     "asking": (PLAIN, Asking),
-    "collected, then failed": ([{**FULL, "key": "k", "asked": ASKED, "collected": {}, "failed": FAILED}], Paused),
-    "failed, then collected": ([{**PLAIN, "failed": FAILED, "asked": ASKED, "collected": {}}], Asking),
-    "a later release": ({"deadline": 7, **PLAIN, "escalation": None}, Asking),
+    "collected, then failed": ({**FULL, "key": "k", "asked": ASKED, "collected": {}, "failed": FAILED}, Paused),
+    "failed, then collected": ({**PLAIN, "failed": FAILED, "asked": ASKED, "collected": {}}, Asking),
+    "with unknown members": ({"deadline": 7, **PLAIN, "escalation": None}, Asking),
 }
 
 
@@ -39,19 +39,20 @@ def test_phase_is_stored_as_it_was_loaded(stored, cls):
 
 @pytest.mark.parametrize("waiting", [stored for stored, _ in STORED.values()], ids=STORED)
 def test_transcript_is_stored_as_it_was_loaded(waiting):
-    stored = {"revision": 2, "waiting": waiting, "undo": None, "latest_turns": [{"id": "new"}, {"id": "old"}]}
+    turns = [{"id": "new", "bytes": 20}, {"id": "old", "bytes": 30}]
+    stored = {"revision": 2, "waiting": waiting, "undo": None, "latest_turns": turns}
     assert json.dumps(Transcript.of(stored).stored()) == json.dumps(stored)
 
 
 def test_new_phase_is_stored_in_a_fixed_order_without_its_empty_fields():
     assert_stored_as(Asking(key="k", before=BEFORE, context=None, ids=IDS, turns=1), PLAIN)
-    assert_stored_as(Paused(asked=ASKED, key="k", **FULL), [{**FULL, "key": "k", "asked": ASKED}])
+    assert_stored_as(Paused(asked=ASKED, key="k", **FULL), {**FULL, "key": "k", "asked": ASKED})
 
 
 def test_members_are_stored_in_the_order_in_which_moves_add_them():
     failed = next_phase(Asking(**PLAIN), Move.FAIL, failed=FAILED)
     collected = next_phase(failed, Move.COLLECT, turns=2, asked=ASKED, collected={})
-    assert_stored_as(collected, [{**PLAIN, "turns": 2, "failed": FAILED, "asked": ASKED, "collected": {}}])
+    assert_stored_as(collected, {**PLAIN, "turns": 2, "failed": FAILED, "asked": ASKED, "collected": {}})
 
 
 def test_unknown_members_last_as_long_as_their_requests():

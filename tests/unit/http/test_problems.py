@@ -12,7 +12,6 @@ from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
     ("error", "status"),
     [
         pytest.param(StateError("in any words", lacks_jobs=True), 501, id="without jobs"),
-        pytest.param(StateError("worker-1 has no store for jobs: set `state`"), 501, id="without jobs before 0.5.0"),
         pytest.param(StateError("the store is down"), 503, id="outage"),
     ],
 )

@@ -8,7 +8,6 @@ from autogen_core import AgentRuntime, MessageContext, RoutedAgent
 from autogen_core.exceptions import CantHandleException
 
 from zmqagents._logging import Log
-from zmqagents.conversations.context import MAX_REPORTED
 from zmqagents.conversations.hosting.options import HostOptions
 from zmqagents.conversations.hosting.stopping import StoppedTurns
 from zmqagents.conversations.messages import REFUSAL_TEXT
@@ -16,6 +15,8 @@ from zmqagents.conversations.persisted_fields import PersistedFields
 from zmqagents.errors import JobFinishedError
 from zmqagents.runtime.api.agents import running_handler
 from zmqagents.runtime.api.client import ZmqAgentRuntime
+
+MAX_REPORTED = 1_000  # warnings per hosted agent; an adapter may put a call's id into each
 
 
 class Hosting:

@@ -12,8 +12,7 @@ An answer and the deadline never both win. An answer counts by the time at which
 refused. An approver's decision bypasses the conversation's lock, so its record is closed by compare-and-set before the
 conversation looks for unfinished turns.
 
-The reminder's message is a query, which a host of an earlier release answers without effect. So a deadline outlasts a
-rollback. A class of its own would become a dead letter there, since conversations claim to handle every class.
+The reminder's message is a query with ``deadline_of``. That is its stored form, so it has no class of its own.
 
 *Rejected:* a delayed job instead of the reminder. It would count as an unfinished turn, for pages and for quotas.
 """

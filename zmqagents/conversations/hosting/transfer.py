@@ -1,7 +1,7 @@
 """Imports and exports a framework's own messages.
 
-An import stores only what turns would have, so earlier releases can continue the conversation. The ids of its turns
-have a digest of the texts, by which a repeat is recognized. No error quotes a message, since callers log errors.
+An import stores only what turns would have. The ids of its turns have a digest of the texts, by which a repeat is
+recognized. No error quotes a message, since callers log errors.
 
 *Rejected:* remembering an import after its conversation is deleted. Erasing a user must leave nothing behind.
 """

@@ -2,7 +2,7 @@
 
 import { RETRY_MS, eventsOf } from "./api.js";
 
-const MAX_RETRY_MS = 60_000; // beside a worker of release 0.7.0, every attempt fails
+const MAX_RETRY_MS = 60_000; // without a built-in store, every attempt fails
 
 /** It is closed while the tab is hidden, since all tabs share six connections. Each new stream begins with a change. */
 export class Changes {

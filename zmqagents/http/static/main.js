@@ -7,7 +7,6 @@ import { chatView } from "./chat.js";
 import { Conversation } from "./conversation.js";
 import { html } from "./lit-html.js";
 import { Inbox } from "./requests.js";
-import { forgetLegacyTranscripts } from "./storage.js";
 import { code, focusComposer, iconButton, keyOf, mount, redraw, reject, sentence } from "./view.js";
 
 const PAGE_SIZE = 50;
@@ -99,7 +98,6 @@ async function readSite() {
     const hasRecovered = site.dev && site.dev.starts !== session.site?.dev.starts;
     if (hasRecovered && /not running/.test(shown?.note)) shown.note = "";
     session.site = site;
-    forgetLegacyTranscripts();
     document.title = site.title;
     shown?.refresh();
     // A server that has just started knows no agents yet. What is shown stays, with all that was typed into it.

@@ -18,6 +18,3 @@ export function remember(key, value) {
 export function forget(isObsolete) {
   for (const key of Object.keys(storage()).filter(isObsolete)) storage().removeItem(key);
 }
-
-/** Release 0.5.0 stored transcripts until the storage was full, which would leave no room for drafts. */
-export const forgetLegacyTranscripts = () => forget(key => key.startsWith(`transcript ${session.site.api}/conversations/`));

@@ -1,6 +1,4 @@
-"""Stores a turn's progress in the format of zmqagents 0.3.0.
-
-This format is used if a 0.3.0 host began the turn, or might have to continue the turn.
+"""Continues a turn in the format of release 0.3.0, which has steps instead of a progress log.
 
 Each node runs as a durable step, which stores the node's channel writes. A retry reruns the graph from the
 conversation's state. For a finished node, the retry applies the stored writes instead of executing the node.
@@ -14,7 +12,7 @@ import asyncio
 import re
 import uuid
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -60,12 +58,14 @@ class NodeScope:
 current_scope: ContextVar[NodeScope | None] = ContextVar("zmqagents_langgraph_node", default=None)
 
 
-@contextmanager
-def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> Iterator[None]:
+@asynccontextmanager
+async def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> AsyncIterator[None]:
     """Make each node of ``root`` and its subgraphs run as a step of ``turn`` during the block.
 
     The nodes are wrapped in place. The wrappers remain, but have no effect outside a turn.
     """
+    why = "the turn has begun in the format of release 0.3.0"
+    await turn.unrecorded("the calls in any subagent, @task or sync subgraph", why)
     # Wrapping copies would not work, since a node's code refers directly to the subgraph that it calls.
     for graph in graphs_in(root):
         for node in graph.nodes.values():

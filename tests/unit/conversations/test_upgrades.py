@@ -1,0 +1,48 @@
+"""What earlier releases have stored of a conversation is read in the present form."""
+
+import pytest
+
+from zmqagents.conversations.history.transcript import Transcript
+from zmqagents.conversations.replay.notes import TurnNotes
+from zmqagents.conversations.upgrades.turn_format import TurnFormat
+
+NOTES_OF_0_3_0 = {"steps": {"pay/": 1}, "answers": {"ask 1": False}, "sent": []}
+
+
+def test_phase_with_approvers_of_0_13_0_is_taken_out_of_its_list():
+    phase = {"turns": 1, "ids": {"public": "own"}, "key": "k", "asked": [{"id": "public", "approvers": "managers"}]}
+    assert Transcript.of({"revision": 1, "waiting": [phase]}).stored()["waiting"] == phase
+
+
+def test_turn_of_0_3_0_may_have_finished_tools_and_has_no_size():
+    transcript = Transcript.of({"revision": 2, "latest_turns": [{"id": "new", "bytes": 20}, {"id": "old"}]})
+    assert transcript.turns == [{"id": "old", "tools": True, "bytes": 0}, {"id": "new", "bytes": 20}]
+
+
+def test_notes_of_0_3_0_count_any_step_as_a_tool_and_any_refusal_as_read():
+    notes = TurnNotes.of(NOTES_OF_0_3_0, {"ask 2": False})
+    assert (notes.has_tools, notes.read_refusals) == (True, ["ask 1"])
+
+
+def test_paused_turn_of_0_3_0_keeps_its_format_when_it_pauses_again():
+    found = TurnNotes.of(TurnNotes.of(NOTES_OF_0_3_0, {}).stored(), {}).format
+    assert (found.has_log, found.escapes_data, found.labels_callees) == (False, True, False)
+
+
+def test_steps_with_differences_of_0_13_0_are_found():
+    stored = TurnNotes(steps={"edit/": 1}).stored()
+    stored |= {"has_differences": True, "steps_with_differences": stored.pop("steps")}
+    assert TurnNotes.of(stored, {}).steps == {"edit/": 1}
+
+
+def test_new_turn_states_its_format_as_0_13_0_checks_it():
+    stated = {"is_legacy": False, "predates_0_9_0": False}
+    assert TurnFormat().first_note() == stated
+    assert TurnNotes().stored().items() >= {**stated, "callee_steps": "labelled"}.items()
+
+
+@pytest.mark.parametrize(("digest", "is_recorded"), [("noted", True), ("other", False)], ids=["0.11.0", "0.12.0"])
+def test_first_step_of_a_callee_shows_whether_its_paused_turn_has_recorded_it(digest, is_recorded):
+    found = TurnFormat.of_notes({"is_legacy": False, "predates_0_9_0": False})
+    found.meet_callee_step(("tool/", "model", digest), [["tool/", "model", "model", "noted", 0]])
+    assert (found.records_callees, found.labels_callees) == (is_recorded, False)

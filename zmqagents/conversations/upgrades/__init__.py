@@ -1,0 +1,6 @@
+"""Reads what earlier releases have stored of conversations. No other part of ``conversations`` names a release.
+
+- ``records`` converts a record to the present form as it is read.
+- ``turn_format`` and ``digests`` have what can't be converted: the steps of an unfinished turn, and hashes.
+- ``hashed_classes`` keeps the hashes of messages from changing.
+"""

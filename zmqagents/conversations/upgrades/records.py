@@ -1,0 +1,40 @@
+"""Converts a stored transcript, and the notes of a paused turn, to their present form.
+
+A fact that was never stored gets the value that can't make a tool run twice. The previous release reads the results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+
+def upgraded_transcript(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a transcript with all its required members. Up to release 0.2.0 there was none, so it may be empty."""
+    waiting = stored.get("waiting")
+    if isinstance(waiting, list):  # releases 0.4.0 to 0.13.0 have wrapped a phase with approvers
+        waiting = waiting[0]
+    turns = list(map(_upgraded_turn, stored.get("latest_turns", ())))
+    return {"revision": 0, "undo": None, **stored, "waiting": waiting, "latest_turns": turns}
+
+
+def _upgraded_turn(turn: dict[str, Any]) -> dict[str, Any]:
+    """Return a finished turn. Release 0.3.0 has noted neither its tools nor its size, and had no bound on the sizes."""
+    return turn if "bytes" in turn else {**turn, "tools": True, "bytes": 0}
+
+
+def upgraded_notes(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a turn's notes with all their required members. Release 0.3.0 has only steps, answers and sent parts."""
+    # Releases 0.8.0 to 0.13.0 have renamed the steps if any of them stores a value as a difference.
+    steps = stored["steps_with_differences" if stored.get("has_differences") else "steps"]
+    unknown = {
+        "failures": {},
+        "cancelled": {},
+        "order": [],
+        "keys": [],
+        "has_tools": bool(steps),
+        "log": [],
+        "unrecorded": {},
+        "read_refusals": list(stored["answers"]),  # so that none gives a warning
+    }
+    return {**unknown, **stored, "steps": steps}
