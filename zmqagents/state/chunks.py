@@ -2,7 +2,7 @@
 
 The row holds a *manifest*: the digests of its chunks, in order. Each chunk is a record, written in the row's
 transaction. A new state is cut where the previous chunks are found in it, so appending, inserting and trimming leave
-the other chunks alone. A manifest is not JSON: release 0.1.0 fails on it rather than loading a wrong state.
+the other chunks alone. A manifest is not JSON, so it can't be mistaken for a state.
 
 A state counts as large from 32 KiB, and a chunk holds up to 8 KiB.
 

@@ -39,7 +39,7 @@ async def live_row(store, key):
     async def write(value):
         assert await store.commit([Change(key, row.version, value)]) == [True]
 
-    store.engine.hold(key, lambda _: True)
+    store.engine.hold(key)
     [row] = await store.claim([key])
     return write
 

@@ -113,7 +113,7 @@ async def activation(store):
     async def commit(value, *writes):
         return await store.transact([Transaction(writes, [Change("a/1", row.version, value)])]) == [True]
 
-    store.engine.hold("a/1", lambda _: True)
+    store.engine.hold("a/1")
     [row] = await store.claim(["a/1"])
     return commit
 

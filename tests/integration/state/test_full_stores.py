@@ -107,7 +107,7 @@ async def test_postgresql_deletes_without_space_for_session_or_marker(postgresql
     url = postgresql_server.fresh_url()
     async with opened(url) as store:
         await store.transact([insert("job")])
-        store.engine.hold("cart/1", lambda _: True)
+        store.engine.hold("cart/1")
         [row] = await store.claim(["cart/1"])
         await store.commit([Change(row.key, row.version, os.urandom(200_000), {"id": b"response"})])
         sql(

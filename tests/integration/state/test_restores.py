@@ -190,7 +190,7 @@ async def claimed(store, key="a/1"):
     async def write(value):
         return await store.commit([Change(key, row.version, value)]) == [True]
 
-    store.engine.hold(key, lambda _: True)
+    store.engine.hold(key)
     [row] = await store.claim([key])
     return write
 

@@ -2,8 +2,8 @@
 
 A summary is committed together with the conversation's state. ``inspection/summary_index.py`` reads the summaries.
 
-A large state is stored in chunks, and summaries use the same key format as those chunks. So older zmqagents versions
-treat a summary as a chunk: they delete it with the state, and leave it out of exports.
+A large state is stored in chunks, and summaries use the same key format as those chunks. So the store treats a summary
+as a chunk: it is deleted with the state, and left out of exports.
 """
 
 from __future__ import annotations

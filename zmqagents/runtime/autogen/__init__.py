@@ -1,1 +1,1 @@
-"""Import paths of release 0.1.0. Nothing is defined here."""
+"""Stored names of classes. Nothing is defined here."""

@@ -1,4 +1,4 @@
-"""The import path of these names in release 0.1.0."""
+"""The module in the stored name of ``AgentNotFound``, where pickle looks for it."""
 
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
 

@@ -1,8 +1,8 @@
 """Moves this process's work to other hosts when this process loses access to the store (SPEC.md section 8.4.6).
 
 The process first asks another host of each agent type to make a test write. If that write fails too, nothing moves.
-Otherwise the process *withdraws* from the type: it announces a placement weight of 0. Peers of any release then choose
-other homes for the type's agents.
+Otherwise the process *withdraws* from the type: it announces a placement weight of 0. Its peers then choose other
+homes for the type's agents.
 
 Persisted agents migrate at once. Other agents would lose their in-memory state, so they stay until durable work arrives
 for them. Registered instances always stay. Withdrawal begins after 5 seconds without the store, and running calls of

@@ -74,7 +74,7 @@ class ChangeWatcher:
     async def _compare(self, watches: Sequence[_Watch]) -> None:
         try:
             versions = await self._versions_of([watch.agent for watch in watches])
-        except (UnsupportedError, RuntimeNotStartedError) as error:  # the former after a rollback
+        except (UnsupportedError, RuntimeNotStartedError) as error:  # the former from a host in another language
             for watch in watches:
                 watch.end(error)
         except NO_RESPONSE:  # the hosts or the store are out, and a later read catches up

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from zmqagents.runtime.durable.core.entries import label_of
-from zmqagents.runtime.durable.store.journal_records import entry_in
 from zmqagents.runtime.durable.store.storage import message_of, messages_in
+from zmqagents.runtime.durable.store.upgrades import upgraded_entry
 from zmqagents.runtime.schema import ENTRIES, MAILBOX, MESSAGE, REMINDER_ROWS, split_key
 from zmqagents.runtime.serialization.state import decode_state
 from zmqagents.state import Transaction
@@ -34,7 +34,7 @@ def _parts_of(transaction: Transaction) -> Iterator[str]:
             if status != "running" or not has_entries:
                 yield f"{kind} {name!r} of {agent} as {status}"
         elif record and record.queue == ENTRIES.name:
-            entry = entry_in(record)
+            entry = upgraded_entry(record)
             yield _NOTE if entry.kind == "note" else f"{label_of(entry)} as {entry.outcome or 'started'}"
         elif record and record.body and key.endswith(MAILBOX):
             yield "a signal"

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from zmqagents.runtime.context import user_prefix
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
+from zmqagents.runtime.durable.store import reminder_rows
 from zmqagents.runtime.durable.store.approvals import is_open, read_requests
 from zmqagents.runtime.durable.store.state_pages import values_by_prefix
 from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, by_prefix, message_of
@@ -40,7 +41,6 @@ from zmqagents.runtime.inspection.reports import (
 )
 from zmqagents.runtime.inspection.runs import add_contents, is_owner
 from zmqagents.runtime.inspection.timeline import iso_time
-from zmqagents.runtime.legacy import reminders
 from zmqagents.runtime.schema import (
     APPROVALS,
     DEAD,
@@ -64,7 +64,7 @@ MAX_BATCH_BYTES = 4 << 20  # of the messages that are read at once
 LARGE_PAGE = 32  # records or rows that are read with their contents
 
 _FINISHED_STATES = ("succeeded", "failed", "cancelled")
-_ENDED = "ended"  # a part; not named "finished", since cursors of 0.4.0 with that name hold a time of expiry
+_ENDED = "ended"  # a part: the finished messages
 _OWN = "own"  # a part: the agents of one user
 
 
@@ -392,7 +392,7 @@ async def _reminder_rows(store: GroupCommit, prefix: str, after: str) -> _Scan:
         for row in rows:
             reminder = None
             with suppress(msgspec.DecodeError):  # deleted or damaged
-                reminder = reminders.decode(row.value or b"").reminder()
+                reminder = reminder_rows.decode(row.value or b"").reminder()
             yield _Scanned(Cursor("rows", key=row.key), reminder, _cost_of(row.value))
 
 

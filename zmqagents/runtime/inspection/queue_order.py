@@ -86,7 +86,7 @@ def _retention_ms_of(message: DurableMessage) -> int:
 
     A dead letter, and a child whose parent still needs it, stay longer than their ``retention_ms``.
     """
-    return max(message.due_ms - message.changed_ms, 0) if message.changed_ms else message.retention_ms  # 0.2.0 has none
+    return max(message.due_ms - message.changed_ms, 0) if message.changed_ms else message.retention_ms
 
 
 async def _sorted(records: list[StoredRecord], after: Position) -> _Lane:

@@ -21,6 +21,7 @@ from msgspec.structs import asdict, replace
 from zmqagents._text import abridged, printable
 from zmqagents.runtime.durable.core.entries import Entry, label_of, rerun_name_of
 from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind, Payload, decode_body
+from zmqagents.runtime.durable.store import reminder_rows
 from zmqagents.runtime.durable.store.approvals import OpenRequest, described, read_all
 from zmqagents.runtime.durable.store.journal_records import JobHistory, read_history, read_journal
 from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time
@@ -38,7 +39,6 @@ from zmqagents.runtime.inspection.reports import (
 )
 from zmqagents.runtime.inspection.runs import add_contents
 from zmqagents.runtime.inspection.timeline import describe_wait, iso_time, timeline_of
-from zmqagents.runtime.legacy import reminders
 from zmqagents.runtime.schema import (
     APPROVALS,
     MESSAGE,
@@ -131,7 +131,7 @@ async def _read_agent(
     messages: list[DurableMessage] = []
     for row in await store.rows(reminder_row_of(agent, ""), "", MAX_LISTED):
         with suppress(msgspec.DecodeError):  # deleted or damaged
-            messages.append(reminders.decode(row.value or b"").reminder())
+            messages.append(reminder_rows.decode(row.value or b"").reminder())
     for kind in Kind if store.has_records else ():
         messages += await _scan(report, MessageStore(store).with_prefix(key_of(agent, kind, "")))
     return messages

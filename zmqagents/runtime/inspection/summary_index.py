@@ -118,7 +118,7 @@ class SummaryIndex:
     # -- the backfill ------------------------------------------------------------------------------------------
 
     async def _scan_rows(self, scope: str, summarize: Summarize, after: Position) -> Position | None:
-        """Backfill the summaries of a page of states, which an earlier release may have written."""
+        """Backfill the summaries of a page of states."""
         rows = await self._store.raw_rows(scope, after[1], BACKFILL_PAGE)
         await gather_all(self._repair(row.key, summarize) for row in rows if not digests_in(row.value))
         for row in rows:
@@ -127,7 +127,7 @@ class SummaryIndex:
         return (0, rows[-1].key) if len(rows) == BACKFILL_PAGE else None
 
     async def _scan_summaries(self, queue: str, summarize: Summarize, after: Position) -> Position | None:
-        """Delete a page's summaries whose states expired under an earlier release, which left them behind."""
+        """Delete a page's summaries whose states are gone."""
         records = await self._store.queued_records(queue, after, BACKFILL_PAGE)
         await gather_all(self._repair_if_orphaned(_decode(record.header).agent, summarize) for record in records)
         return (records[-1].due_ms, records[-1].key) if len(records) == BACKFILL_PAGE else None

@@ -42,7 +42,7 @@ def timeline_of(job: DurableMessage, history: JobHistory, now_ms: int) -> list[T
     cancelled_ms = next((entry.started_ms for entry, _ in history.entries if entry.kind == "cancel"), None)
     until_ms = (cancelled_ms or job.changed_ms) if job.has_outcome else now_ms  # of what has no recorded end
     events: list[TimelineEvent] = [(event, None) for event in _attempts(job, now_ms)]
-    if job.status == "cancelled" and job.changed_ms:  # release 0.2.0 records no times
+    if job.status == "cancelled":
         events += ((event, None) for event in _cancellation(job, cancelled_ms, now_ms))
     children = {entry.path[-1][0]: entry for entry, _ in history.entries if entry.kind == "job"}
     # The job may look at another one many times. Only its latest look is shown.
@@ -109,7 +109,7 @@ def _attempts(job: DurableMessage, now_ms: int) -> Iterator[TimelineEntry]:
         status, detail = (ended.outcome, "") if ended.outcome in _NOT_FAILURES else ("failed", ended.outcome)
         entry = _entry("attempt", f"on {ended.host}", ended.started_ms, ended.ended_ms, status)
         entry.detail = detail
-        if ended.started_ms:  # release 0.2.0 records no times
+        if ended.started_ms:  # else its times are unknown
             yield entry
     if job.started_ms and job.state in ("running", "succeeded"):
         ended_ms = now_ms if job.is_running else job.changed_ms

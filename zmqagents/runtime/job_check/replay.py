@@ -240,7 +240,7 @@ class DryRun(AttemptHandler):
     def _may_pass(self) -> bool:
         """Return whether the code after a new step has run before, even if the step replaces a stored one."""
         ahead = [entry for entry in self._ahead() if entry.has_ended and not self._follows_rerun(entry)]
-        # In a journal of release 0.3.0, it may be an old step that has failed.
+        # A journal without ``seen`` has no failures either, so it may be an old step that has failed.
         if not ahead or not ahead[0].seen:
             return False
         # A real replay of a cancelled job also ends at a new step.
@@ -296,7 +296,7 @@ class DryRun(AttemptHandler):
         entry, site = next((request for request in new if seen_by(request.entry) >= seen_by(missing[0])), new[-1])
         label = label_of(entry)
         if not missing[0].seen:
-            text = f"{label} is new, or else release 0.3.0 has not stored it, as it stores no failure"
+            text = f"{label} is new, or else it has failed before: this journal has no failures"
             return [JobFinding("unchecked", "old_journal", text, site)]
         # Every stored step was reached, so no new step can be a renamed one.
         lacks_only_waits = all(unreached.kind in _WAITS for unreached in missing)
@@ -432,7 +432,7 @@ class _DryIdentities(Identities):
             if stored.arguments != entry.arguments:  # the replay may be stopped before it compares them
                 self._run.warn(WarningKind.OTHER_MESSAGE, name)
             await self._run.reached(stored)
-        elif self._journal.job.has_operations:  # else an earlier release has not recorded it
+        elif self._journal.job.has_operations:  # else the journal may just not have recorded it
             await self._run.pass_new(entry)
         return stored
 

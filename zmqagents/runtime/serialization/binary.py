@@ -2,7 +2,7 @@
 
 The payload is a map of the message's fields, with bytes and non-finite floats in the format's own representation. If
 the annotations don't determine all classes, it is ``{"$value": <that map>, "$types": <type table>}``. The map has
-the unset tree under ``$unset``, if its class ignores unknown fields; otherwise, release 0.1.0 could not read it.
+the unset tree under ``$unset``, if its class ignores unknown fields, so that a plain reader can decode it.
 """
 
 from __future__ import annotations

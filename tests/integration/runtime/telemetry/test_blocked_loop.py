@@ -47,7 +47,7 @@ async def test_handler_that_blocks_is_reported_once_with_its_line(
         await within(host.send_message(Number(HELD_S), agent("researcher")))
         await asyncio.sleep(0.5)  # the loop has to turn in between, or it is held once
     await eventually(lambda: [held.count for held in registry_of(host).counts.watchdog.found()] == [2])
-    [held] = (await host.figures()).held
+    [held] = (await host.stats()).held
     line = compute.__code__.co_firstlineno + 1
     assert (held.to, held.message, held.handler) == ("researcher", "Number", "Researcher.on_number")
     assert held.place == f"test_blocked_loop.py:{line}"
@@ -79,7 +79,7 @@ async def test_slow_import_is_reported_at_the_line_of_the_application(cluster: C
     host = await cluster.host(Researcher)
     await within(host.send_message(Number(HELD_S), agent("researcher")))
     await eventually(registry_of(host).counts.watchdog.found)
-    [held] = (await host.figures()).held
+    [held] = (await host.stats()).held
     assert held.place.startswith("test_blocked_loop.py:")
 
 
@@ -106,7 +106,7 @@ def test_blocking_task_is_named_instead_of_the_code_that_started_the_loop(loop):
 async def test_handler_that_awaits_is_not_reported(cluster: Cluster) -> None:
     host = await cluster.host(Researcher)
     await within(host.send_message(Text("hi"), agent("researcher")))
-    assert all(held.handler != "Researcher.on_text" for held in (await host.figures()).held)
+    assert all(held.handler != "Researcher.on_text" for held in (await host.stats()).held)
 
 
 async def test_watchdog_thread_ends_with_the_runtime(cluster: Cluster) -> None:

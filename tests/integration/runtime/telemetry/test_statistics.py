@@ -40,7 +40,7 @@ class Relay(RoutedAgent):
 async def seen(viewer: ZmqAgentRuntime, runs_behind: int | None = None) -> Stats:
     """The figures of the only other process."""
     [peer] = viewer.peers()
-    return await within(viewer.figures(peer, runs_behind=runs_behind))
+    return await within(viewer.stats(peer, runs_behind=runs_behind))
 
 
 async def test_remote_process_reports_what_its_agents_have_handled(cluster: Cluster) -> None:
@@ -58,14 +58,14 @@ async def test_remote_process_reports_what_its_agents_have_handled(cluster: Clus
         7,
     )
     assert figures.agents == {"echo": 1}
-    [called] = (await caller.figures()).called
+    [called] = (await caller.stats()).called
     assert (called.to, called.count) == ("echo", 7)
 
 
 async def test_handler_that_calls_another_is_its_sender(cluster: Cluster) -> None:
     host, caller = await cluster.pair(Echo, Relay)
     await within(caller.send_message(Text("hi"), agent("relay")))
-    figures = await host.figures()
+    figures = await host.stats()
     assert {(row.sender, row.to) for row in figures.handled} == {("", "relay"), ("relay", "echo")}
     assert figures.called == [], "it was a call within the process"
 
@@ -76,7 +76,7 @@ async def test_running_handlers_and_pending_calls_are_reported(cluster: Cluster)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
     await eventually(registry_of(host).counts.handled.rows)
     assert [row.running for row in (await seen(caller)).handled] == [1]
-    assert (await caller.figures()).calls_pending == 1
+    assert (await caller.stats()).calls_pending == 1
     (await host.try_get_underlying_agent_instance(agent("patient"), Patient)).go_on.set()
     await within(call)
     assert [row.running for row in (await seen(caller)).handled] == [0]
@@ -86,11 +86,11 @@ async def test_undeliverable_call_is_reported_by_its_caller(cluster: Cluster) ->
     caller = await cluster.host(discovery_timeout_s=0.3)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), AgentId("nobody", "x")))
     await eventually(lambda: registry_of(caller).counts.seeking)
-    [waiting] = (await caller.figures()).waiting
+    [waiting] = (await caller.stats()).waiting
     assert (waiting.to, waiting.why, waiting.count) == ("nobody", "host", 1)
     with pytest.raises(UndeliverableException):
         await within(call)
-    figures = await caller.figures()
+    figures = await caller.stats()
     assert [(row.to, row.error, row.count) for row in figures.called] == [("nobody", "AgentNotFound", 1)]
     assert figures.waiting == []
 
@@ -102,7 +102,7 @@ async def test_events_are_reported_by_publisher_and_subscriber(cluster: Cluster)
     for topic in ("news", "news", "rumours"):
         await within(publisher.publish_message(Text("hi"), DefaultTopicId(topic)))
     await eventually(lambda: lifecycle_of(publisher).require_running().node.unfinished_events == 0)
-    figures = await publisher.figures()
+    figures = await publisher.stats()
     assert {row.to: row.count for row in figures.published} == {"news": 2, "rumours": 1}
     assert figures.dead_letters == {"rumours": 1}
     assert [StatsRow(row.to, row.message, row.kind, count=row.count) for row in (await seen(publisher)).handled] == [
@@ -114,10 +114,10 @@ async def test_runs_of_one_call_chain_share_a_chain_id(cluster: Cluster) -> None
     host = await cluster.host(Echo)
     relay = await cluster.host(Relay)
     await eventually(lambda: joined_peers(host) == 1)
-    await host.figures(runs_behind=0)
-    await relay.figures(runs_behind=0)
+    await host.stats(runs_behind=0)
+    await relay.stats(runs_behind=0)
     await within(host.send_message(Text("hi"), agent("relay")))
-    told = [(await one.figures(runs_behind=0)).runs for one in (relay, host)]
+    told = [(await one.stats(runs_behind=0)).runs for one in (relay, host)]
     [[outer], [inner]] = [runs.ended for runs in told if runs is not None]
     assert (outer.agent, inner.agent, inner.sender) == ("relay/default", "echo/default", "relay/default")
     assert outer.chain == inner.chain != ""

@@ -83,4 +83,4 @@ async def test_statistics_agree_across_three_unevenly_loaded_processes(launch: L
         assert await scraped(urls[name]) == truth
         for traffic in (by_process[name], by_type[name]):
             assert (traffic["handled"], traffic["failed"]) == (sum(truth.values()), truth["failed"])
-        assert told((await within(caller.figures(peers[name]))).handled) == truth
+        assert told((await within(caller.stats(peers[name]))).handled) == truth

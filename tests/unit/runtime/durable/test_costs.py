@@ -62,7 +62,7 @@ async def host(wired, url, monkeypatch):
 @pytest.fixture
 def costs(monkeypatch):
     """Requests to peers, and the commits, written records and decoded headers of jobs."""
-    counts, send, transact, decode = Counter(), Operations.send, Engine.transact, storage.decode_header
+    counts, send, transact, decode = Counter(), Operations.send, Engine.transact, storage.upgraded_message
 
     def counted_send(self, *arguments, **options):
         counts["requests"] += 1
@@ -73,13 +73,13 @@ def costs(monkeypatch):
         counts.update(commits=records > 0, records=records)
         return transact(self, transactions)
 
-    def counted_decode(header):
+    def counted_decode(record):
         counts["headers"] += 1
-        return decode(header)
+        return decode(record)
 
     monkeypatch.setattr(Operations, "send", counted_send)
     monkeypatch.setattr(Engine, "transact", counted_transact)
-    monkeypatch.setattr(storage, "decode_header", counted_decode)
+    monkeypatch.setattr(storage, "upgraded_message", counted_decode)
     return counts
 
 

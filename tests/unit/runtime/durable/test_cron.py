@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from tests.support import phases
 from zmqagents import Reminder
 from zmqagents.runtime.durable.core.cron import Cron
-from zmqagents.runtime.durable.core.message import Body
-from zmqagents.runtime.durable.reminders import Timing, new_reminder
+from zmqagents.runtime.durable.core.message import Body, new_reminder
+from zmqagents.runtime.durable.reminders import Timing
 
 BERLIN = "Europe/Berlin"  # in 2026 it skips from 02:00 to 03:00 on 29 March, and repeats that hour on 25 October
 

@@ -17,10 +17,10 @@ from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import StateError, ZmqAgentRuntime
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.reminders import RETRY
+from zmqagents.runtime.durable.core.message import REMINDER_RETRY
+from zmqagents.runtime.durable.store import reminder_rows
 from zmqagents.runtime.inspection.listing import list_page
 from zmqagents.runtime.inspection.reports import ListRequest
-from zmqagents.runtime.legacy import reminders
 
 DIARY = agent("diary")
 HOUR_S = 3_600.0
@@ -111,10 +111,10 @@ async def test_reminder_survives_all_processes_and_fires_once_however_late(
     await within(host.remind(DIARY, Number(1), in_s=HOUR_S, every_s=HOUR_S, name="hourly"))
     await within(host.stop())
     [key] = [key for key in store.rows_by_key if key[0] == "@"]
-    row = reminders.decode(store.rows_by_key[key].value or b"")
+    row = reminder_rows.decode(store.rows_by_key[key].value or b"")
     past = row.due_ms - int(5.5 * HOUR_S * 1_000)  # five were missed
-    late = reminders.encode(
-        reminders.ReminderRow(row.agent, row.name, past, row.every_ms, *row.message, planned_ms=past)
+    late = reminder_rows.encode(
+        reminder_rows.ReminderRow(row.agent, row.name, past, row.every_ms, *row.message, planned_ms=past)
     )
     store.rows_by_key[key] = store.rows_by_key[key]._replace(value=late)
 
@@ -138,7 +138,7 @@ async def test_next_home_sends_the_reminders_of_a_killed_one(wired: WiredCluster
 async def test_failing_reminder_is_retried_and_finally_given_up(
     wired: WiredCluster, store: FaultyStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("zmqagents.runtime.durable.reminders.RETRY", replace(RETRY, backoff_ms=1))
+    monkeypatch.setattr("zmqagents.runtime.durable.core.message.REMINDER_RETRY", replace(REMINDER_RETRY, backoff_ms=1))
     host = await wired.host(Diary, state=store)
     await within(host.remind(DIARY, Number(-1), name="bad"))
     await eventually(lambda: "is a dead letter" in caplog.text)

@@ -15,6 +15,7 @@ from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from zmqagents import StateError, concurrency
 from zmqagents.runtime.durable import reminders
+from zmqagents.runtime.durable.core.message import REMINDER_RETRY
 from zmqagents.runtime.durable.store.storage import message_of
 
 CLERK = AgentId("clerk", "1")
@@ -80,7 +81,7 @@ def texts():
 def _reset(monkeypatch):
     calls.clear()
     gates.clear()
-    monkeypatch.setattr(reminders, "RETRY", replace(reminders.RETRY, backoff_ms=20))
+    monkeypatch.setattr("zmqagents.runtime.durable.core.message.REMINDER_RETRY", replace(REMINDER_RETRY, backoff_ms=20))
 
 
 @pytest.fixture(params=[MemoryRecordStore, MemoryStore], ids=["records", "rows"])
@@ -178,7 +179,9 @@ async def test_handler_of_another_agent_leaves_a_due_reminder_standing(start_hos
 
 
 async def test_own_handler_leaves_a_reminder_standing_that_is_being_retried(start_host, monkeypatch):
-    monkeypatch.setattr(reminders, "RETRY", replace(reminders.RETRY, backoff_ms=5_000))
+    monkeypatch.setattr(
+        "zmqagents.runtime.durable.core.message.REMINDER_RETRY", replace(REMINDER_RETRY, backoff_ms=5_000)
+    )
     host = await start_host(Session)
     await host.remind(SESSION, Note("due", failures=1), name="it")
     await eventually(lambda: calls)
@@ -187,7 +190,9 @@ async def test_own_handler_leaves_a_reminder_standing_that_is_being_retried(star
 
 
 async def test_cancelling_also_ends_the_retries_of_a_replaced_occurrence(host, data, monkeypatch):
-    monkeypatch.setattr(reminders, "RETRY", replace(reminders.RETRY, backoff_ms=60_000))
+    monkeypatch.setattr(
+        "zmqagents.runtime.durable.core.message.REMINDER_RETRY", replace(REMINDER_RETRY, backoff_ms=60_000)
+    )
     await within(host.remind(CLERK, Note("first", failures=1, sets_again=True), name="it"))
     await eventually(lambda: len(stored(data)) == 2)
     assert await within(host.cancel_reminder(CLERK, "it"))

@@ -19,8 +19,8 @@ from zmqagents.runtime.administration import messages as admin
 from zmqagents.runtime.administration.backup import export_records
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.retention import owns_anything
+from zmqagents.runtime.durable.store.reminder_rows import ReminderRow, encode
 from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time, by_prefix
-from zmqagents.runtime.legacy.reminders import ReminderRow, encode
 from zmqagents.runtime.schema import KINDS, AgentInKey, Owner, kind_of, owned_by_agents
 from zmqagents.state import Change, open_store
 from zmqagents.state.records import StoredRecord, Transaction, Write

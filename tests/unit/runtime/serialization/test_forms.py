@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from zmqagents.runtime.durable.replay.digests import digest_of_value
-from zmqagents.runtime.serialization import forms
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.sameness import forms_of
+from zmqagents.runtime.serialization.upgrades import forms
 
 
 @dataclass

@@ -14,7 +14,7 @@ a handler which polls inside ``async with lock`` can't hold that lock for ever. 
 forced replays together read at most about twice its length.
 
 *Rejected:* delaying the suspension itself. The record of a waiting job would then say ``running``. All code that
-distinguishes waiting jobs from running jobs would need a third case, which older zmqagents versions lack.
+distinguishes waiting jobs from running jobs would need a third case.
 """
 
 from __future__ import annotations

@@ -171,7 +171,7 @@ class AttemptRecord:
 
     async def _try_write(self, transition: Transition) -> DurableMessage | None:
         after = transition.message if transition.is_retained else None
-        given_up = None if self.storage.is_legacy else transition.dead_occurrence  # rows retain no dead letters
+        given_up = None if self.storage.uses_rows else transition.dead_occurrence  # rows retain no dead letters
         dead_letter = None if given_up is None else dead_letter_of(given_up)
         if self.journal is not None and after is not None:
             applied, latest = await self.journal.write(after, *await self.storage.report_writes(self.message, after))

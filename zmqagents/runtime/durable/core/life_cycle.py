@@ -5,8 +5,7 @@ both finish a job, and no leader election is needed: a duplicate scheduler only 
 
 Follow-up actions, namely reporting a dead letter and waking a finished job's parent, are done after the write by
 whichever process sees the new record. Waking the parent in the child's transaction would need support in every code
-path that ends a job, including those of older zmqagents versions. If a crash loses the wake-up, the parent's periodic
-poll (``Rechecked``) finds the finished child.
+path that ends a job. If a crash loses the wake-up, the parent's periodic poll (``Rechecked``) finds the finished child.
 """
 
 from __future__ import annotations

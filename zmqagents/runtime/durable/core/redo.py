@@ -82,7 +82,7 @@ def _is_inside(entry: Entry, step: Entry) -> bool:
     """Return whether the outermost ``step`` has made the entry."""
     if entry.kind != "job":
         return entry.submitted_in == step.path or (len(entry.path) > 1 and entry.path[:1] == step.path)
-    # Earlier releases don't record the step that has submitted a child, so there the time has to tell.
+    # A step without a role is not named by its children, so the time has to tell.
     return entry.submitted_in == step.path if step.role else step.started_ms <= entry.started_ms <= step.ended_ms
 
 
@@ -104,7 +104,7 @@ def _risks_of(
     if committed := next((entry for entry in done if entry.role == "commit"), None):
         yield f"{label_of(committed)} has changed the agent's state, and would change it again"
     if has_state and (unmarked := next((entry for entry in done if not entry.role), None)):
-        yield f"a release before 0.7.0 has stored {label_of(unmarked)}, so it may have changed the agent's state"
+        yield f"the journal doesn't say whether {label_of(unmarked)} has changed the agent's state"
     if child := next((entry for entry in repeated if entry.kind == "job"), None):
         yield (
             f"its child {label_of(child)} remains: a submit with its job_id returns its old result, and any other"

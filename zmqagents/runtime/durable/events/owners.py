@@ -122,7 +122,7 @@ class OwnerAudit:
             while events := [unchecked.pop(key) for key in list(islice(unchecked, MAX_KEYS))]:
                 keys = [event.key for event in events]
                 held = await self._operations.try_ask(owner, HELD_EVENTS, keys, timeout_s=TIMEOUT_S)
-                if isinstance(held, NoResponse):  # it is busy or lost, or of a release before 0.5.0
+                if isinstance(held, NoResponse):  # it is busy or lost
                     return
                 denied: dict[AgentKey, list[DurableMessage]] = {}
                 for event in events:

@@ -1,7 +1,7 @@
 """Delivers stored events for the scheduler: marks each as taken by this process, and sends it as an ordinary event.
 
 Stored and newly published events therefore reach their handlers the same way. A subscriber needs no access to the
-store, and may run an older zmqagents version.
+store, and may be written in another language.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ takes over what they have sent.** Other messages are still matched only within o
 gives up the submits and signals of its unfinished steps, which get new names. Their events and calls have the step's
 name in their ids.
 
-The name is in no id, so a first attempt derives the same ids as release 0.10.0, which can continue the job.
+The name is in no id, so a journal without replay scopes derives the same ids.
 
 *Rejected:*
 
@@ -28,7 +28,7 @@ The name is in no id, so a first attempt derives the same ids as release 0.10.0,
   is retried after a later one.
 - Erasing the name of a replay scope that is given up. Work that has kept its replay scope would repeat a message with a
   timestamp, and other work could get its result by position.
-- The replay scope in an event's token. An upgrade or a rollback would repeat the events of each unfinished node.
+- The replay scope in an event's token. A journal without replay scopes would repeat its unfinished nodes' events.
 - An entry for each event, which would fill the journal of a node that reports its progress.
 - Ids for a node's calls outside steps. A retried node would get stale responses instead of fresh ones.
 """

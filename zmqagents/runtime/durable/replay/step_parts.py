@@ -1,8 +1,8 @@
 """Collects a step's streamed parts, which are stored with the step so that a replay can stream them again.
 
 Consecutive pieces of text from a model are merged into one stored part, since the overhead of a part is about twenty
-times the size of a token. The merged part has the ordinary format, so older zmqagents releases can replay it. A replay
-thus streams fewer parts than the original attempt, which is safe because each attempt numbers its parts separately.
+times the size of a token. A replay thus streams fewer parts than the original attempt, which is safe because each
+attempt numbers its parts separately.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Keeps a leader from sending the same waiting jobs to their homes with every pass over a long queue.
 
 A batch promises all of a host's messages in a range of due times. The leader narrows that range to leave out the jobs
-that it has already sent. A host that lacks them sees the gap and reads the queue itself, so this is safe with hosts of
-any release. Batches are not acknowledged, so each job is sent twice, and again with every tenth pass.
+that it has already sent. A host that lacks them sees the gap and reads the queue itself. Batches are not acknowledged,
+so each job is sent twice, and again with every tenth pass.
 """
 
 from __future__ import annotations

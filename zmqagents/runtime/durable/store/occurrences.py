@@ -1,8 +1,8 @@
 """Preserves a reminder's outstanding delivery, called an *occurrence*, when the reminder's record is overwritten.
 
 When a reminder is set again, an occurrence that is due, running or awaiting a retry is *detached*: the same transaction
-stores it under a separate key as a one-time reminder, which every release can run. The occurrence keeps its message id
-and attempt counters. A running attempt writes its outcome to the detached record.
+stores it under a separate key as a one-time reminder. The occurrence keeps its message id and attempt counters. A
+running attempt writes its outcome to the detached record.
 
 Nothing is detached if an agent sets its own one-time reminder again before delivery has begun, for example to postpone
 a timeout. The old occurrence is then dropped, even if it is already waiting for the agent's lock.
@@ -11,7 +11,7 @@ An occurrence that fails its last attempt is detached as a dead letter, in the t
 occurrence.
 
 *Rejected:* keeping the new reminder inside the old record until the occurrence ends. Retries would delay the new
-reminder, and a host of an earlier release would drop it.
+reminder.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ async def replace_reminder(
 
     Returns the stored reminders, or nothing if ``old`` is outdated or one of the conditional ``guards`` fails.
     """
-    if storage.is_legacy:
+    if storage.uses_rows:
         return await _replace_row(storage, old, new, occurrence)
     new = versioned(new)
     written = [new]
@@ -75,7 +75,7 @@ async def replace_reminder(
 async def _replace_row(
     rows: MessageStore, old: DurableMessage | None, new: DurableMessage, occurrence: DurableMessage | None
 ) -> list[DurableMessage]:
-    """Replace a reminder in legacy storage, which has no transactions."""
+    """Replace a reminder in rows, which have no transactions."""
     if old is None:
         return [await rows.put(new)]
     # A crash between the next two writes leaves two copies of the occurrence, which the agent deduplicates.

@@ -1,7 +1,7 @@
 """Prepares the transaction that redoes a job from one of its steps. ``core/redo.py`` decides what the job loses.
 
 As after a plain retry, the job gets a new epoch (``planned_ms``), so that its calls, children and approval requests get
-new ids. The discarded entries are deleted, and leave gaps in the journal, which every release skips.
+new ids. The discarded entries are deleted, and leave gaps in the journal, which readers skip.
 """
 
 from __future__ import annotations

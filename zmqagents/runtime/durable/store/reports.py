@@ -68,7 +68,7 @@ class Reported(msgspec.Struct):
 def reported_in(message: DurableMessage, body: Body) -> Reported | None:
     """Return whom a message is about, if it is a reporter's reminder or event.
 
-    The payload says so in every release, so records of earlier ones need no mark.
+    The payload says so, and the record has no mark.
     """
     is_reporters = message.kind is Kind.EVENT or agent_type_of(message.agent).endswith(reporter_type(""))
     if not (is_reporters and message.type_name in (TURN_ENDED, OutcomeReport.__name__)):

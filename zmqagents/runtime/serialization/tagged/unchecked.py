@@ -2,8 +2,8 @@
 
 Plain data is written as it is. Any other value is written as its field declares, or else as if that declared ``Any``.
 
-The type table of such a message has the key ``UNCHECKED``, which earlier releases refuse. With a content type of its
-own, an event that is redirected to one of them would reach its agent as an ``UnknownPayload``, and be ignored.
+The type table of such a message has the key ``UNCHECKED``, which a reader without support refuses. With a content type
+of its own, an event that is redirected to such a reader would reach its agent as an ``UnknownPayload``, and be ignored.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ import pytest
 
 from tests.unit.runtime.durable.steps.scripts import ACTOR, calls, reach, script, signalled, warnings_of
 from zmqagents import step, wait_for_signal
-from zmqagents.runtime.durable.replay import digests
+from zmqagents.runtime.durable.replay import digester, digests, upgrades
 
 PICTURE = (np.arange(120_000) % 7).astype("uint8").reshape(300, 400)
 
@@ -15,14 +15,15 @@ PICTURE = (np.arange(120_000) % 7).astype("uint8").reshape(300, 400)
 @pytest.fixture
 def listed(monkeypatch):
     """The shapes of the arrays that have been converted to lists."""
-    shapes, members_of = [], digests._Digester._members_of_array
+    shapes = []
 
-    def recorded(digester, array):
-        members = members_of(digester, array)
+    def recorded(members_of, own, array):
+        members = members_of(own, array)
         shapes.extend([array.shape] * isinstance(members, list))
         return members
 
-    monkeypatch.setattr(digests._Digester, "_members_of_array", recorded)
+    for cls in (digester.Digester, upgrades._ListingDigester):
+        monkeypatch.setattr(cls, "_members_of_array", lambda *args, of=cls._members_of_array: recorded(of, *args))
     return shapes
 
 
@@ -73,7 +74,7 @@ async def test_replay_accepts_the_digests_of_lists(host, monkeypatch):
         return totals[0] - totals[1]
 
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(digests, "_MAX_LISTED_ITEMS", PICTURE.size)
+        earlier_release.setattr(digester, "_MAX_LISTED_ITEMS", PICTURE.size)
         job = await host.submit(script(film), ACTOR)
         await reach(job, "waiting")
     await job.signal("go")

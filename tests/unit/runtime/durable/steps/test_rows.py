@@ -18,9 +18,10 @@ from tests.support.library_values import OPENAI_CHAT, Buyer, Invoice, Payment, R
 from tests.unit.runtime.durable.steps.scripts import ACTOR, after_a_wait, script
 from zmqagents import CborSerializer, JsonSerializer, MsgpackSerializer, SerializationError, step
 from zmqagents._logging import Log
-from zmqagents.runtime.serialization import conversions, rows
+from zmqagents.runtime.serialization import rows
 from zmqagents.runtime.serialization.json_codecs import TaggedJsonSerializer
 from zmqagents.runtime.serialization.state import decode_state, encode_state
+from zmqagents.runtime.serialization.upgrades import conversions
 
 ID = UUID(int=7)
 FORMATS = [JsonSerializer, MsgpackSerializer, CborSerializer]

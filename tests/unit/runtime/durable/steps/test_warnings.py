@@ -35,7 +35,7 @@ from zmqagents import (
 )
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 from zmqagents.runtime.durable.core.entries import Entry
-from zmqagents.runtime.durable.replay import digests, identities, order
+from zmqagents.runtime.durable.replay import digests, identities, order, upgrades
 from zmqagents.testing import AgentCluster, ReplayWarning
 
 
@@ -158,7 +158,7 @@ def test_digest_of_release_0_4_0_is_the_one_that_it_has_stored():
         (partial(print, "tea", 1.0), "eb7e1c0b2f4fa4c0"),
         (partial(print, [{"role": "user"}], page=Page([1])), "723531d01175cf0a"),
     ]
-    assert [(call, digests.digest_of_0_4_0(call).hex()) for call, _ in calls_and_digests] == calls_and_digests
+    assert [(call, upgrades.short_digest(call).hex()) for call, _ in calls_and_digests] == calls_and_digests
 
 
 # -- branches and effects

@@ -1,7 +1,4 @@
-"""Reminders as rows, in the format of release 0.1.0: for stores without records.
-
-In a store with records, the rows that an earlier release has left migrate when their type gets a host.
-"""
+"""Stores reminders as rows, which is all that a store without ``RecordStore`` has. Exports use the same fields."""
 
 from __future__ import annotations
 
@@ -15,12 +12,7 @@ from msgspec.structs import astuple, replace
 from zmqagents._logging import Log
 from zmqagents.protocol.wire.codec import to_base_type
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, Payload, decode_body
-from zmqagents.runtime.durable.housekeeping import Chore, Housekeeper
-from zmqagents.runtime.durable.reminders import LATEST_MS, new_reminder
-from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
-from zmqagents.runtime.durable.scheduler.routing import SchedulerServices
-from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
+from zmqagents.runtime.durable.core.message import LATEST_MS, Body, DurableMessage, Payload, decode_body, new_reminder
 from zmqagents.runtime.durable.store.storage import (
     MessageStore,
     Page,
@@ -30,15 +22,12 @@ from zmqagents.runtime.durable.store.storage import (
     record_of,
     versioned,
 )
-from zmqagents.runtime.schema import REMINDER_ROWS, key_of, reminder_row_of, split_key
+from zmqagents.runtime.schema import reminder_row_of, split_key
 from zmqagents.state import Change, Row
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
 
 logger = Log()
-
-
-# -- the stored form -----------------------------------------------------------------------------------------------
 
 
 class ReminderRow(msgspec.Struct, array_like=True):
@@ -86,7 +75,7 @@ class ReminderRow(msgspec.Struct, array_like=True):
 
 class _RowWithHeader(ReminderRow, array_like=True):
     header: DurableMessage | None = None
-    """The reminder's full header. Release 0.1.0 ignores it, and drops it when it rewrites the row."""
+    """The reminder's full header. An imported row has none."""
 
 
 encode = msgspec.msgpack.Encoder(enc_hook=to_base_type).encode
@@ -102,7 +91,7 @@ class ReminderRows(MessageStore):
     """
 
     name = "rows"
-    is_legacy = True
+    uses_rows = True
 
     def __init__(self, store: GroupCommit) -> None:
         super().__init__(store)
@@ -208,97 +197,3 @@ def _read(row: Row) -> DurableMessage | None:
         return None
     reminder = stored.reminder()
     return replace(stored.header or reminder, version=version, body=reminder.body)
-
-
-# -- scheduling and migration --------------------------------------------------------------------------------------
-
-
-class RowScheduler(Scheduler):
-    """The scheduler of rows, which have no backlogs and are never blocked. It sweeps only once it has a queue."""
-
-    def __init__(self, services: SchedulerServices, rows: ReminderRows, housekeeper: Housekeeper) -> None:
-        super().__init__(services, rows, None)
-        self._rows = rows
-        self._housekeeper = housekeeper
-        self.backlogs = None
-
-    def queue(self, agent_type: str) -> DueQueue:
-        """Return a type's queue, and make sure that rows are swept."""
-        self._housekeeper.add(Chore("sweep of rows", self.limits.sweep_s, self._sweep))
-        return super().queue(agent_type)
-
-    async def _sweep(self) -> None:
-        for queue in self.queues():
-            queue.reader.sweep(None, is_leader=False, interval_ms=int(self.limits.sweep_s * 1_000))
-
-    async def announce(self, message: DurableMessage) -> None:
-        """Schedule a written row in this process only.
-
-        No operation tells another home of a row. It reads them all when it takes the type over.
-        """
-        self.written(message)
-
-    async def deliver(self, storage: MessageStore, key: str, message: DurableMessage | None) -> DurableMessage | None:
-        """Deliver a reminder and index the result.
-
-        The attempt may have run in another process, whose write the index lacks.
-        """
-        return self._rows.observe(key, await super().deliver(storage, key, message))
-
-
-class RowReminders:
-    """Chooses the format of a type's reminders, and converts them when its hosts change; see ``LegacyReminders``.
-
-    ``records`` is the scheduler of the store's records; None if it has none.
-    """
-
-    def __init__(
-        self, store: GroupCommit, services: SchedulerServices, housekeeper: Housekeeper, records: Scheduler | None
-    ) -> None:
-        self._rows = ReminderRows(store)
-        self.scheduler = RowScheduler(services, self._rows, housekeeper)
-        self._records = records
-        self._migrated: set[str] = set()
-        """The types of which this process is home to no row."""
-
-    async def scheduler_for(self, agent: AgentKey, name: str) -> Scheduler:
-        """Return the scheduler for a reminder, after migrating or deleting its copy in the other format."""
-        agent_type = agent_type_of(agent)
-        key = key_of(agent, Kind.REMINDER, name)
-        if (records := self._records) is None:
-            return self.scheduler
-        # A row is migrated first, since it may be due. One that is running finishes without its row.
-        if agent_type not in self._migrated and await self._rows.migrate([key], records.storage):
-            await self._rows.delete([key])
-        return records
-
-    async def of(self, agent: AgentKey) -> list[DurableMessage]:
-        """Return an agent's reminders that are stored as rows."""
-        pages = self._rows.with_row_prefix(reminder_row_of(agent, ""))
-        return [reminder async for page in pages for reminder in page if reminder.agent == agent]
-
-    def deleted(self, agent: AgentKey, names: list[str]) -> None:
-        """Remove an agent's deleted reminders from the index."""
-        for name in names:
-            self._rows.observe(key_of(agent, Kind.REMINDER, name), None)
-
-    async def take_over(self, agent_type: str) -> None:
-        """Schedule or migrate a type's reminders after its hosts have changed."""
-        self._migrated.discard(agent_type)
-        records = self._records
-        has_rows = False
-        async for page in self._rows.with_row_prefix(f"{REMINDER_ROWS}{agent_type}/"):
-            ours = {reminder.key: reminder for reminder in page if self.scheduler.is_home(reminder.agent)}
-            # Those that are running or have just changed stay rows, until the next change of hosts.
-            remaining = list(ours)
-            if records is not None:
-                remaining = await self._rows.migrate(remaining, records.storage)
-            for key in remaining:
-                self._rows.observe(key, ours[key])
-                has_rows = True
-            if ours and records is not None:
-                records.queue(agent_type).rescan()
-        if has_rows:
-            self.scheduler.queue(agent_type).rescan()
-        elif records is not None:
-            self._migrated.add(agent_type)
