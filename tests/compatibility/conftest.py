@@ -1,19 +1,41 @@
 """These tests start processes as the integration tests do."""
 
+from functools import partial
+
 import pytest
 
-from tests.compatibility.releases import UNSUPPORTED, run_python, shared, with_current_tests
+from tests.compatibility.releases import run_python, shared, with_current_tests
 from tests.integration.conftest import cluster, launch
 from tests.support.processes import ROOT
 from zmqagents import __version__
+from zmqagents.keys import make_key
 
 __all__ = ["cluster", "launch"]
 
 
-def pytest_itemcollected(item):
-    """Leave the files named ``*_beside_X`` to ``--all``, once mixed clusters with release X are unsupported."""
-    if item.path.stem.partition("_beside_")[2].replace("_", ".") in UNSUPPORTED:
-        item.add_marker(pytest.mark.soak)
+@pytest.fixture(scope="session")
+def cluster_key():
+    """Two releases share a cluster only if it has a key."""
+    return make_key()
+
+
+@pytest.fixture
+def start_runtime(cluster, cluster_key):
+    """Starts a runtime of the cluster in this process."""
+    return partial(cluster.host, cluster_key=cluster_key)
+
+
+@pytest.fixture
+def start_member(cluster, cluster_key, launch):
+    """Starts a program as a member of the cluster. Its ``source`` is ``previous``, or ``ROOT`` for this code."""
+
+    async def start(program, source, **settings):
+        place = {"cluster": cluster.name, "discovery": "none", "listen": "loopback", "seeds": cluster.endpoints()}
+        member = await launch(program, source=source, cluster_key=cluster_key, **(place | settings))
+        await member.report("started")
+        return member
+
+    return start
 
 
 @pytest.fixture(scope="session")

@@ -1,4 +1,4 @@
-"""Two versions of the package in one cluster: all its processes are replaced one by one, under load, and back.
+"""Calls and events while a cluster's hosts go from the previous release to this code one by one, and back.
 
 If this test fails, today's wire protocol needs a version number of its own (SPEC.md section 4).
 """
@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.compatibility.releases import each_release
 from tests.support.actors import ask, start, told
 from tests.support.clusters import Cluster
 from tests.support.processes import ROOT, Launch, Program
@@ -24,11 +24,11 @@ HOSTS: dict[str, Any] = {"kinds": {"tally": "tally", "ear": "reporter"}, "subscr
 ENDLESS_S = 10_000.0  # "rest" ends it
 
 
-async def replace(launch: Launch, cluster: str, hosts: list[Program], source: Path, name: str, state) -> list[Program]:
+async def replace(start_actors, hosts: list[Program], source: Path, name: str, state) -> list[Program]:
     """Start a host of that version for each of the others, and stop that one."""
     new: list[Program] = []
     for number, host in enumerate(hosts):
-        new += await start(launch, cluster, f"{name}-{number}", count=False, source=source, state=state, **HOSTS)
+        new += await start_actors(f"{name}-{number}", count=False, source=source, state=state, **HOSTS)
         await host.stop()
     return new
 
@@ -48,20 +48,19 @@ def state(request, tmp_path):
     return None if request.param == "memory" else request.getfixturevalue(f"{request.param}_server").fresh_url()
 
 
-@pytest.mark.parametrize("version", each_release())
-async def test_versions_replace_each_other_under_load(cluster: Cluster, launch: Launch, source_of, version, state):
-    earlier = source_of(version)
-    first = await start(launch, cluster.name, "old-0", "old-1", source=earlier, state=state, **HOSTS)
+async def test_versions_replace_each_other_under_load(cluster: Cluster, launch: Launch, cluster_key, previous, state):
+    start_actors = partial(start, launch, cluster.name, cluster_key=cluster_key, listen="loopback")
+    first = await start_actors("old-0", "old-1", source=previous, state=state, **HOSTS)
     callers = [
-        *await start(launch, cluster.name, "old-caller", count=False, source=earlier),
-        *await start(launch, cluster.name, "new-caller", count=False),
+        *await start_actors("old-caller", count=False, source=previous),
+        *await start_actors("new-caller", count=False),
     ]
     for caller in callers:
         await ask(caller, "wait_for", agent_type="tally", count=2)
         await caller.tell("keep_adding", keys=KEYS, seconds=ENDLESS_S, every_s=0.02)
         await caller.tell("keep_publishing", topic="news", source=str(caller.pid), seconds=ENDLESS_S, every_s=0.02)
-    second = await replace(launch, cluster.name, first, ROOT, "new", state)
-    third = await replace(launch, cluster.name, second, earlier, "old-again", state)
+    second = await replace(start_actors, first, ROOT, "new", state)
+    third = await replace(start_actors, second, previous, "old-again", state)
     await asyncio.gather(*(ask(caller, "rest") for caller in callers))
 
     sent: Counter[str] = Counter()

@@ -103,6 +103,17 @@ class TestSubscriptions:
         await eventually(lambda: own == other == ["tea"])
         assert warnings_in(caplog) == []
 
+    async def test_plain_runtime_confirms_a_subscription(self, new_worker, address, cluster, caplog):
+        worker = new_worker()
+        await worker.start()
+        async with ZmqAgentRuntime(cluster=cluster, discovery="none", broker_url=address) as plain:
+            await eventually(worker.peers)
+            heard = await register_reader(worker, "reader")
+            assert subscribers_known_to(plain) == ["reader"]
+            await plain.publish_message(News("tea"), DefaultTopicId())
+            await eventually(lambda: heard == ["tea"])
+        assert warnings_in(caplog) == []
+
     async def test_added_and_removed_subscription_is_known_everywhere_at_once(self, new_worker):
         workers = [new_worker() for _ in range(3)]
         await asyncio.gather(*(worker.start() for worker in workers))

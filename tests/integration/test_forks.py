@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from tests.compatibility.releases import PREVIOUS
 from tests.support.processes import FORKED
 from tests.support.timeouts import DEADLINE_S
 
@@ -56,8 +57,8 @@ def test_successive_programs_have_other_hash_seeds(monkeypatch):
     assert run(FORKED, "-c", "print(hash('a'))") != run(FORKED, "-c", "print(hash('a'))")
 
 
-def test_program_gets_the_package_of_its_folder(source_of):
-    assert run(FORKED, "-c", "import zmqagents; print(zmqagents.__version__)", cwd=source_of("0.7.0"))[1] == "0.7.0"
+def test_program_gets_the_package_of_its_folder(previous):
+    assert run(FORKED, "-c", "import zmqagents; print(zmqagents.__version__)", cwd=previous)[1] == PREVIOUS
 
 
 def test_program_starts_afresh_only_if_a_fork_would_differ(tmp_path, pytestconfig):

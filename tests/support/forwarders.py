@@ -12,6 +12,7 @@ import sys
 import urllib.error
 import urllib.request
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import zmq
@@ -143,12 +144,13 @@ class Lab:
         command: Sequence[str] = MODULE,
         environment: Mapping[str, str] | None = None,
         bind: str = "tcp://127.0.0.1:0",
+        source: Path = ROOT,
     ) -> ForwarderProgram:
-        """One as a process, which listens."""
+        """One as a process, which listens. It imports the package from ``source``."""
         process = await asyncio.create_subprocess_exec(
             *command,
             *("--bind", bind, "--cluster", self.name, *arguments),
-            cwd=ROOT,
+            cwd=source,
             env=clean_environment() if environment is None else dict(environment),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""Messages with large bytes and arrays, and an agent that handles them. They work on release 0.9.0, too."""
+"""Messages with large bytes and arrays, and an agent that handles them."""
 
 import asyncio
 import hashlib

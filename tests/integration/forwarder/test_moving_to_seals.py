@@ -16,7 +16,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.releases import shared, with_current_tests
 from tests.support.actors import ask, start, told
 from tests.support.clusters import eventually, within
 from tests.support.forwarders import ForwarderProgram, Lab, new_lab
@@ -61,9 +60,9 @@ class Members:
         self._sent: Counter[str] = Counter()
         self._executed: list[tuple[str, int]] = []
 
-    async def begin(self, broker_url: str, source: Path) -> None:
+    async def begin(self, broker_url: str) -> None:
         for side in OTHER_SIDE:
-            self._running[side] = await self._start(side, broker_url, source)
+            self._running[side] = await self._start(side, broker_url)
         for side, member in self._running.items():
             await self._keep_calling(member, side)
         await self.until_calls_cross()
@@ -72,7 +71,7 @@ class Members:
         """Replace one after the other. A successor joins before its predecessor leaves."""
         for side, other_side in OTHER_SIDE.items():
             leaving = self._running[side]
-            successor = await self._start(side, broker_url, ROOT)
+            successor = await self._start(side, broker_url)
             for member in (successor, leaving, self._running[other_side]):
                 await ask(member, "wait_for", agent_type=side, count=2)
             await self._keep_calling(successor, side)
@@ -96,14 +95,13 @@ class Members:
         assert len(set(self._executed)) == len(self._executed)
         assert Counter(key for key, _ in self._executed) == self._sent
 
-    async def _start(self, side: str, broker_url: str, source: Path) -> Program:
+    async def _start(self, side: str, broker_url: str) -> Program:
         self._started += 1
         [member] = await start(
             self._launch,
             self._cluster,
             f"{side}-{self._started}",
             count=False,
-            source=source,
             kinds={side: "tally"},
             discovery="none",
             listen="loopback",
@@ -180,7 +178,7 @@ async def lab() -> AsyncIterator[Lab]:
 
 
 async def test_no_call_fails_while_a_cluster_moves_to_seals_and_rotates_its_key(
-    lab: Lab, launch: Launch, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+    lab: Lab, launch: Launch, tmp_path: Path
 ) -> None:
     old_key = make_key()
     key_file = tmp_path / "cluster.key"
@@ -190,8 +188,7 @@ async def test_no_call_fails_while_a_cluster_moves_to_seals_and_rotates_its_key(
     old = await lab.program("--key-file", str(key_file))
     with dead_end() as address:
         members = Members(launch, lab.name, key_file, address)
-        await members.begin(old.endpoint, shared(tmp_path_factory, with_current_tests, "0.12.0"))
-        await members.restart(old.endpoint)  # the upgrade
+        await members.begin(old.endpoint)
         new = await move(lab, members, old, tmp_path)
         await rotate(members, new, tmp_path)
         await members.end()

@@ -1,4 +1,4 @@
-"""A graph that keeps a customer's id in its state, and two ways to send it data. They work on release 0.4.0 too."""
+"""A graph that keeps a customer's id in its state, and two ways to send it data."""
 
 import httpx
 from langgraph.graph import START, MessagesState, StateGraph

@@ -1,11 +1,11 @@
-"""A host or a client of ``tests.compatibility.expenses``. It runs on release 0.4.0, too."""
+"""A host or a client of ``tests.compatibility.expenses``."""
 
 import asyncio
 
 from tests.compatibility import expenses
 from tests.integration.programs.reporting import SETTINGS, Commands, report
 from tests.support.timeouts import DEADLINE_S
-from zmqagents import ZmqAgentRuntime, __version__
+from zmqagents import ZmqAgentRuntime
 
 
 async def main():
@@ -16,7 +16,7 @@ async def main():
         await expenses.host_accountants(runtime, log)
     await runtime.start()
     await runtime.wait_for_agents("accountant", timeout_s=DEADLINE_S)
-    report("started", version=__version__)
+    report("started")
     if "state" in SETTINGS:
         await runtime.wait_until_stopped()
         return

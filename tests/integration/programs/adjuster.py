@@ -1,4 +1,4 @@
-"""A host or a client of ``tests.compatibility.claims``. It runs on release 0.3.0, too."""
+"""A host or a client of ``tests.compatibility.claims``."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Takes one turn with agents that ask from within code that is a step since 0.4.0. It also runs on 0.3.0.
+"""Takes one turn with agents that ask from within code that is a step since 0.4.0.
 
 Its argument is the store. It starts a conversation, or else answers its requests, and prints the results.
 """

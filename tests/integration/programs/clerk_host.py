@@ -1,4 +1,4 @@
-"""Hosts the clerk of one framework. It also runs on release 0.7.0."""
+"""Hosts the clerk of one framework."""
 
 import asyncio
 from pathlib import Path

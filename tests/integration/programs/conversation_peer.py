@@ -1,4 +1,4 @@
-"""Hosts a conversation, and takes turns with that of another release. It runs on release 0.3.0 too."""
+"""Hosts a conversation, and takes turns with that of another release."""
 
 import asyncio
 from dataclasses import asdict

@@ -1,4 +1,4 @@
-"""Makes one attempt at a graph's turn for each command. It also runs on release 0.10.0."""
+"""Makes one attempt at a graph's turn for each command."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Hosts a graph, and sends data to that of another release. It runs on release 0.4.0 too."""
+"""Hosts a graph, and sends data to that of another release."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Hosts ``tests.support.knots`` as the type "old". It runs on release 0.10.0."""
+"""Hosts ``tests.support.knots`` as the type "old"."""
 
 import asyncio
 

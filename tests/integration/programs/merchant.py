@@ -1,4 +1,4 @@
-"""Hosts jobs whose message names a workflow, or with no ``hosts`` is their client. It runs on release 0.3.0, too.
+"""Hosts jobs whose message names a workflow, or with no ``hosts`` is their client.
 
 Each step reports its start. Those in ``holds`` then wait for the command "release", and those in ``fails`` raise.
 """

@@ -1,4 +1,4 @@
-"""Hosts the agent that keeps long notes. It also runs on release 0.7.0."""
+"""Hosts the agent that keeps long notes."""
 
 import asyncio
 from pathlib import Path

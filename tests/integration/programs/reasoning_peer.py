@@ -1,4 +1,4 @@
-"""Reads a stream with reasoning, and then hosts the graph that has sent it. It runs on release 0.5.0."""
+"""Reads a stream with reasoning, and then hosts the graph that has sent it."""
 
 import asyncio
 from pathlib import Path

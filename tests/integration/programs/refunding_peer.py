@@ -1,4 +1,4 @@
-"""Hears of a turn that has asked, and then hosts its agent. It runs on release 0.6.0."""
+"""Hears of a turn that has asked, and then hosts its agent."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Hosts the agent of ``tests/compatibility/reports.py``. It runs on release 0.6.0."""
+"""Hosts the agent of ``tests/compatibility/reports.py``."""
 
 import asyncio
 

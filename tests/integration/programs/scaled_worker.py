@@ -1,4 +1,4 @@
-"""A worker with two slots for each of two Pydantic AI agents. It runs on release 0.10.0, too.
+"""A worker with two slots for each of two Pydantic AI agents.
 
 Each turn calls a tool, and streams its worker's name and all prompts so far. The prompt in the setting "holds"
 pauses halfway, until the first command has arrived.
@@ -42,7 +42,7 @@ async def main():
     async with ZmqAgentRuntime(**SETTINGS["runtime"]) as runtime:
         agent = Agent(FunctionModel(stream_function=model), tools=[charge])
         await host(runtime, agent, name="plain", per_process=2)
-        await host(runtime, agent, name="movable", per_process=2, **SETTINGS["options"])
+        await host(runtime, agent, name="movable", per_process=2, movable=True)
         report("started")
         while command := await commands.next():
             released.set()

@@ -1,4 +1,4 @@
-"""Hosts a scanner of ``tests.support.scanners``, and exchanges messages with another. It runs on release 0.9.0, too."""
+"""Hosts a scanner of ``tests.support.scanners``, and exchanges messages with another."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A host or a reader of ``tests.unit.runtime.durable.speakers``. It runs on release 0.3.0, too."""
+"""A host or a reader of ``tests.unit.runtime.durable.speakers``."""
 
 import asyncio
 

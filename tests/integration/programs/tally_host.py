@@ -1,4 +1,4 @@
-"""Hosts the tallies of ``tests/support/tallies.py`` until it is told to stop. It runs on release 0.11.0, too."""
+"""Hosts the tallies of ``tests/support/tallies.py`` until it is told to stop."""
 
 import asyncio
 

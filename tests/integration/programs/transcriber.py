@@ -1,4 +1,4 @@
-"""A host or a caller of ``tests.support.transcribers``. It runs on release 0.8.0, too."""
+"""A host or a caller of ``tests.support.transcribers``."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Release 0.10.0 reports every wait, and lists the holders of slots with each. Deadlocks still end beside it."""
+"""Deadlocks end when their waits go through processes of the previous release and of this code."""
 
 import asyncio
 
@@ -19,13 +19,11 @@ ROUTES = {
 
 
 @pytest.fixture
-async def new(cluster, launch, package_of, tmp_path):
+async def new(start_runtime, start_member, previous, tmp_path):
     state = f"sqlite:///{tmp_path}/state.db"
-    runtime = await cluster.host(state=state)
+    runtime = await start_runtime(state=state)
     await Knot.register(runtime, "new", Knot)
-    place = {"cluster": cluster.name, "discovery": "none", "listen": "loopback", "seeds": cluster.endpoints()}
-    old = await launch("knot", source=package_of("0.10.0"), state=state, **place)
-    await old.report("started")
+    await start_member("knot", previous, state=state)
     await within(runtime.wait_for_agents("old"))
     return runtime
 

@@ -9,8 +9,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.integration.http.ai_sdk_clients import chat_request
-from tests.support.clusters import eventually, within
-from tests.support.processes import ROOT
+from tests.support.clusters import within
 from zmqagents.http import create_app
 
 pytest.importorskip("pydantic_ai", reason="needs Python 3.11")
@@ -69,14 +68,12 @@ async def users(cluster, engine_url):
 
 
 @pytest.fixture
-def start_worker(cluster, launch, package_of, engine_url, tmp_path):
-    async def start(name, *, release=None, weight=100, holds=None):
+def start_worker(cluster, launch, engine_url, tmp_path):
+    async def start(name, *, weight=100, holds=None):
         place = {"cluster": cluster.name, "discovery": "none", "listen": "loopback", "seeds": cluster.endpoints()}
         worker = await launch(
             "scaled_worker",
-            source=package_of(release) if release else ROOT,
             runtime={**place, "state": engine_url, "weight": weight},
-            options={} if release else {"movable": True},
             name=name,
             holds=holds,
             log=str(tmp_path / "charges"),
@@ -88,8 +85,7 @@ def start_worker(cluster, launch, package_of, engine_url, tmp_path):
 
 
 @pytest.mark.parametrize("engine_url", ["postgresql"], indirect=True)
-@pytest.mark.parametrize("release", [None, "0.10.0"], ids=["alone", "beside 0.10.0"])
-async def test_workers_join_and_leave_under_streaming_chats(users, start_worker, release, tmp_path):
+async def test_workers_join_and_leave_under_streaming_chats(users, start_worker, tmp_path):
     running = chats_of("plain", "running", SLOTS) + chats_of("movable", "running", SLOTS)
     staying = chats_of("plain", "used")
     movable = chats_of("movable", "used")
@@ -103,7 +99,7 @@ async def test_workers_join_and_leave_under_streaming_chats(users, start_worker,
     await first.all_reports("holding", len(running))
     kept = await users.say("backlog", staying)
     moved = await users.say("backlog", movable + new)
-    second = await start_worker("second", release=release, holds="goodbye")
+    second = await start_worker("second", holds="goodbye")
     await within(moved)
     await first.ask("release")
     await within(asyncio.gather(held, kept))
@@ -122,14 +118,3 @@ async def test_workers_join_and_leave_under_streaming_chats(users, start_worker,
     for charge in charges:
         agent, key, turn_id = charge.split("/")
         assert (await users.runtime.job(AgentId(agent, key), turn_id).status()).attempts == 1
-
-
-@pytest.mark.parametrize("engine_url", ["postgresql"], indirect=True)
-async def test_free_slots_of_an_old_worker_take_the_chats_of_a_busy_new_one(users, start_worker):
-    busy, _ = await asyncio.gather(start_worker("busy", holds="hello"), start_worker("old", release="0.10.0"))
-    await within(users.runtime.wait_for_agents("movable", 2))
-    chats = chats_of("movable", "chat", 20)
-    answers = await users.say("hello", chats)
-    await eventually(lambda: len(users.workers) >= len(chats) - SLOTS)
-    await busy.ask("release")
-    await within(answers)
