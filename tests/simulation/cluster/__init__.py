@@ -31,7 +31,7 @@ The product has two seams for this: ``_platform/environment.py`` and ``ZmqAgentR
 reproducible bit for bit. Each link and each process has its own random stream, so that removing one fault from a plan
 leaves the rest of its run nearly as it was.
 
-Not simulated: libzmq, Lua and PostgreSQL's statements, earlier releases of zmqagents, and agent frameworks.
+Not simulated: libzmq, Lua and PostgreSQL's statements, the previous release, and agent frameworks.
 ``tools/chaos`` and the integration tests cover those on real processes.
 
 *Rejected:* existing virtual event loops. They share one loop between all nodes, so that a crash has to cancel tasks,

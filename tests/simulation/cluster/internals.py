@@ -69,7 +69,7 @@ def watch_queues(*watchers):
 
 
 def set_node_ids(*, are_ordered):
-    """Choose whether node ids ascend with start times, or are random, as those of earlier releases are."""
+    """Choose whether node ids ascend with start times, or are random, as other languages' may be."""
     assert hasattr(membership, "ordered_node_id")
     if are_ordered:
         membership.ordered_node_id = ordered_node_id

@@ -177,8 +177,8 @@ def ignore_new_signals(original):
 
 
 def forget_tries(original):
-    def try_until_end(self, scope, entry, function, policy, retrying):
-        return original(self, scope, entry, function, policy, retrying and replace(retrying, tries=0))
+    def try_until_end(self, scope, entry, function, policy, retrying, **options):
+        return original(self, scope, entry, function, policy, retrying and replace(retrying, tries=0), **options)
 
     return try_until_end
 

@@ -129,7 +129,7 @@ class Settings(_Data):
     weighted: bool = False
     """Whether the slowest workers have a lower weight."""
     ordered_ids: bool = False
-    """Whether node ids ascend with start times, as this release's do. Random ids, as of 0.11.0, come in any order."""
+    """Whether node ids ascend with start times, as Python's do. Random ids come in any order."""
 
     @property
     def is_crowded(self):

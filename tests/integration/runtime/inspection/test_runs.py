@@ -11,13 +11,11 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
 from msgspec import UNSET
-from msgspec.structs import replace
 from pydantic import SecretStr
 
 from tests.integration.runtime.inspection.test_inspection import inspector_of
 from tests.support.analysts import Analyst, Ask
 from zmqagents import Retry
-from zmqagents.admin.inspection import InspectingRuntime
 from zmqagents.conversations import Adapter, Conversation, File, TurnResponse, TurnResult, Usage, ask, host
 from zmqagents.langgraph_log.writes import EARLIER_ITEMS, UNREADABLE
 from zmqagents.runtime.inspection import listing
@@ -113,19 +111,6 @@ async def test_filter_finds_messages_only_where_payloads_are_shown(cluster, url,
         [run] = await runs(restricted, text=turn_id)
         assert (run.preview, run.usage) == (UNSET, TokenUsage(100, 7))
         assert "Norway" not in repr([await restricted.view("spender/ann", job) for job in (None, turn_id)])
-
-
-async def test_host_that_ignores_the_user_is_passed_over(runtime, inspector, monkeypatch):
-    """A worker of release 0.6.0 would return the runs of everybody."""
-    inspect = InspectingRuntime.inspect
-
-    def without_user(self, peer, request, timeout_s):
-        return inspect(self, peer, replace(request, listing=replace(request.listing, user="")), timeout_s)
-
-    monkeypatch.setattr(InspectingRuntime, "inspect", without_user)
-    for user in ("ann", "bob"):
-        await (await runtime.submit(Ask("Norway"), AgentId("analyst", "shared"), user=user)).result()
-    assert [run.user for run in await runs(inspector, user="ann")] == ["ann"]
 
 
 async def test_large_messages_shorten_a_page_and_none_is_skipped(runtime, inspector, monkeypatch):

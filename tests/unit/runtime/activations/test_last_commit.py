@@ -1,4 +1,6 @@
-"""What a stopping process logs if its last write of states fails."""
+"""What a stopping process writes of its states, and what it logs if that fails."""
+
+from unittest import mock
 
 import pytest
 
@@ -12,18 +14,26 @@ from zmqagents.errors import StoreError
 pytestmark = pytest.mark.real_clock
 
 
-@pytest.mark.parametrize(
-    ("total", "committed", "level", "text"),
-    [
-        (1, None, "WARNING", "the states of 1 agents are committed, but may still be in chunks"),
-        (2, None, "ERROR", "the last changes of 1 agents may not have been written"),
-        (2, False, "ERROR", "the last changes of 1 agents were not written"),
-    ],
-)
-async def test_log_says_whether_changes_are_lost(wired, tmp_path, caplog, *, total, committed, level, text):
+async def test_stop_does_not_write_a_large_state_that_is_unchanged(wired, tmp_path):
     host = await wired.host(Album, state=f"sqlite:{tmp_path}/albums.db")
     await host.send_message(Number(1), agent("album"))
-    instance_of(host, "album/default").total = total
+    store = registry_of(host).catalog.states.store
+    with mock.patch.object(store, "submit", wraps=store.submit) as submit:
+        await host.stop()
+    assert [change for call in submit.call_args_list for one in call.args[0] for change in one.changes] == []
+
+
+@pytest.mark.parametrize(
+    ("committed", "text"),
+    [
+        (None, "the last changes of 1 agents may not have been written"),
+        (False, "the last changes of 1 agents were not written"),
+    ],
+)
+async def test_log_says_whether_changes_are_lost(wired, tmp_path, caplog, committed, text):
+    host = await wired.host(Album, state=f"sqlite:{tmp_path}/albums.db")
+    await host.send_message(Number(1), agent("album"))
+    instance_of(host, "album/default").total = 2
     store = registry_of(host).catalog.states.store
     submit = store.submit
 
@@ -35,5 +45,5 @@ async def test_log_says_whether_changes_are_lost(wired, tmp_path, caplog, *, tot
     store.submit = failing_for_states
     await host.stop()
     [record] = [record for record in caplog.records if " of 1 agents " in record.message]
-    assert record.levelname == level
+    assert record.levelname == "ERROR"
     assert record.message.startswith(text)

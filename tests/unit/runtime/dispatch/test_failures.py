@@ -1,4 +1,4 @@
-"""What follows a failure. Processes of earlier releases count in the same records, so these numbers are fixed."""
+"""What follows a failure. Stored records hold the counts, so these numbers are fixed."""
 
 import re
 from pathlib import Path

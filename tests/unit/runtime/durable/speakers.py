@@ -1,4 +1,4 @@
-"""A job that streams tokens, and its readers. Release 0.3.0 runs them too."""
+"""A job that streams tokens, and its readers."""
 
 import asyncio
 from collections import Counter, defaultdict

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 
 import pytest
@@ -9,15 +10,16 @@ from autogen_core import MessageContext, message_handler
 from msgspec.structs import replace
 
 from tests.support.agents import Counter, agent
-from tests.support.clusters import eventually, joined_peers, within
-from tests.support.internals import registry_of
+from tests.support.clusters import eventually, joined_peers, node_of, within
+from tests.support.internals import lifecycle_of, registry_of
 from tests.support.messages import Number, Text
 from tests.twins.clock import wall_s
 from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import StateError, ZmqAgentRuntime
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.core.message import REMINDER_RETRY
+from zmqagents.runtime.durable.core.message import REMINDER_RETRY, Body, new_reminder
+from zmqagents.runtime.durable.hosts.heartbeats import RIVAL_WAIT_S, RunnerStatus
 from zmqagents.runtime.durable.store import reminder_rows
 from zmqagents.runtime.inspection.listing import list_page
 from zmqagents.runtime.inspection.reports import ListRequest
@@ -187,3 +189,17 @@ async def test_dashboard_lists_schedules_in_pages_and_skips_a_damaged_one(wired,
     first = await list_page(registry_of(host).store, ListRequest("schedules", limit=1))
     rest = await list_page(registry_of(host).store, ListRequest("schedules", after=first.next))
     assert [[message.id for message in page.messages] for page in (first, rest)] == [["backup"], ["report"]]
+
+
+async def test_reminder_is_not_taken_back_at_once_from_the_other_side_of_a_split(
+    wired: WiredCluster, store: FaultyStore
+) -> None:
+    host = await wired.host(Diary, state=store)
+    liveness = lifecycle_of(host).running.durable.liveness
+    reminder = new_reminder(str(DIARY), "r", Body(("", "", b"")), created_us=1, due_ms=1, every_ms=0)
+    running = replace(reminder, state="running", runner=b"rival", starts=1)
+    assert await liveness.status_of(running) is RunnerStatus.LOST
+    taken_from_host = replace(running, lost_runners=(node_of(host).node_id,))
+    assert await liveness.status_of(taken_from_host) is RunnerStatus.ALIVE
+    await asyncio.sleep(RIVAL_WAIT_S + 1)
+    assert await liveness.status_of(taken_from_host) is RunnerStatus.LOST

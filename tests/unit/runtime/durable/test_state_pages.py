@@ -11,6 +11,7 @@ from tests.support.messages import Number
 from zmqagents.runtime.administration.backup import agents_of
 from zmqagents.runtime.durable.store import state_pages
 from zmqagents.runtime.inspection.listing import _owners_requests
+from zmqagents.state import Change
 from zmqagents.state.chunks import digests_in
 
 pytestmark = [pytest.mark.real_clock, pytest.mark.slow]
@@ -31,9 +32,12 @@ async def store(request, wired, tmp_path, monkeypatch):
     host = await wired.host(Album, state=url)
     for number in range(ALBUMS):
         await host.send_message(Number(number), agent("album", f"{number:02}"))
-    if request.param == "whole":
+    if request.param == "whole":  # as after an import
         await host.stop()
         host = await wired.host(state=url)
+        store = registry_of(host).catalog.states.store
+        rows = await store.claim([f"album/{number:02}" for number in range(ALBUMS)])
+        await store.commit([Change(*row) for row in rows])
     store = registry_of(host).catalog.states.store
     [row] = await store.raw_rows("album/", "", 1)
     assert bool(digests_in(row.value)) == (request.param == "chunked")

@@ -207,7 +207,7 @@ async def test_a_crash_beside_a_stop_loses_no_event(wired, backlog, victim):
     await eventually(lambda: set(backlog.finished["slow"]) == set(range(24)), 60)
 
 
-@pytest.mark.parametrize("shares_frames", [False, True], ids=["this release", "0.8.0"])
+@pytest.mark.parametrize("shares_frames", [False, True], ids=["a frame for each", "shared frames"])
 async def test_a_stop_repeats_no_event_for_another_subscriber(backlog, monkeypatch, shares_frames):
     if shares_frames:
         monkeypatch.setattr(EventOrder, "_travels_alone", lambda *_: False)

@@ -184,7 +184,7 @@ async def test_handlers_that_often_raise_keep_throughput_and_fairness(lab, seed)
         await run(caller, "valid", "call", AgentId("model", "small tenant"))
         overtaken.append(len(lab.runs) - before)
     await batch
-    # Routing is random. Release 0.9.0 takes up to 1.11 times the ideal, with up to 59 on one host and 26 that overtake.
+    # Routing is random, so these bounds leave a margin.
     assert now_s() - began_s < 1.25 * 160 * 0.1 / 3
     assert max(Counter(host for host, message in lab.runs if message == "valid").values()) <= 66
     assert max(overtaken) <= 45

@@ -1,4 +1,4 @@
-"""Dataclass fields that contradict their annotations are converted, as in release 0.1.0."""
+"""Dataclass fields that contradict their annotations are converted."""
 
 import enum
 from dataclasses import dataclass, make_dataclass

@@ -1,4 +1,4 @@
-"""States keep their Python values, in a form that release 0.1.0 reads as it always did."""
+"""States keep their Python values, in a form that any JSON parser reads as the plain state."""
 
 import datetime as dt
 import enum

@@ -12,13 +12,11 @@ from zmqagents import (
     JobNotFoundError,
     NotApproverError,
     Retry,
-    UnsupportedError,
     User,
     current_user,
     wait_for_job,
     wait_for_signal,
 )
-from zmqagents.runtime.durable.attempt.handler import AttemptHandler
 from zmqagents.runtime.durable.core.message import DAY_MS, RetryPolicy
 from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
 from zmqagents.runtime.durable.retention import purge
@@ -288,10 +286,3 @@ async def test_inbox_pages_through_all_groups_of_its_user_and_reads_no_other(hos
         listed += page
     assert sorted(one.approval.guard.agent for one in listed) == sorted(f"actor/{key}" for key in keys if key < "c")
     assert not [record for record in read if record.key.startswith("approval/wait/actor/c")]
-
-
-async def test_wait_for_approvers_is_refused_beside_a_host_of_an_earlier_release(host, monkeypatch):
-    monkeypatch.setattr(AttemptHandler, "all_hosts_replay", lambda _: False)
-    job = await host.submit(claim, ACTOR, user=ANN)
-    with pytest.raises(UnsupportedError, match="upgrade"):
-        await within(job.result())
