@@ -1,64 +1,67 @@
-"""Reads files and settings as editors, shells and environment files leave them. Validation is the caller's job."""
+"""Decodes files, and splits settings. Validation is the caller's job."""
 
 from __future__ import annotations
 
-import codecs
-import json
 import re
-from typing import BinaryIO
+from collections.abc import Mapping
 
 from zmqagents._secrets import has_credentials
+from zmqagents.errors import ConfigError
 
-BOM = "\ufeff"
-_CHUNK_BYTES = 1 << 20
-_QUOTES = "\"'"
+ENCODING = "utf-8-sig"  # Notepad may write a byte order mark
+CONVERT_ADVICE = (
+    "If it is UTF-16, as from > in Windows PowerShell, convert it with `iconv -f UTF-16 -t UTF-8 OLD > NEW`, or in"
+    " PowerShell with `Get-Content -Encoding Unicode OLD | Set-Content -Encoding UTF8 NEW`"
+)
+QUOTES = ('"', "'")
 _FLAGS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 
 
-def text_decoder(start: bytes) -> codecs.IncrementalDecoder:
-    """Return the decoder for a file that starts with these four or more bytes: UTF-8, UTF-16 or UTF-32.
-
-    Windows PowerShell redirects output as UTF-16, or with a byte order mark. Without a mark, the first character must
-    be ASCII.
-    """
-    return codecs.getincrementaldecoder(json.detect_encoding(start))()
-
-
 def decode_text(content: bytes) -> str:
-    """Decode a whole file. Raises ValueError, which doesn't quote the content."""
+    """Decode UTF-8. Raises ValueError, which doesn't quote the content."""
     try:
-        return text_decoder(content).decode(content, final=True).lstrip(BOM)
-    except UnicodeDecodeError as error:
-        raise ValueError(f"byte {error.start} is not valid {error.encoding}; save the file as UTF-8") from None
+        text = content.decode(ENCODING)
+    except UnicodeDecodeError:
+        text = None
+    if text is None or "\0" in text:  # UTF-16 without a byte order mark can be valid UTF-8
+        raise ValueError(f"it is not UTF-8 text: save the file as UTF-8. {CONVERT_ADVICE}")
+    return text
 
 
-def read_text(file: BinaryIO, max_bytes: int) -> str | None:
-    """Read and decode a stream. Returns None as soon as its text is certain to exceed ``max_bytes`` in UTF-8."""
-    content = bytearray(chunk := file.read(_CHUNK_BYTES))
-    unit_bytes = {"utf-16": 2, "utf-32": 4}.get(json.detect_encoding(chunk)[: len("utf-16")], 1)
-    while chunk and len(content) <= (max_bytes + len(codecs.BOM_UTF8)) * unit_bytes:
-        content += (chunk := file.read(_CHUNK_BYTES))
-    return None if chunk else decode_text(bytes(content))
+def read_variable(environment: Mapping[str, str], name: str) -> str:
+    """Return a variable without surrounding spaces; "" if it is not set. Raises ConfigError if it is in quotes."""
+    text = environment.get(name, "").strip()
+    refuse_quotes(name, text)
+    return text
+
+
+def refuse_quotes(setting: str, text: str) -> None:
+    """Raise ConfigError if the value starts with a quote. The error doesn't show the value."""
+    if text.lstrip().startswith(QUOTES):
+        raise ConfigError(
+            f"{setting} starts with a quote: remove the quotes. `docker --env-file` and cmd.exe pass them on as a part"
+            " of the value"
+        )
 
 
 def strip_quotes(text: str) -> str:
-    """Strip the spaces and the pair of quotes that ``docker --env-file`` and ``set`` in cmd.exe pass on."""
-    text = text.lstrip(BOM).strip()
+    """Strip the surrounding spaces, and a pair of quotes."""
+    text = text.lstrip("\ufeff").strip()
     return text[1:-1].strip() if is_quoted(text) else text
 
 
 def is_quoted(text: str) -> bool:
     """Return whether the text starts and ends with the same kind of quote."""
-    return len(text) > 1 and text[0] == text[-1] and text[0] in _QUOTES
+    return len(text) > 1 and text[0] == text[-1] and text[0] in QUOTES
 
 
 def parse_flag(text: str) -> bool | None:
     """Return the meaning of ``1``, ``true``, ``no``, ``off`` and the like; None for anything else."""
-    return _FLAGS.get(strip_quotes(text).lower())
+    return _FLAGS.get(text.strip().lower())
 
 
 def split_list(text: str) -> tuple[str, ...]:
-    """Return the non-empty items of a comma-separated list, without quotes. An item may contain spaces."""
+    """Return the non-empty items of a comma-separated list. An item may contain spaces."""
     return _split(text, ",")
 
 
@@ -69,12 +72,12 @@ def split_endpoints(text: str) -> tuple[str, ...]:
 
 def listen_address(text: str) -> str:
     """Return ``[tcp://]ADDRESS:PORT`` with a numeric address in place of ``localhost``."""
-    return re.sub(r"(?i)^(tcp://)?localhost:", r"\g<1>127.0.0.1:", strip_quotes(text))
+    return re.sub(r"(?i)^(tcp://)?localhost:", r"\g<1>127.0.0.1:", text.strip())
 
 
 def _split(text: str, separator: str) -> tuple[str, ...]:
     parts = [text] if has_credentials(text) else re.split(separator, text)  # half a password would not be recognised
-    return tuple(item for part in parts if (item := part.strip().strip(_QUOTES).strip()))
+    return tuple(item for part in parts if (item := part.strip()))
 
 
 def _with_scheme(endpoint: str) -> str:

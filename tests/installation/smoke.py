@@ -91,7 +91,7 @@ async def check_otel(host):
 
 
 async def check_dashboard(_):
-    process = await asyncio.create_subprocess_exec("zmqagents", "dashboard", "--port=0", stdout=PIPE)
+    process = await asyncio.create_subprocess_exec("zmqagents", "dashboard", "--bind=127.0.0.1:0", stdout=PIPE)
     assert "<html" in await asyncio.to_thread(fetch, (await process.stdout.readline()).decode().strip())
     process.terminate()
     await process.communicate()

@@ -1,12 +1,14 @@
 """Files and settings as people save them work like their clean form, or get a message that names the cause."""
 
 import io
+import re
+from pathlib import Path
 
 import pytest
 import typer
 
 from zmqagents.cli.messages import read_message
-from zmqagents.config import make_config
+from zmqagents.config import default_file, make_config
 from zmqagents.errors import ConfigError
 from zmqagents.forwarder import ForwarderSettings
 from zmqagents.forwarder.main import main as forwarder
@@ -14,7 +16,8 @@ from zmqagents.gateway.settings import GatewaySettings
 from zmqagents.keys import make_key
 
 KEY, OTHER = make_key(), make_key()
-ENCODINGS = ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
+ENCODINGS = ["utf-8", "utf-8-sig"]
+WIDE_ENCODINGS = ["utf-16", "utf-16-le", "utf-16-be", "utf-32"]
 CLEAN = {
     "INSTANCE_ID": "Till 1",
     "BROKER_URL": "tcp://a:1,tcp://b:2",
@@ -34,10 +37,31 @@ CLEAN = {
 }
 
 
-@pytest.mark.parametrize("form", ['"{}"', "'{}'", " {} ", "{}\r", ' "{}"\r\n'])
-def test_quotes_and_spaces_around_variables_are_ignored(form):
+@pytest.mark.parametrize("form", [" {} ", "{}\r", " {}\r\n"])
+def test_spaces_around_variables_are_ignored(form):
     assert make_config({}, {name: form.format(value) for name, value in CLEAN.items()}) == make_config({}, CLEAN)
     assert make_config({}, dict.fromkeys(CLEAN, form.format(""))) == make_config({}, {})
+
+
+@pytest.mark.parametrize("form", ['"{}"', " '{}'\r"])
+@pytest.mark.parametrize("variable", [*CLEAN, "ZMQAGENTS_CLUSTER_KEY_FILE"])
+def test_variable_in_quotes_is_refused_and_not_shown(variable, form):
+    with pytest.raises(ConfigError, match=f"^{variable} starts with a quote: remove") as caught:
+        make_config({}, {variable: form.format("s3cret" * 6)})
+    assert "s3cret" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "settings", [{"seeds": 'a:1,"b:2"'}, {"advertise": ["'node'"]}, {"cluster_key": f'"{"x" * 32}"'}]
+)
+def test_item_or_key_in_quotes_is_refused(settings):
+    with pytest.raises(ConfigError, match="starts with a quote"):
+        make_config(settings, {})
+
+
+def test_self_chosen_key_may_start_with_a_single_quote():
+    key = "'" + "x" * 32
+    assert make_config({}, {"ZMQAGENTS_CLUSTER_KEY": key}).cluster_key == key
 
 
 @pytest.mark.parametrize(
@@ -48,11 +72,11 @@ def test_quotes_and_spaces_around_variables_are_ignored(form):
         ("traces", "AutoGen", "autogen"),
         ("listen", "LocalHost, [::1]", ("loopback", "::1")),
         ("interfaces", "ALL,Ethernet 2", ("all", "Ethernet 2")),
-        ("seeds", '"a:1", "TCP://b:2/"', ("tcp://a:1", "tcp://b:2")),
+        ("seeds", "a:1, TCP://b:2/", ("tcp://a:1", "tcp://b:2")),
         ("seeds", "a:1 b:2;[::1]:3", ("tcp://a:1", "tcp://b:2", "tcp://[::1]:3")),
         ("metrics", "localhost:9464", "127.0.0.1:9464"),
         ("metrics", "off", None),
-        pytest.param("cluster_key", f"\ufeff{KEY}\n", KEY, id="key"),
+        pytest.param("cluster_key", f"{KEY}\n", KEY, id="key"),
     ],
 )
 def test_spelling_is_understood_in_arguments_and_variables(setting, typed, value):
@@ -71,47 +95,91 @@ def test_forwarder_on_localhost_needs_no_scheme_on_either_side():
     assert ForwarderSettings(bind=("localhost:50051",), health="localhost:80").bind == ("tcp://127.0.0.1:50051",)
 
 
-def test_forwarder_reads_quoted_variables(capsys):
-    environment = {"ZMQAGENTS_FORWARDER_LOG_FORMAT": '"JSON"', "ZMQAGENTS_FORWARDER_LOG_LEVEL": "loud"}
-    assert forwarder([], environment | {"ZMQAGENTS_FORWARDER_MAX_PEERS": "'5'"}) == 2
-    assert "ZMQAGENTS_FORWARDER_LOG_LEVEL='loud'" in capsys.readouterr().err
+@pytest.mark.parametrize(
+    ("variable", "value", "problem"),
+    [
+        ("ZMQAGENTS_FORWARDER_LOG_LEVEL", "loud", "='loud'"),
+        ("ZMQAGENTS_FORWARDER_MAX_PEERS", "'5'", " starts with a quote"),
+        ("ZMQAGENTS_CLUSTER", "shop # live", "='shop # live': remove the comment"),
+    ],
+)
+def test_forwarder_names_an_invalid_variable(variable, value, problem, capsys):
+    assert forwarder(["--max-peers", "0"], {variable: value}) == 2
+    assert variable + problem in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("name", ['"quoted"', "padded "])
-def test_cluster_name_stays_literal_with_a_warning_because_it_names_the_default_store(name, caplog):
-    assert make_config({}, {"ZMQAGENTS_CLUSTER": name + "\r"}).labelled().cluster == name
-    [warning] = caplog.messages
-    assert f"{name!r} includes quotes or spaces" in warning
+@pytest.mark.parametrize("name", ['"shop"', "'shop'", "shop ", "\ufeffshop", "shop # live"])
+def test_mangled_cluster_name_is_refused_and_its_default_store_is_named(name, tmp_path, monkeypatch):
+    def error():
+        with pytest.raises(ConfigError, match=r"^ZMQAGENTS_CLUSTER=.*: remove the") as caught:
+            make_config({}, {"ZMQAGENTS_CLUSTER": name + "\r"})
+        return str(caught.value)
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    assert "default store" not in error()
+    default_file(name).parent.mkdir()
+    default_file(name).touch()
+    assert Path(re.search(r"default store is (.*)\. To keep", error())[1]).is_file()
 
 
-@pytest.mark.parametrize(("setting", "value"), [("cluster", "shop # live"), ("state", "sqlite:shop.db  # the orders")])
-def test_comment_after_a_value_stays_part_of_it_with_a_warning(setting, value, caplog):
-    variable = f"ZMQAGENTS_{setting.upper()}"
-    assert getattr(make_config({}, {variable: value}), setting) == value
-    assert f"{variable} ends in a # comment" in caplog.text
+def test_cluster_argument_may_have_a_hash_but_no_quotes_around_it():
+    assert make_config({"cluster": "Ann's team #1"}, {"ZMQAGENTS_CLUSTER": '"unused"'}).cluster == "Ann's team #1"
+    with pytest.raises(ConfigError, match="remove the quotes"):
+        make_config({"cluster": "'shop'"}, {})
+    with pytest.raises(ConfigError, match="remove the quotes"):
+        ForwarderSettings(cluster="'shop'")
+
+
+def test_comment_after_the_url_of_the_store_is_refused():
+    with pytest.raises(ConfigError, match="ZMQAGENTS_STATE ends in a # comment") as caught:
+        make_config({}, {"ZMQAGENTS_STATE": "redis://:s3cret@db  # the orders"})
+    assert "s3cret" not in str(caught.value)
+
+
+@pytest.fixture
+def keys_in(tmp_path, monkeypatch):
+    def read(content):
+        (tmp_path / "key").write_bytes(content)
+        return make_config({}, {"ZMQAGENTS_CLUSTER_KEY_FILE": "~/key"}).cluster_keys()
+
+    monkeypatch.setenv("HOME", str(tmp_path))
+    return read
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_key_file_is_read_in_any_unicode_encoding(encoding, tmp_path, monkeypatch):
-    monkeypatch.setenv("HOME", str(tmp_path))
-    (tmp_path / "key").write_bytes(
-        f'# the new key\r\n"{KEY}" \r\n\ufeff# the old key\r\n\ufeff{OTHER}\r\n'.encode(encoding)
-    )
-    config = make_config({}, {"ZMQAGENTS_CLUSTER_KEY_FILE": '"~/key"'})
-    assert (config.cluster_key, config.other_cluster_key) == (KEY, OTHER)
+def test_key_file_may_have_crlf_and_a_byte_order_mark(keys_in, encoding):
+    assert keys_in(f"# the new key\r\n{KEY} \r\n# the old key\r\n{OTHER}\r\n".encode(encoding)) == (KEY, OTHER)
 
 
-@pytest.mark.parametrize("typed", [f"KEY={KEY}", f'"{KEY}', "Z" + KEY[1:]], ids=["assignment", "quote", "capital"])
+@pytest.mark.parametrize("encoding", WIDE_ENCODINGS)
+def test_key_file_in_utf_16_is_refused_with_advice(keys_in, encoding):
+    with pytest.raises(ConfigError, match="iconv -f UTF-16"):
+        keys_in(f"{KEY}\r\n".encode(encoding))
+
+
+@pytest.mark.parametrize("key", [KEY, "x" * 32], ids=["generated", "self-chosen"])
+def test_key_file_with_quotes_is_refused(keys_in, key):
+    with pytest.raises(ConfigError, match="has a key in quotes"):
+        keys_in(f'"{key}" \r\n'.encode())
+
+
+@pytest.mark.parametrize(
+    "typed", [f"KEY={KEY}", f'"{KEY}', "Z" + KEY[1:], f"\ufeff{KEY}"], ids=["assignment", "quote", "capital", "mark"]
+)
 def test_mangled_key_is_not_mistaken_for_a_self_chosen_one(typed):
     with pytest.raises(ConfigError, match="must start with 'zak1-'") as caught:
         make_config({"cluster_key": typed}, {})
     assert KEY[5:] not in str(caught.value)
 
 
-def test_pem_file_may_be_utf_16(tmp_path):
+def test_pem_file_may_have_a_byte_order_mark_but_not_be_utf_16(tmp_path):
     path = tmp_path / "pem"
+    settings = GatewaySettings(cert=str(path), tls_key=str(path))
+    path.write_text("-----BEGIN CERTIFICATE-----", encoding="utf-8-sig")
+    assert settings.certificate()[1] == b"-----BEGIN CERTIFICATE-----"
     path.write_text("-----BEGIN CERTIFICATE-----", encoding="utf-16")
-    assert GatewaySettings(cert=str(path), tls_key=str(path)).certificate()[1] == b"-----BEGIN CERTIFICATE-----"
+    with pytest.raises(ConfigError, match="iconv -f UTF-16"):
+        settings.certificate()
 
 
 def piped(monkeypatch, content):
@@ -119,14 +187,19 @@ def piped(monkeypatch, content):
     return read_message("-", "Ask").payload
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", *ENCODINGS])
+@pytest.mark.parametrize("encoding", ENCODINGS)
 def test_piped_json_is_sent_as_utf_8_whatever_the_locale(encoding, monkeypatch):
     assert piped(monkeypatch, '{"text": "né"}'.encode(encoding)) == '{"text": "né"}'.encode()
 
 
-def test_piped_json_in_a_code_page_is_refused(monkeypatch):
-    with pytest.raises(typer.BadParameter, match="byte 2 is not valid utf-8; save the file as UTF-8"):
-        piped(monkeypatch, '"né"'.encode("cp1252"))
+@pytest.mark.parametrize("content", ['"né"'.encode("cp1252"), *("12".encode(name) for name in WIDE_ENCODINGS)])
+def test_piped_json_in_another_encoding_is_refused(content, monkeypatch):
+    with pytest.raises(typer.BadParameter, match="it is not UTF-8 text"):
+        piped(monkeypatch, content)
+
+
+def test_json_argument_may_have_the_byte_order_mark_of_its_file():
+    assert read_message('\ufeff{"text": "né"}\r', "Ask").payload.strip() == '{"text": "né"}'.encode()
 
 
 @pytest.mark.parametrize("argument", ["{text: hello}", "'{text:hello}'"])

@@ -9,6 +9,7 @@ import contextlib
 import gzip
 import io
 import json
+import re
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator
@@ -21,41 +22,74 @@ from zmqagents._text import abridged, printable
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.backup_file import Marks, marked, read_lines
 from zmqagents.cli.output import print_json, print_note, progress
+from zmqagents.cli.output_file import OutputFile
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.runtime.api import administration
+from zmqagents.state import file_of
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord
 
 BATCH_ROWS = 500
 BATCH_BYTES = 8 << 20
+_INCOMPLETE = ".incomplete"
 
 
-async def export_states(target: StoreTarget, prefix: str) -> None:
-    """Print the lines of an export. Raises CommandError afterwards if damaged rows had to be skipped."""
+async def export_states(target: StoreTarget, prefix: str, output: str) -> None:
+    """Write an export to a file, or print it for "-". Raises CommandError afterwards if it lacks damaged rows."""
     damaged: list[str] = []
-    with progress("exported", shown=not sys.stdout.isatty()) as done:
-        async with target.opened() as (store, _):
-            async for line in marked(administration.export_documents(store, prefix, damaged)):
-                sys.stdout.write(line)
-                done(1)
+    async with target.opened() as (store, _):
+        with _output_file(output, target) as file:
+            with progress("exported", shown=file is not None or not sys.stdout.isatty()) as done:
+                async for line in marked(administration.export_documents(store, prefix, damaged)):
+                    (file or sys.stdout).write(line)
+                    done(1)
             sys.stdout.flush()
+            where = ""
+            if file is not None and damaged:  # it may be all that can be saved, but an earlier backup may have more
+                file.save(replace=True, suffix=_INCOMPLETE)
+                where = f" in {file.path}{_INCOMPLETE}"
+            elif file is not None:
+                file.save(replace=True)
     if damaged:
-        raise CommandError(f"the export is complete except for these damaged rows: {printable(', '.join(damaged))}")
+        rows = printable(", ".join(damaged))
+        raise CommandError(f"the export{where} is complete except for these damaged rows: {rows}")
 
 
-async def export_user(target: StoreTarget, user_id: str) -> None:
-    """Print a copy of a user's data. Raises CommandError if there is none, since the id may be misspelt."""
+async def export_user(target: StoreTarget, user_id: str, output: str) -> None:
+    """Export a copy of a user's data. Raises CommandError if there is none, since the id may be misspelt."""
     async with target.opened() as (store, name):
-        count = 0
-        try:
-            async for document in administration.export_user(store, user_id):
-                sys.stdout.write(json.dumps(document) + "\n")
-                count += 1
-        except (ValueError, RecursionError) as error:
-            raise CommandError(f"the copy is incomplete, since the user has damaged data: {error}") from None
-    if not count:
-        raise CommandError(f"{name} has no data for the user {user_id!r}")
+        with _output_file(output, target) as file:
+            count = 0
+            try:
+                async for document in administration.export_user(store, user_id):
+                    (file or sys.stdout).write(json.dumps(document) + "\n")
+                    count += 1
+            except (ValueError, RecursionError) as error:
+                raise CommandError(f"the copy is incomplete, since the user has damaged data: {error}") from None
+            if not count:
+                raise CommandError(f"{name} has no data for the user {user_id!r}")
+            if file is not None:
+                file.save(replace=True)
+
+
+@contextlib.contextmanager
+def _output_file(name: str, target: StoreTarget) -> Iterator[OutputFile | None]:
+    """Yield the file of ``--output``, or None for the standard output. Raises CommandError."""
+    if name == "-":
+        yield None
+        return
+    with contextlib.closing(OutputFile(name)) as file:
+        database = file_of(target.url())
+        if database is not None and _belongs_to(file.path, database):
+            raise CommandError(f"--output {name} is a file of the store itself: name another")
+        yield file
+
+
+def _belongs_to(path: Path, database: Path) -> bool:
+    """Return whether the path is that of an SQLite database, or of a file that the store keeps beside it."""
+    base = path.with_name(re.sub("-(wal|shm|journal|lock|reserve)$", "", path.name))
+    return base.exists() and base.samefile(database)
 
 
 async def import_states(target: StoreTarget, path: str, *, partial: bool, max_line_chars: int, as_json: bool) -> None:

@@ -1,8 +1,9 @@
 """The file format of a backup: one JSON object a line, and marks that show whether any line is missing.
 
 The first line also has ``"begin": {"format": 2}``, and the last one ``"end": {"lines": N}``. They are members rather
-than lines of their own, so that release 0.1.0 and scripts written for its exports can read ours. Its exports have no
-marks. An empty export is one line with only the marks.
+than lines of their own, so that a script finds a row in every line. An empty export is one line with only the marks.
+
+The exports of release 0.1.0 have no marks, and count as complete.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ import os
 from collections.abc import AsyncIterator
 from typing import Any, BinaryIO
 
-from zmqagents._input import BOM, text_decoder
+from zmqagents._input import CONVERT_ADVICE, ENCODING
 from zmqagents._platform.threads import in_daemon_thread
 from zmqagents.cli.session import CommandError
 
 FORMAT = 2
 _READ_BYTES = 1 << 20
+_NOT_TEXT = f"the file is not UTF-8 text, so it may be damaged or compressed. {CONVERT_ADVICE}"
 
 
 async def marked(documents: AsyncIterator[dict[str, Any]]) -> AsyncIterator[str]:
@@ -86,7 +88,7 @@ async def read_lines(file: BinaryIO, max_chars: int) -> AsyncIterator[tuple[int,
     async for text in _decoded(file):
         for index, part in enumerate(text.split("\n")):
             if index:  # a newline precedes this part, and ends the line so far
-                if line := "".join(parts).lstrip(BOM).strip():
+                if line := "".join(parts).strip():
                     yield number, line
                 parts = []
                 number += 1
@@ -99,18 +101,15 @@ async def read_lines(file: BinaryIO, max_chars: int) -> AsyncIterator[tuple[int,
 
 async def _decoded(file: BinaryIO) -> AsyncIterator[str]:
     """Yield the file's text in chunks, and a final newline."""
-    chunk = b""
-    # A pipe may deliver fewer bytes than it takes to tell the encoding.
-    while len(chunk) < len(codecs.BOM_UTF32) and (more := await _read(file.fileno())):
-        chunk += more
-    decoder = text_decoder(chunk)
+    decoder = codecs.getincrementaldecoder(ENCODING)()
     try:
-        while chunk:
+        while chunk := await _read(file.fileno()):
+            if b"\0" in chunk:  # UTF-16 without a byte order mark can be valid UTF-8
+                raise CommandError(_NOT_TEXT)
             yield decoder.decode(chunk)
-            chunk = await _read(file.fileno())
         yield decoder.decode(b"", final=True) + "\n"
-    except UnicodeDecodeError as error:
-        raise CommandError(f"the file is damaged or compressed: it is not {error.encoding} ({error.reason})") from None
+    except UnicodeDecodeError:
+        raise CommandError(_NOT_TEXT) from None
 
 
 async def _read(descriptor: int) -> bytes:

@@ -45,9 +45,9 @@ Examples:
 """
 _EXPORT_EXAMPLES = """\b
 Examples:
-  zmqagents state export > states.jsonl
+  zmqagents state export --output states.jsonl
   zmqagents state export cart/ --cluster shop | gzip > carts.jsonl.gz
-  zmqagents state export --user ann > ann.jsonl
+  zmqagents state export --user ann --output ann.jsonl
 """
 _IMPORT_EXAMPLES = """\b
 Examples:
@@ -190,7 +190,7 @@ def claim(
     """Record which cluster owns the store, or move that claim.
 
     Processes of other clusters then refuse to start. Within ten seconds, running ones leave jobs, reminders and stored
-    events alone. Releases before 0.5.0 ignore the claim.
+    events alone.
 
     To rename a cluster, or for a blue-green deploy, drop the claim with --release, start the new cluster, and claim the
     store for it.
@@ -209,6 +209,14 @@ def export(
     user: Annotated[
         str | None, typer.Option(metavar="ID", help="Instead: a copy of this user's data, to read, not to import.")
     ] = None,
+    output: Annotated[
+        str,
+        typer.Option(
+            metavar="FILE",
+            show_default=False,
+            help="Write to a file that only you can read, instead of printing. Only a complete export replaces it.",
+        ),
+    ] = "-",
     url: StoreUrl = None,
     cluster: Cluster = None,
     verbose: Verbose = False,
@@ -227,7 +235,8 @@ def export(
     if user == "" or (prefix and user is not None):  # an unset shell variable must not select everybody
         raise typer.BadParameter("write either a prefix, or --user ID")
     target = StoreTarget(url, cluster)
-    run(backup.export_states(target, prefix) if user is None else backup.export_user(target, user), verbose=verbose)
+    work = backup.export_states(target, prefix, output) if user is None else backup.export_user(target, user, output)
+    run(work, verbose=verbose)
 
 
 @app.command("import", epilog=_IMPORT_EXAMPLES)

@@ -6,7 +6,8 @@ import math
 import re
 from dataclasses import dataclass, field
 
-from zmqagents._secret_files import SecretFile, explain
+from zmqagents._input import CONVERT_ADVICE, ENCODING
+from zmqagents._secret_files import explain, read_bytes
 from zmqagents._secrets import masked
 from zmqagents.config import check_number
 from zmqagents.endpoints import is_loopback, split_bind
@@ -73,9 +74,11 @@ class GatewaySettings:
 
 def _read(option: str, path: str) -> bytes:
     try:
-        content = SecretFile.read(path).as_utf8()  # OpenSSL skips whatever surrounds the PEM blocks
+        text = read_bytes(path).decode(ENCODING, errors="replace")  # OpenSSL skips whatever surrounds the PEM blocks
     except (OSError, ValueError) as error:
         raise ConfigError(f"{option} {masked(path)} can't be read: {explain(error)}") from None
-    if b"-----BEGIN " not in content:
-        raise ConfigError(f"{option} {masked(path)} is not a PEM file: it has no line that starts with -----BEGIN")
-    return content
+    if "-----BEGIN " not in text:
+        raise ConfigError(
+            f"{option} {masked(path)} is not a PEM file: it has no line that starts with -----BEGIN. {CONVERT_ADVICE}"
+        )
+    return text.encode()

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from starlette.requests import Request
 
 from zmqagents._logging import Log
-from zmqagents._secret_files import SecretFile, explain
+from zmqagents._secret_files import explain, read_text
 from zmqagents._secrets import masked
 from zmqagents.errors import ConfigError
 from zmqagents.http.access import IS_REVOKED
@@ -188,7 +188,7 @@ class TokenFile:
     def _read(self) -> str:
         """Return the file's text. Raises ConfigError."""
         try:
-            return SecretFile.read(self._path).text()
+            return read_text(self._path)
         except (OSError, ValueError) as error:
             raise ConfigError(f"{self._label} can't be read: {explain(error)}") from None
 

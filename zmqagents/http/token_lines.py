@@ -7,9 +7,8 @@ from collections import Counter
 from itertools import product
 from typing import NamedTuple
 
-from zmqagents._input import BOM, strip_quotes
+from zmqagents._input import is_quoted, strip_quotes
 from zmqagents._logging import Log
-from zmqagents._secret_files import readings
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.api.users import User
 
@@ -17,6 +16,7 @@ logger = Log()
 
 MIN_TOKEN_CHARS = 16  # too many combinations to guess
 
+_BOM = "\ufeff"  # concatenated files have one on later lines
 _TOKEN = re.compile(f"[!-~]{{{MIN_TOKEN_CHARS},}}")
 _QUOTED = r"""(?:"[^"]+"|'[^']+')"""
 _LINE_FORMS = (
@@ -45,7 +45,7 @@ class _Credential(NamedTuple):
 def credential_lines(text: str) -> dict[int, str]:
     """Return the lines that are neither blank nor comments, by their numbers."""
     numbered = enumerate(text.splitlines(), 1)
-    return {number: line for number, line in numbered if line.lstrip(BOM).strip()[:1] not in ("", "#")}
+    return {number: line for number, line in numbered if line.lstrip(_BOM).strip()[:1] not in ("", "#")}
 
 
 def users_by_token(text: str, label: str) -> dict[str, User | str]:
@@ -91,7 +91,7 @@ def users_by_token(text: str, label: str) -> dict[str, User | str]:
 def _split_groups(line: str, label: str) -> tuple[str, list[str]]:
     """Split a line into its credential and its groups.
 
-    A line that release 0.3.0 could read has none, and keeps its meaning.
+    A line that is a valid credential as a whole has none.
     """
     match = _WITH_GROUPS.fullmatch(line)
     if match is None:
@@ -116,7 +116,7 @@ def _literal_reading(line: str) -> _Credential | None:
 
 def _intended_reading(line: str) -> _Credential | None:
     """Read the line without quotes, and split at another separator if it has one."""
-    for form, text in product(_LINE_FORMS, readings(line.lstrip(BOM).strip())):
+    for form, text in product(_LINE_FORMS, _readings(line.lstrip(_BOM).strip())):
         if match := form.fullmatch(text):
             user, separator, token = match.groups(_DEFAULT_USER)
             if separator in (",", ";"):
@@ -126,6 +126,11 @@ def _intended_reading(line: str) -> _Credential | None:
             if _TOKEN.fullmatch(token) and not is_reversed:
                 return _Credential(strip_quotes(user), token, separator)
     return None
+
+
+def _readings(line: str) -> list[str]:
+    """Return the line, and then what is inside any quotes around it."""
+    return [line, line[1:-1], line[1:-1].strip()] if is_quoted(line) else [line]
 
 
 def _problem(intended: _Credential, actual_user: str | None, claims: int) -> str:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 from pathlib import Path
 
+from zmqagents._secret_files import explain, read_text
 from zmqagents.errors import ConfigError
 
 _RESERVED = "ZMQAGENTS_"  # the file may be meant for production, and would point the worker at its store
@@ -17,17 +19,14 @@ def load_env_file(path: Path) -> list[str]:
 
     inherited = set(os.environ)
     try:
-        with path.open(encoding="utf-8-sig") as file:  # Notepad may write a byte order mark
-            load_dotenv(stream=file)
-    except OSError as error:
-        raise ConfigError(f"--env-file {path}: {error.strerror}") from None
+        load_dotenv(stream=io.StringIO(read_text(path), newline=None))
     except UnicodeEncodeError:  # from `os.environ`; given the raw bytes instead, it would return a garbled text
         raise ConfigError(
             f"--env-file {path}: the locale's encoding, {sys.getfilesystemencoding()}, lacks some of its characters:"
             " set PYTHONUTF8=1 in your shell, or use a UTF-8 locale"
         ) from None
-    except ValueError:  # as for UTF-16, which is what PowerShell's `>` writes; its message would quote secrets
-        raise ConfigError(f"--env-file {path}: it is not UTF-8 text") from None
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"--env-file {path}: {explain(error)}") from None
     ignored = sorted(name for name in os.environ.keys() - inherited if name.startswith(_RESERVED))
     for name in ignored:
         del os.environ[name]

@@ -16,57 +16,27 @@ from psycopg import AsyncConnection, OperationalError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from zmqagents._platform.threads import in_daemon_thread
-from zmqagents._secret_files import read_passwords
-from zmqagents._secrets import masked
+from zmqagents._secret_files import failed_login, read_password
 from zmqagents.state.addresses import resolve_addresses
-from zmqagents.state.postgresql_passfile import Passfile
 
 
 async def connect(conninfo: str, password_file: str, **options: Any) -> AsyncConnection[Any]:
-    """Open a connection. If a server refuses the login, the password file's other readings are tried.
+    """Open a connection.
 
-    ``password_file`` holds only a password, and overrides any other. Without it, libpq's own file applies.
+    ``password_file`` holds only a password, and overrides any other. It is read each time, so that a password can be
+    rotated without a restart. Without it, libpq looks for the password itself, as in ``.pgpass``.
     """
     conninfo = await _with_addresses(conninfo)
-    if password_file:
-        return await _connect_with_file(conninfo, password_file, options)
-    given = conninfo_to_dict(conninfo)
-    passfile = Passfile(given)  # read for each connection, as libpq does, so that a password can be rotated
-    if not passfile.may_be_misread:
+    if not password_file:
         return await _connect(conninfo, options)
-    # One server at a time: each may have its own password, and psycopg reports only the last one's refusal.
-    failures: list[OperationalError] = []
-    for server in _servers(given):
-        attempt = make_conninfo(conninfo, **server)
-        try:
-            return await _connect(attempt, options)
-        except OperationalError as error:
-            failures.append(error)
-            refused = error.pgconn
-        if refused is None or not (refused.needs_password or refused.used_password):
-            continue  # the server is down, or the failure came before the password
-        for password in passfile.other_passwords(refused):
-            try:
-                return await _connect(make_conninfo(attempt, password=password), options)
-            except OperationalError as error:
-                failures.append(error)
-    # A connection error has no SQLSTATE to tell a wrong reading from a real fault, such as a missing database.
-    raise OperationalError("; ".join(dict.fromkeys(map(str, failures))))
-
-
-async def _connect_with_file(conninfo: str, path: str, options: dict[str, Any]) -> AsyncConnection[Any]:
-    try:  # libpq would cut the parameters off at a NUL, which the literal reading of UTF-16 has
-        passwords = [reading.decode(errors="replace") for reading in read_passwords(path) if b"\0" not in reading]
+    try:
+        password = read_password(password_file)
     except OSError as error:  # retried like an outage: the file may be in the middle of its replacement
         raise OperationalError(str(error)) from None
-    failures: list[str] = []
-    for password in passwords:
-        try:
-            return await _connect(make_conninfo(conninfo, password=password), options)
-        except OperationalError as error:
-            failures.append(str(error))
-    reasons = "; ".join(dict.fromkeys(failures)) or "it is not text"
-    raise OperationalError(f"with the password file {masked(path)}: {reasons}")
+    try:
+        return await _connect(make_conninfo(conninfo, password=password), options)
+    except OperationalError as error:
+        raise OperationalError(failed_login(password_file, error)) from None
 
 
 async def _connect(conninfo: str, options: dict[str, Any]) -> AsyncConnection[Any]:
@@ -107,15 +77,6 @@ async def _with_addresses(conninfo: str) -> str:
 def _listed(given: Mapping[str, object], name: str) -> list[str]:
     """Return the values of a parameter that has one for each host, from the URL or else from the environment."""
     return str(given.get(name, os.environ.get(f"PG{name.upper()}", ""))).split(",")
-
-
-def _servers(given: Mapping[str, object]) -> list[dict[str, str]]:
-    """Return the parameters that select each server of a list. Without a valid list, there is one empty set."""
-    listed = {name: _listed(given, name) for name in ("host", "hostaddr", "port")}
-    lists = {name: values for name, values in listed.items() if len(values) > 1}
-    if len(set(map(len, lists.values()))) != 1 or list(lists) == ["port"]:
-        return [{}]
-    return [dict(zip(lists, values, strict=True)) for values in zip(*lists.values(), strict=True)]
 
 
 def _is_local_socket(host: str) -> bool:

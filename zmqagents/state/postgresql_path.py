@@ -1,7 +1,7 @@
 """Pins the schemas in which the PostgreSQL store finds its tables.
 
 A pooler in transaction mode passes on what another client has set for its session, and pg_dump leaves an empty
-``search_path``. Qualified names alone don't help, since the released functions name their tables without a schema. So
+``search_path``. Qualified names alone don't help, since the stored functions name their tables without a schema. So
 behind a pooler, each transaction sets the path that the store has found when it first connected. A direct connection
 is spared that, since it would add a fifth to the server's time for a small commit.
 
@@ -72,7 +72,7 @@ class SearchPath:
         return rows
 
     async def resolve(self, client: Client) -> None:
-        """Find the schemas for ``qualified``. Each release has created its part in the one that was first then."""
+        """Find the schemas for ``qualified``. Each object is in the one that was first when it was created."""
         rows = await self.run(client, Statement(_SCHEMAS, [texts(_RESOLVED)]))
         self._schemas = {name: schema for name, schema, _ in rows if schema is not None}
         self._first = rows[0][2]

@@ -1,6 +1,6 @@
 """The reads of the PostgreSQL store: one statement for all reads of a kind.
 
-They are no functions, so that a role that may not create any, and a standby, can read the tables of an older release.
+They are no functions, so that a role that may not create any, and a standby, can read tables that were not upgraded.
 """
 
 # ruff: noqa: S608 - only constants are interpolated

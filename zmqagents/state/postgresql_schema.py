@@ -201,7 +201,7 @@ BEGIN
     END LOOP;
     RETURN zmqagents_end(session, request, array_to_string(applied, ''));
 END $$"""
-"""Idempotent SQL for the tables and functions that release 0.1.0 lacks, and ignores."""
+"""Idempotent SQL for the tables and functions that a store of release 0.1.0 lacks. Its layout number stays."""
 
 # With a plain equality, a plan from the time when the table was small could scan it and look up the given keys.
 _IS_RECORD = f"""head = ANY (ARRAY[substr(name, 1, {HEAD_BYTES})])
@@ -286,4 +286,4 @@ EXCEPTION WHEN SQLSTATE '{_REFUSED}' OR unique_violation THEN
         record_of, names, expected, new_versions, queues, dues, headers, bodies
     );
 END $$"""
-"""The function that commits a batch with one statement for each kind of write. Releases before 0.4.0 ignore it."""
+"""The function that commits a batch with one statement for each kind of write. Stores before 0.4.0 lack it."""

@@ -2,9 +2,6 @@
 
 All keys have one hash tag, so a cluster stores them on one node. Outcomes are in a hash for each agent and period of
 time, which Redis deletes after the next period.
-
-A URL whose database isn't a number is refused, unless database 0 already holds a store. That store is then used, with a
-warning.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ from redis import exceptions
 from zmqagents._logging import Log
 from zmqagents._platform import environment
 from zmqagents._platform.forking import close_in_children
-from zmqagents.errors import ConfigError, StoreError
+from zmqagents.errors import StoreError
 from zmqagents.state import redis_scripts as scripts
 from zmqagents.state.chunked_rows import chunk_prefix
 from zmqagents.state.confirmed import ConfirmedRow
@@ -292,8 +289,6 @@ class RedisStore(ServerEngine):
             if layout == len(LAYOUTS):
                 self._restores.connected(restored or b"")
                 return str(identity, "ascii")
-            if not layout and self._topology.has_database_name:
-                raise ConfigError("Redis databases have numbers, not names: write redis://host/0, redis://host/1, ...")
             if self.is_read_only:
                 raise StoreError(NO_STORE)
             await self._evaluate(scripts.MIGRATE % LAYOUTS[layout], [TAG], layout, environment.current.token_hex(8))
@@ -302,10 +297,6 @@ class RedisStore(ServerEngine):
         """Return how the server can lose data, by the name of the log record."""
         info = dict(re.findall(r"(\w+):(\S*)", (await self._optional("INFO") or b"").decode(errors="replace")))
         risks = {}
-        if self._topology.has_database_name:
-            risks["redis-database-named"] = (
-                "Redis databases have numbers: every name means database 0, which has data; write /0"
-            )
         if self._topology.has_sentinels and self._watch is None:
             risks["redis-role-denied"] = "SENTINEL FAILOVER loses up to ten seconds of writes; let this user run ROLE"
         if not info:

@@ -70,5 +70,5 @@ async def on_private_loop(work: Callable[[], Awaitable[T]]) -> T:
 
 
 async def _getaddrinfo(host: Any, port: Any, **options: int) -> list[Any]:
-    """Resolve the name of a sentinel or cluster node like any server's, so that it too survives a DNS outage."""
+    """Resolve a name outside the loop's executor, where a lookup that hangs would keep the process from exiting."""
     return [info for address in await resolve_addresses(host) for info in socket.getaddrinfo(address, port, **options)]

@@ -21,8 +21,7 @@ from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisClusterException, RedisError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from zmqagents._secret_files import read_passwords
-from zmqagents._secrets import masked
+from zmqagents._secret_files import failed_login, read_password
 from zmqagents.state.redis_connection import TcpConnection, TlsConnection, on_private_loop
 from zmqagents.state.redis_scripts import TAG
 from zmqagents.state.redis_sentinel import Address, FailoverInProgressError, primary_of
@@ -63,7 +62,8 @@ class Topology:
         self.has_sentinels = kind == "sentinel"
         self.is_direct = not kind
         """Whether the URL names the server itself, which may still turn out to be a cluster node."""
-        self.has_database_name = scheme != "unix" and bool(path.strip("/")) and "db" not in self._options
+        if scheme != "unix" and path.strip("/") and "db" not in self._options:  # redis-py would use database 0
+            raise ValueError("Redis databases have numbers, not names. Write /0, which has any data of this URL")
         try:
             self._connection_class(**{name: value for name, value in self._options.items() if name != "password_file"})
         except (TypeError, RedisError) as error:
@@ -77,7 +77,7 @@ class Topology:
     async def connect(self, address: Address | None, open_connection: Callable[[Any], Awaitable[T]]) -> T:
         """Pass ``open_connection`` an unopened connection to that server, or to the URL's own.
 
-        It is called again while the server refuses a reading of the password file. Raises OSError if that is missing.
+        Raises OSError if the password file can't be read.
         """
         # A socket timeout would also expire while a handler blocks the event loop.
         options = {"socket_timeout": None, "socket_connect_timeout": None, **self._options}
@@ -119,7 +119,7 @@ class Topology:
 
 
 async def _log_in(options: dict[str, Any], attempt: Callable[[dict[str, Any]], Awaitable[T]]) -> T:
-    """Call ``attempt`` with the options, and each reading of their ``password_file`` until one is not refused.
+    """Call ``attempt`` with the options, and the password in their ``password_file``.
 
     The file is read each time, so that a password can be rotated without a restart.
     """
@@ -127,19 +127,16 @@ async def _log_in(options: dict[str, Any], attempt: Callable[[dict[str, Any]], A
     path = options.pop("password_file", None)
     if not path:
         return await attempt(options)
-    failures: list[Exception] = []
-    for password in read_passwords(path):
-        try:
-            return await attempt({**options, "password": password})
-        except (RedisConnectionError, RedisClusterException) as error:
-            if not _may_be_refusal(error):
-                raise
-            failures.append(error)
-    raise RedisConnectionError(f"with the password file {masked(path)}: {'; '.join(dict.fromkeys(map(str, failures)))}")
+    try:
+        return await attempt({**options, "password": read_password(path)})
+    except (RedisConnectionError, RedisClusterException) as error:
+        if not _may_be_refusal(error):
+            raise
+        raise RedisConnectionError(failed_login(path, error)) from None
 
 
 def _may_be_refusal(error: Exception) -> bool:
-    """Return whether another password could succeed."""
+    """Return whether the password could be at fault."""
     if isinstance(error, FailoverInProgressError):
         return False
     # Discovery doesn't say reliably: a cluster client reports only the error of the last node that it tried.

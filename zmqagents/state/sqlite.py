@@ -48,7 +48,7 @@ LAYOUTS: tuple[tuple[str, ...], ...] = (
 
 _GUEST_LAYOUT = "zmqagents_layout"  # the table with the layout number in an application's file, which owns user_version
 
-# Release 0.1.0 ignores these. Bodies have a table of their own, as SQLite rewrites a whole row to change a column.
+# A file of release 0.1.0 lacks these. Bodies have their own table, as SQLite rewrites a whole row to change a column.
 _ADDITIONS = (
     """CREATE TABLE IF NOT EXISTS records (
         id INTEGER PRIMARY KEY, key TEXT NOT NULL UNIQUE, version INTEGER NOT NULL, queue TEXT NOT NULL,
@@ -318,7 +318,7 @@ def _prepare_reading(db: sqlite3.Connection) -> None:
     names = {name for (name,) in db.execute("SELECT name FROM sqlite_master")}
     query = f"SELECT layout FROM {_GUEST_LAYOUT}" if _GUEST_LAYOUT in names else "PRAGMA user_version"
     check_layout(db.execute(query).fetchone()[0], len(LAYOUTS))
-    if "records" not in names:  # release 0.1.0 has none, so listings read an empty table outside the file
+    if "records" not in names:  # the file lacks the additions, so listings read an empty table outside it
         db.execute(_ADDITIONS[0].replace("TABLE", "TEMP TABLE"))
 
 

@@ -279,7 +279,7 @@ class CrashRun(AgentCluster):
             effect = effect._replace(details=deepcopy(effect.details))
         point = "apply" if effect.has_apply else "effect"
         with self._lock:
-            self._refuse_if_dead(effect)
+            self._refuse_if_dead()
             self._pass_cut(f"before-{point}", f"before the effect {effect}")
             if not self._is_over:
                 self._timeline.add("effect", f"{effect} {self._ledger.record(effect)}")
@@ -294,15 +294,14 @@ class CrashRun(AgentCluster):
                 self._pass_point("after-effect", "after that effect", kinds=("kill", "stop"))
                 self._pass_cut(f"after-{point}", "after that effect, before the next line")
 
-    def _refuse_if_dead(self, effect: ReportedEffect) -> None:
+    def _refuse_if_dead(self) -> None:
         """Raise in a thread of a dead worker, or in a task that has not been suspended since the kill."""
         if is_cut_off.get() and not isinstance(sys.exc_info()[1], asyncio.CancelledError):
             # This is no clean-up, but a retry after a bare ``except``. If it raised again, that loop might never end.
             self.has_outlived_cut |= not self._is_over
             return
-        # Without a cut or ``apply``, a pool's thread runs on: tests written for 0.6.0 may rely on that.
-        is_strict = effect.has_apply or has_cut(self.schedule)
-        if (caller := (effect_caller if is_strict else current_worker).get()) is not None and caller.is_dead:
+        caller = effect_caller.get()
+        if caller is not None and caller.is_dead:
             is_cut_off.set(is_cut_off.get() or has_cut(self.schedule))
             raise asyncio.CancelledError("the worker is dead")
 

@@ -41,7 +41,16 @@ async def test_page_requires_its_token_and_an_allowed_host() -> None:
 
 
 async def test_shared_page_is_served_at_each_printed_address_and_allowed_host() -> None:
-    arguments = ("--host", "0.0.0.0", "--allowed-host", "Shop.example", "--cluster", new_name(), "--listen", "loopback")
+    arguments = (
+        "--bind",
+        "0.0.0.0:0",
+        "--allowed-host",
+        "Shop.example",
+        "--cluster",
+        new_name(),
+        "--listen",
+        "loopback",
+    )
     async with command("dashboard", *arguments) as process:
         assert process.stdout is not None
         addresses = [""]
@@ -52,17 +61,15 @@ async def test_shared_page_is_served_at_each_printed_address_and_allowed_host() 
         assert await status(addresses[-1], Host="evil.example") == 421
 
 
-async def test_bind_replaces_host_and_port() -> None:
+async def test_bind_takes_a_host_name() -> None:
     async with command(
         "dashboard", "--bind", "localhost:0", "--cluster", new_name(), "--listen", "loopback"
     ) as process:
         assert process.stdout is not None
         assert (await within(process.stdout.readline())).startswith(b"http://localhost:")
-    assert (await run("dashboard", "--bind", "localhost:0", "--port", "0")).status == 2
 
 
 async def test_non_local_host_is_named_as_the_cause() -> None:
-    ended = await run("dashboard", "--host", "nosuchhost.invalid")
+    ended = await run("dashboard", "--bind", "nosuchhost.invalid:0")
     assert ended.status == 1
-    assert "--host takes an address or a name of this machine" in ended.stderr
-    assert "--port" not in ended.stderr
+    assert "--bind takes an address or a name of this machine" in ended.stderr

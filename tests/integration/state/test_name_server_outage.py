@@ -1,4 +1,4 @@
-"""A store that is known by a name reconnects while no name server responds. The name server is a fake."""
+"""A store connects only to the addresses that its name has now. The name server is a fake."""
 
 import socket
 import sys
@@ -12,11 +12,9 @@ from tests.integration.state.stored import hosting, opened, values
 from tests.integration.state.test_store_failover import insert
 from tests.support.clusters import eventually, within
 from tests.support.databases import PostgresqlServer, RedisServer, running
-from tests.support.effort import soak
 from tests.support.ports import free_port
 from tests.support.replication import ClusterNode, Sentinel, Standby, TcpRedis, sql
-from zmqagents.state import addresses
-from zmqagents.state.addresses import resolve_addresses
+from zmqagents.errors import StateError, StoreError
 
 pytestmark = pytest.mark.integration
 
@@ -32,6 +30,16 @@ class NameServer:
         self.responds.set()
         self._real = socket.getaddrinfo
 
+    def fail(self, fault):
+        if fault == "silent":
+            self.responds.clear()
+        else:
+            self.answer = socket.EAI_AGAIN
+
+    def recover(self, answer):
+        self.answer = answer
+        self.responds.set()
+
     def getaddrinfo(self, host, *arguments, **options):
         if host == NAME:
             self.responds.wait()
@@ -44,37 +52,15 @@ class NameServer:
 def names(monkeypatch):
     names = NameServer()
     monkeypatch.setattr(socket, "getaddrinfo", names.getaddrinfo)
-    monkeypatch.setattr(addresses, "_last_addresses", {})
+    monkeypatch.setattr("zmqagents.state.server.RECONNECT_S", 0.5)
     yield names
     names.responds.set()
 
 
-async def test_name_keeps_its_addresses_after_a_temporary_failure(names):
-    await resolve_addresses(NAME)
-    names.answer = socket.EAI_AGAIN
-    assert await resolve_addresses(NAME) == ["127.0.0.1"]
-
-
-async def test_deleted_name_loses_its_addresses(names):
-    await resolve_addresses(NAME)
-    for names.answer in (socket.EAI_NONAME, socket.EAI_AGAIN):
-        with pytest.raises(socket.gaierror):
-            await resolve_addresses(NAME)
-
-
-async def test_late_answer_serves_the_next_attempt(names):
-    await resolve_addresses(NAME)
-    names.responds.clear()
-    assert await within(resolve_addresses(NAME)) == ["127.0.0.1"]
-    names.answer = "127.0.0.2"
-    names.responds.set()
-    await eventually(lambda: addresses._last_addresses[NAME] == ["127.0.0.2"])
-    names.responds.clear()
-    assert await within(resolve_addresses(NAME)) == ["127.0.0.2"]
-
-
-@pytest.mark.parametrize("kind", ["single", "sentinel", *soak("cluster")])
-async def test_redis_reconnects_while_the_name_server_is_silent(names, kind):
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["silent", "failing"])
+@pytest.mark.parametrize("kind", ["single", "sentinel", "cluster"])
+async def test_redis_is_not_written_until_its_name_resolves(names, kind, fault):
     with ExitStack() as stack:
         primary = stack.enter_context(running(ClusterNode() if kind == "cluster" else TcpRedis()))
         url = f"redis://{NAME}:{primary.port}"
@@ -82,12 +68,16 @@ async def test_redis_reconnects_while_the_name_server_is_silent(names, kind):
             url = f"redis+sentinel://{NAME}:{stack.enter_context(running(Sentinel(primary))).port}/shop"
         elif kind == "cluster":
             url = f"redis+cluster://{NAME}:{primary.port}"
+            primary.ask("CONFIG", "SET", "cluster-announce-hostname", NAME)
             primary.ask("CLUSTER", "ADDSLOTSRANGE", 0, 16_383)
             await eventually(lambda: "cluster_state:ok" in str(primary.ask("CLUSTER", "INFO")))
         async with opened(url) as store:
             await store.transact([insert("before")])
-            names.responds.clear()
+            names.fail(fault)
             assert primary.ask("CLIENT", "KILL", "USER", "default")
+            with pytest.raises(StoreError):
+                await within(store.transact([insert("during")]))
+            names.recover("127.0.0.1")
             assert await within(store.transact([insert("after")])) == [True]
 
 
@@ -145,31 +135,20 @@ class PostgresqlPair:
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
-@pytest.mark.parametrize(("start", "fault"), [(RedisPair, "slow"), (RedisPair, "failing"), (PostgresqlPair, "slow")])
-async def test_new_primary_gets_every_deposit_once_the_name_server_answers(names, port, start, fault, caplog):
+@pytest.mark.parametrize(
+    ("start", "fault"), [(RedisPair, "silent"), (RedisPair, "failing"), (PostgresqlPair, "failing")]
+)
+async def test_former_primary_gets_no_deposit_while_the_name_server_is_down(names, port, start, fault):
     with ExitStack() as stack:
         pair = start(stack, port)
         async with hosting(pair.url.format(NAME)) as add:
             await add(1)
             await pair.promote()
-            if fault == "slow":
-                names.responds.clear()
-            else:
-                names.answer = socket.EAI_AGAIN
+            names.fail(fault)
             pair.disconnect_clients()
-            await add(2)
-            assert await values(pair.url.format(OLD)) == {"counter/a": b'{"total": 3}'}
-            names.answer = NEW
-            names.responds.set()
-            await eventually(lambda: "a late DNS answer has other addresses" in caplog.text)
-            assert await add(4) == 7
-        assert await values(pair.url.format(NEW)) == {"counter/a": b'{"total": 7}'}
-
-
-@pytest.mark.parametrize(("answer", "wrong"), [([OLD], []), ([NEW, OLD], []), ([NEW], [NAME])])
-async def test_guess_is_wrong_only_if_the_answer_lacks_its_address(names, answer, wrong):
-    guesses = addresses.Guesses()
-    guesses.add(NAME, await resolve_addresses(NAME))
-    assert guesses.check() == []
-    addresses._last_addresses[NAME] = answer
-    assert (guesses.check(), guesses.unconfirmed) == (wrong, {})
+            with pytest.raises(StateError):
+                await add(2)
+            names.recover(NEW)
+            assert await add(4) == 5
+        assert await values(pair.url.format(OLD)) == {"counter/a": b'{"total": 1}'}
+        assert await values(pair.url.format(NEW)) == {"counter/a": b'{"total": 5}'}

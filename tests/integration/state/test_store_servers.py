@@ -20,7 +20,7 @@ from tests.integration.state.stored import hosting, live_row, opened, values
 from tests.support.databases import PostgresqlServer, RedisServer, running
 from tests.support.ports import free_port
 from tests.support.replication import PgBouncer, Sentinel, TcpRedis, sql
-from zmqagents.errors import ConfigError, StateError, StoreError
+from zmqagents.errors import StateError, StoreError
 from zmqagents.state import Change
 from zmqagents.state.confirmed import ConfirmedRow
 from zmqagents.state.engine import RejectedError
@@ -178,15 +178,6 @@ async def test_eviction_policy_gets_a_warning(policy, caplog):
     with running(RedisServer("--maxmemory-policy", policy)) as server:
         await values(server.url)
     assert ("set maxmemory-policy" in caplog.text) == (policy != "noeviction")
-
-
-async def test_named_redis_database_is_refused_unless_it_has_data(caplog):
-    with running(TcpRedis()) as server:
-        assert "numbers, not names" in await refusal(f"{server.url}/shop", ConfigError)
-        async with opened(server.url) as store:
-            await store.claim(["a/1"])
-        assert await values(f"{server.url}/shop") == {"a/1": None}
-    assert "every name means database 0" in caplog.text
 
 
 async def test_second_cluster_on_a_store_gets_a_warning(tmp_path, caplog):

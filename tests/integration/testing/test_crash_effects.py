@@ -187,17 +187,18 @@ async def test_second_fault_can_be_a_cut(options):
         await crash_test(*in_sync_step(send_then_mark), check=is_sent_at_most_twice, **options)
 
 
-async def test_second_effect_of_an_executor_is_lost_only_with_a_warning():
+@pytest.mark.parametrize("place", [in_thread, in_executor])
+async def test_thread_of_a_killed_worker_has_no_second_effect(place):
     def work():
-        with lock:  # the next worker waits for the killed thread, which runs on
+        with lock:  # the next worker waits for the killed thread
             if not marks:
                 effect("charge")
                 marks.add("ann")
                 effect("mail")
 
     lock = threading.Lock()
-    with pytest.warns(CrashTestWarning, match="only='cut@"):
-        await crash_test(*in_executor(work))
+    with pytest.raises(AssertionError, match=LOST):
+        await crash_test(*place(work), only=KILL)
 
 
 @pytest.mark.parametrize("place", [in_sync_step, in_thread])

@@ -26,8 +26,8 @@ def test_input_is_refused_as_soon_as_it_passes_the_limit(monkeypatch):
     assert stream.tell() < 2 * LIMIT_BYTES
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
-def test_largest_message_is_read_in_any_encoding(monkeypatch, encoding):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_largest_message_is_read_with_or_without_a_byte_order_mark(monkeypatch, encoding):
     text = '"' + "x" * (LIMIT_BYTES - 2) + '"'
     monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=io.BytesIO(text.encode(encoding))))
     assert messages.read_message("-", "Ask").payload == text.encode()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import sqlite3
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +14,8 @@ import pytest
 from msgspec.structs import replace
 from typer.testing import CliRunner, Result
 
+from tests.support.requirements import require_tool
+from tests.support.timeouts import DEADLINE_S
 from zmqagents.cli.main import app
 from zmqagents.runtime.context import User, add_user
 from zmqagents.runtime.durable.store.reports import OutcomeReport, reminder_of
@@ -241,12 +245,31 @@ def test_exports_can_be_empty_and_concatenated(lines):
     assert document("import", lines, "--cluster", "other")["agents"] == 4
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-16-le"])
-def test_import_reads_what_windows_has_redirected(encoding, tmp_path):
-    text = "".join(f'{{"agent": "a/{n}", "state": {{"text": "ü\u010a\u2028"}}}}\r\n' for n in range(2))
-    (tmp_path / "file").write_bytes(text.encode(encoding))
+WINDOWS_TEXT = "".join(f'{{"agent": "a/{n}", "state": {{"text": "ü\u010a\u2028"}}}}\r\n' for n in range(2))
+
+
+def test_import_reads_crlf_and_a_byte_order_mark(tmp_path):
+    (tmp_path / "file").write_bytes(WINDOWS_TEXT.encode("utf-8-sig"))
     assert document("import", tmp_path / "file")["agents"] == 2
     assert document("show", "a/1")["state"] == {"text": "ü\u010a\u2028"}
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32"])
+def test_import_refuses_wide_characters_without_a_mark_too(encoding, tmp_path):
+    (tmp_path / "file").write_bytes('{"agent": "a/1", "state": {}}\r\n'.encode(encoding))
+    assert re.search(r"not UTF-8 text.*nothing was imported", state("import", tmp_path / "file").stderr)
+
+
+def test_export_in_utf_16_is_imported_after_the_advised_conversion(lines, tmp_path):
+    require_tool("iconv")
+    lines.write_text(lines.read_text() + WINDOWS_TEXT, encoding="utf-8")
+    state("import", lines)
+    export = state("export").stdout
+    (tmp_path / "OLD").write_text(export, encoding="utf-16", newline="\r\n")  # as > in Windows PowerShell
+    advice = re.search("`(iconv .*?)`", state("import", tmp_path / "OLD", "--cluster", "other").stderr)[1]
+    subprocess.run(["/bin/sh", "-c", advice], cwd=tmp_path, check=True, timeout=DEADLINE_S)
+    assert document("import", tmp_path / "NEW", "--cluster", "other")["agents"] == 1_205
+    assert state("export", "--cluster", "other").stdout == export
 
 
 def test_import_refuses_a_line_that_is_too_long(tmp_path):

@@ -99,7 +99,7 @@ def test_env_file_that_is_missing_or_in_another_encoding_is_an_error(tmp_path, e
     with pytest.raises(ConfigError, match="No such file"):
         load_env_file(tmp_path / ".env")
     (tmp_path / ".env").write_bytes("KEY=secret".encode("utf-16"))
-    with pytest.raises(ConfigError, match=r"it is not UTF-8 text$"):
+    with pytest.raises(ConfigError, match="it is not UTF-8 text"):
         load_env_file(tmp_path / ".env")
 
 

@@ -24,12 +24,18 @@ def load(tmp_path_factory):
     return load
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("line", ["änn {}", "änn\t{} ", 'änn "{}"', "'änn' '{}'", '"änn {}" '])
 async def test_encoding_quotes_and_blanks_are_no_part_of_a_token(load, caplog, line, encoding):
     user_of = load(f"# users\r\n\r\n{line.format(TOKEN)}\r\n\ufeff# from another file\r\n", encoding)
     assert await user_of(TOKEN) == "änn"
     assert not caplog.records
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+def test_file_in_utf_16_is_refused(load, encoding):
+    with pytest.raises(ConfigError, match="iconv -f UTF-16"):
+        load(f"ann {TOKEN}\r\n", encoding)
 
 
 @pytest.mark.parametrize("line", ["ann:{}", "ann,{}", "ann;{};;", "ann={}", "ann|{}", '"ann","{}"', '"ann:{}"'])

@@ -36,9 +36,9 @@ def test_value_that_the_locale_cannot_hold_gets_advice_that_works(tmp_path):
     assert load_in_ascii_locale(file, utf8_mode="1").stdout == ascii("Grüße") + "\n"
 
 
-@pytest.mark.parametrize("encoding", ["utf-16", "latin-1"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "latin-1"])
 def test_file_in_another_encoding_is_not_utf8(tmp_path, encoding):
     file = tmp_path / ".env"
-    file.write_text("GREETING=Grüße", encoding=encoding)
-    with pytest.raises(ConfigError, match="it is not UTF-8 text"):
+    file.write_text("GREETING=Grüße" if encoding == "latin-1" else "GREETING=Hello", encoding=encoding)
+    with pytest.raises(ConfigError, match=r"it is not UTF-8 text.*If it is UTF-16"):
         load_env_file(file)

@@ -33,7 +33,7 @@ def path_of(store: Store) -> Path:
         ("sqlite:data/shop.db", "{here}/data/shop.db"),
         ("sqlite:///./shop.db", "{here}/shop.db"),
         ("sqlite:///../shop.db", "{here}/../shop.db"),
-        (' "sqlite+aiosqlite:///~/shop.db" ', "{home}/shop.db"),
+        (' sqlite+aiosqlite:///~/shop.db ', "{home}/shop.db"),
         ("sqlite:///home/ann@corp/shop.db \n", "/home/ann@corp/shop.db"),
         ("sqlite:~/shop.db", "{home}/shop.db"),
     ],
@@ -142,11 +142,34 @@ def test_missing_extra_is_named(url: str, package: str, extra: str, monkeypatch:
 
 
 @pytest.mark.parametrize(("url", "name"), [("sqlite:///.{}/shop.db", "shop.db"), ("sqlite://{}/shop.db ", "shop.db ")])
-def test_file_that_an_earlier_release_derived_from_the_url_is_still_opened(url, name, tmp_path, caplog):
+def test_url_whose_data_is_in_another_file_is_refused_with_that_files_url(url, name, tmp_path):
     assert path_of(open_store(url.format(tmp_path))) != tmp_path / name
     (tmp_path / name).touch()
-    assert path_of(open_store(url.format(tmp_path))) == tmp_path / name
-    assert caplog.text.count("an earlier release read it so") == 1
+    with pytest.raises(ConfigError, match="an earlier release has stored") as caught:
+        open_store(url.format(tmp_path))
+    assert path_of(open_store(re.search(r"data in (\S+)\. ", str(caught.value))[1])) == tmp_path / name
+
+
+def test_file_named_memory_is_not_overlooked(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / ":memory:").touch()
+    with pytest.raises(ConfigError, match=r"data in sqlite:///.*/%3Amemory%3A\. "):
+        open_store("sqlite::memory:")
+
+
+@pytest.mark.parametrize(
+    ("url", "problem"),
+    [
+        ('"redis://:s3cret@db"', "state starts with a quote"),
+        ("psql 'postgresql://me:s3cret@db/shop'", "write sqlite:"),
+        ("redis://:s3cret@db/shop", "numbers, not names. Write /0"),
+        ("redis+sentinel://:s3cret@db/service/shop", "numbers, not names. Write /0"),
+    ],
+)
+def test_url_is_refused_rather_than_guessed(url, problem):
+    with pytest.raises(ConfigError, match=problem) as caught:
+        open_store(url)
+    assert "s3cret" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -156,7 +179,6 @@ def test_file_that_an_earlier_release_derived_from_the_url_is_still_opened(url, 
         ("postgres://db/shop?pgbouncer=true&sslmode=verify-ca&supa=base-pooler.x", {"sslmode": "verify-ca"}),
         ("postgres://me:a&ssl=allow@db/shop?ssl=allow", {"sslmode": "allow", "password": "a&ssl=allow"}),
         ("postgres://db/shop?ssl=true&sslmode=verify-full", {"sslmode": "verify-full"}),
-        ("psql 'postgresql://db/shop?sslmode=require'", {"host": "db", "sslmode": "require"}),
         ("postgresql://me:pw@%2Fcloudsql%2Fshop%3Aeu-1%3Adb/shop", {"host": "/cloudsql/shop:eu-1:db"}),
         ("postgresql:///shop?host=/cloudsql/shop:eu-1:db&user=me@shop.iam", {"user": "me@shop.iam"}),
     ],
