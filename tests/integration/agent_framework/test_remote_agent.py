@@ -148,7 +148,7 @@ async def test_host_annotations_on_old_messages_return_without_the_messages(
             kept.extend(messages)
             kept[0].additional_properties["turns"] = len(kept) // 2
 
-    await host(pair[0], agent("poet", *ANSWERS, context_providers=[Notes("notes")]))
+    await host(pair[0], agent("poet", *ANSWERS, context_providers=[Notes("notes", load_messages=False)]))
     remote = RemoteAgent(pair[1], "poet")
     session = remote.create_session()
     for _ in range(3):
@@ -380,9 +380,9 @@ async def test_misuse_gives_errors_that_say_what_to_do(cluster: Cluster) -> None
         await within(RemoteAgent(here, "Research_Agent").run("-"))
     with pytest.raises(UndeliverableException, match="nobody"):
         await within(RemoteAgent(here, "nobody").run("-"))
-    with pytest.raises(TypeError, match=r"not hosted by zmqagents.agent_framework.host\(\)"):
+    with pytest.raises(TypeError, match=r"not a hosted agent of Agent Framework"):
         await within(RemoteAgent(here, "echo").run("-"))
-    with pytest.raises(TypeError, match=r"not hosted by zmqagents.agent_framework.host\(\)"):
+    with pytest.raises(TypeError, match=r"not a hosted agent of Agent Framework"):
         await within(RemoteAgent(here, "echo").run("-", stream=True).get_final_response())
     with pytest.raises(TypeError, match="tools run where"):
         RemoteAgent(here, "Research Agent").run("-", options={"tools": [print]})

@@ -249,13 +249,12 @@ async def test_workflow_with_an_unstorable_state_continues_and_warns_once(there,
 
 
 @pytest.mark.filterwarnings("ignore:.*experimental")
-async def test_history_outside_the_session_is_refused_or_named(cluster, tmp_path, caplog):
+@pytest.mark.parametrize("serve", [host, agent_framework.host], ids=["conversations", "agent_framework"])
+async def test_history_outside_the_session_is_refused(cluster, tmp_path, serve):
     desk = agent(Model("A"), context_providers=[FileHistoryProvider(tmp_path)])
 
-    with pytest.raises(TypeError, match="FileHistoryProvider of 'desk'"):
-        await host(cluster.make(), desk)
-    await agent_framework.host(cluster.make(), desk)
-    assert "FileHistoryProvider of 'desk'" in caplog.text
+    with pytest.raises(TypeError, match=r"FileHistoryProvider of 'desk'.*extend InMemoryHistoryProvider"):
+        await serve(cluster.make(), desk)
 
 
 class Server(MCPStdioTool):
