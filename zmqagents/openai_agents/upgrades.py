@@ -1,4 +1,4 @@
-"""Reads the items and notes that earlier releases have stored. No other part of this adapter names a release."""
+"""Reads the states and notes that earlier releases have stored. No other part of this adapter names a release."""
 
 from __future__ import annotations
 
@@ -6,6 +6,15 @@ from typing import Any
 
 from zmqagents.conversations import TurnContext
 from zmqagents.conversations.replay.recorded import text_of
+
+
+def check_not_paused(state: dict[str, Any]) -> None:
+    """Raise ValueError for a run that the example adapter of release 0.6.0 has paused. Its other states are ours."""
+    if state.get("paused"):
+        raise ValueError(
+            "this conversation holds a RunState of the example adapter: settle its open requests with that adapter"
+            " first, or dismiss them"
+        )
 
 
 def upgraded_item(item: Any) -> Any:

@@ -61,7 +61,7 @@ def test_message_arrives_equal(message):
 
 
 @pytest.mark.parametrize("message", ORDINARY, ids=lambda message: type(message).__name__)
-def test_message_crosses_to_and_from_the_first_release(message):
+def test_message_is_written_and_read_as_its_plain_json(message):
     key, text = write(message)
     assert type(message).model_validate_json(text) == message
     assert read((key, message.model_dump_json(round_trip=True))) == message

@@ -206,13 +206,11 @@ async def test_progress_ends_with_the_turn_while_the_latest_state_and_the_scroll
     assert await line.bounding_box() == pytest.approx(position, abs=1)
 
 
-async def test_transcripts_of_an_earlier_release_are_removed_and_no_new_ones_stored(reader):
+async def test_page_stores_no_transcript(reader):
     await reader.open("script")
-    await reader.page.evaluate("localStorage['transcript /conversations/desk/a/t 2026'] = localStorage.other = '[]'")
-    await reader.page.reload()
     await reader.say("Hello")
     await reader.sees("script", "Hello")
-    assert await reader.page.evaluate("Object.keys(localStorage)") == ["other"]
+    assert await reader.page.evaluate("Object.keys(localStorage)") == []
 
 
 @needs_agent_framework

@@ -5,14 +5,12 @@ import asyncio
 from tests.support.clusters import within
 from tests.support.internals import lifecycle_of
 from zmqagents.http import user_key
-from zmqagents.runtime.inspection.summaries import STORED_BYTES, BytesRequest
 
 
 async def stored_bytes(runtime, agent_type, of, *, user="ann", is_exact=True):
     """What an index says; None while it is incomplete."""
-    request = BytesRequest(f"{agent_type}/{user_key(user, '')}", of, is_exact)
-    # This also runs on release 0.7.0, whose `stored_bytes` has other parameters.
-    return await lifecycle_of(runtime).running.summaries._ask_index(request.prefix, STORED_BYTES, request)
+    prefix = f"{agent_type}/{user_key(user, '')}"
+    return await lifecycle_of(runtime).running.summaries.stored_bytes(prefix, of, is_exact=is_exact)
 
 
 async def backfilled(runtime, agent_type="support"):

@@ -25,7 +25,7 @@ from zmqagents.cli.main import app
 from zmqagents.conversations import Conversation, host
 from zmqagents.conversations.hosting import taker
 from zmqagents.http import quotas, user_key
-from zmqagents.runtime.durable.hosts import backfill, heartbeats
+from zmqagents.runtime.durable.hosts import heartbeats
 from zmqagents.runtime.durable.hosts.heartbeats import StoreHeartbeat, _record_of
 from zmqagents.runtime.durable.jobs.quota_index import MIN_FINISHED
 from zmqagents.runtime.durable.retention import purge
@@ -239,7 +239,6 @@ class TestFailover:
         self, client, worker, store, monkeypatch, caplog
     ):
         monkeypatch.setattr("zmqagents.state.journal.MAX_BYTES", 0)
-        monkeypatch.setattr(backfill, "STARTUP_S", 0)
         await backfilled(worker)
         with lost_writes(store):
             await chats(worker, [0])[0].send("Hello")

@@ -3,13 +3,12 @@
 import asyncio
 import contextlib
 import json
-import math
 import re
 import sqlite3
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import psycopg
 import pytest
@@ -326,10 +325,10 @@ class TestDeletion:
         assert any("pin/" in line for line in traces("ann"))
         assert sum("managers" in line and "approval/" in line for line in traces("ann")) >= 2
         if index != "written":
-            monkeypatch.setattr(backfill, "STARTUP_S", math.inf)
+            monkeypatch.setattr(backfill.Backfiller, "_backfill", AsyncMock())
             await as_if_stored_by_0_7_0(registry_of(worker).store)
         if index == "backfilled":
-            monkeypatch.setattr(backfill, "STARTUP_S", 0)
+            monkeypatch.undo()
             await until(lambda: has_all_links(registry_of(worker).store))
         bobs = [line for line in traces("bob") if "secret-of-bob" in line]
         if way == "route":
@@ -404,7 +403,7 @@ class TestDeletion:
 
         await until(have_failed)
         if index == "missing":
-            monkeypatch.setattr(backfill, "STARTUP_S", math.inf)
+            monkeypatch.setattr(backfill.Backfiller, "_backfill", AsyncMock())
             await as_if_stored_by_0_7_0(registry_of(worker).store)
         await deleted.delete()
         assert await ends() == ["auditor", "other.outcome-reporter"]

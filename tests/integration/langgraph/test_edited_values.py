@@ -21,7 +21,6 @@ from tests.support.clusters import within
 from zmqagents import Retry
 from zmqagents.conversations import Conversation, TurnContext, ask, host
 from zmqagents.langgraph import LangGraphAdapter
-from zmqagents.runtime.internals import RuntimeInternals
 
 pytestmark = [
     pytest.mark.integration,
@@ -131,13 +130,6 @@ async def test_retry_resumes_from_a_log_that_has_only_the_differences(there, und
     assert has_ranges(logged)
     # Whole values take 36 pages, and Base64 adds a third. Only the first of the four rounds may store those.
     assert len(json.dumps(logged)) < 80 * PAGE_CHARS
-
-
-async def test_log_has_no_ranges_while_an_earlier_release_may_read_it(there, undisturbed, logged, ran, monkeypatch):
-    monkeypatch.setattr(RuntimeInternals, "all_read_differences", lambda *_: False)
-    chat = await filled(there, editor(failing_once(), ran))
-    assert ((await retried(chat, "Edit")).output, ran) == (undisturbed, [4, 5, 6, 7])
-    assert not has_ranges(logged)
 
 
 async def test_another_worker_continues_from_the_differences(cluster, store, there, undisturbed, ran):

@@ -1,4 +1,4 @@
-"""An agent with every kind of local tool, which only note their calls. It also runs on release 0.8.0."""
+"""An agent with every kind of local tool, which only note their calls."""
 
 from types import SimpleNamespace
 

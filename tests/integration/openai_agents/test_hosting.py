@@ -5,7 +5,6 @@
 import asyncio
 import base64
 import gc
-import runpy
 import sys
 import threading
 import weakref
@@ -22,7 +21,7 @@ from agents.mcp import MCPServerStdio
 from agents.sandbox import SandboxAgent
 from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
 
-from tests.compatibility.releases import RELEASES, checkout, run_python
+from tests.compatibility.releases import run_python
 from tests.integration.conversations.histories import chat_with, dialogue, outlines, recorded
 from tests.support.clusters import eventually, within
 from tests.support.openai_provider import CUT_OFF, Provider, call, reasoning
@@ -31,11 +30,13 @@ from zmqagents import ConfigError, NotApproverError, ReplaceRefusedError, Retry,
 from zmqagents.conversations import (
     Conversation,
     File,
+    InputRequest,
     ReasoningDelta,
     TextDelta,
     ToolCall,
     ToolResult,
     TurnResponse,
+    TurnResult,
     Usage,
     ask,
     current_turn,
@@ -46,6 +47,7 @@ from zmqagents.conversations.hosting.keeper import RAISED_CLOSING
 from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.conversations.tool_errors import MASK
 from zmqagents.http import create_app, user_key
+from zmqagents.openai_agents import OpenAIAgentsAdapter
 from zmqagents.testing import crash_test, effect
 
 pytestmark = pytest.mark.integration
@@ -834,30 +836,46 @@ except TypeError as error:
 # -- the example adapter of release 0.6.0 ------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def example(tmp_path):
-    path = "examples/other_frameworks/openai_adapter.py"
-    return runpy.run_path(str(checkout(RELEASES["0.6.0"], tmp_path, [path]) / path))["OpenAIAgentsAdapter"]
+EXAMPLE_ITEMS = [
+    {"role": "user", "content": [{"type": "input_text", "text": "Go"}]},
+    {"arguments": "{}", "call_id": "call_1", "name": "transfer_to_billing", "type": "function_call", "id": "r1"},
+    {"call_id": "call_1", "output": '{"assistant": "billing"}', "type": "function_call_output"},
+    {"arguments": '{"amount": 7}', "call_id": "call_2", "name": "pay", "type": "function_call", "id": "r2"},
+    {"call_id": "call_2", "output": "paid 7", "type": "function_call_output"},
+    {
+        "id": "r3",
+        "content": [{"annotations": [], "text": "Paid", "type": "output_text"}],
+        "role": "assistant",
+        "status": "completed",
+        "type": "message",
+    },
+]
 
 
-async def test_copy_of_the_example_works_and_its_conversation_opens_without_it(cluster, store, there, shop, example):
-    def build(*replies):
-        billing = shop.agent(*replies, name="billing", tools=[shop.tool(needs_approval=True)])
-        return shop.agent(call("transfer_to_billing"), handoffs=[billing])
+def ending_like_the_example(items, paused=None, requests=()):
+    """An adapter that ends its turn with a state in the example's form."""
 
-    chat = await chat_with(there, build(pay(), 500, "Paid"), adapter=example)
-    await chat.send("Go")
-    assert ((await answer(chat, True, retry=RETRY)).text, shop.paid) == ("Paid", [7])
+    class Example(OpenAIAgentsAdapter):
+        async def run(self, turn):
+            return TurnResult({"items": items, "agent": "billing", "paused": paused}, TurnResponse(requests=requests))
 
-    chat = await chat_with(await restarted(cluster, there, store), build("Still billing"))
+    return Example
+
+
+async def test_conversation_of_the_example_opens_without_it(cluster, store, there, shop):
+    await (await chat_with(there, shop.agent(), adapter=ending_like_the_example(EXAMPLE_ITEMS))).send("Go")
+
+    agent = shop.agent(handoffs=[shop.agent("Still billing", name="billing")])
+    chat = await chat_with(await restarted(cluster, there, store), agent)
     assert (await shop.memory_of(chat))[3:] == ["pay", "paid 7", "Paid"]
     assert await dialogue(chat) == [("billing", "Still billing")]
 
 
 @pytest.mark.parametrize("keep", [False, True])
-async def test_open_request_of_the_example_can_only_be_dismissed(*, cluster, store, there, shop, example, keep):
-    chat = await chat_with(there, shop.agent(pay(), tools=[shop.tool(needs_approval=True)]), adapter=example)
-    await chat.send("Go")
+async def test_open_request_of_the_example_can_only_be_dismissed(cluster, store, there, shop, keep):
+    request = InputRequest("call_2", "approval", tool="pay")
+    example = ending_like_the_example(EXAMPLE_ITEMS[:1], '{"$schemaVersion": "1.26"}', (request,))
+    await (await chat_with(there, shop.agent(), adapter=example)).send("Go")
     chat = await chat_with(await restarted(cluster, there, store), shop.agent())
     with pytest.raises(ValueError, match="settle its open requests"):
         await answer(chat, True)
