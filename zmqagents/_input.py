@@ -44,12 +44,6 @@ def refuse_quotes(setting: str, text: str) -> None:
         )
 
 
-def strip_quotes(text: str) -> str:
-    """Strip the surrounding spaces, and a pair of quotes."""
-    text = text.lstrip("\ufeff").strip()
-    return text[1:-1].strip() if is_quoted(text) else text
-
-
 def is_quoted(text: str) -> bool:
     """Return whether the text starts and ends with the same kind of quote."""
     return len(text) > 1 and text[0] == text[-1] and text[0] in QUOTES

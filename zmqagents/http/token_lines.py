@@ -7,7 +7,7 @@ from collections import Counter
 from itertools import product
 from typing import NamedTuple
 
-from zmqagents._input import is_quoted, strip_quotes
+from zmqagents._input import is_quoted
 from zmqagents._logging import Log
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.api.users import User
@@ -121,16 +121,21 @@ def _intended_reading(line: str) -> _Credential | None:
             user, separator, token = match.groups(_DEFAULT_USER)
             if separator in (",", ";"):
                 token = token.rstrip(separator)  # a spreadsheet's empty columns
-            token = strip_quotes(token)
+            token = _strip_quotes(token)
             is_reversed = separator and _EMAIL.fullmatch(token)  # TOKEN,USER must not make a known address a token
             if _TOKEN.fullmatch(token) and not is_reversed:
-                return _Credential(strip_quotes(user), token, separator)
+                return _Credential(_strip_quotes(user), token, separator)
     return None
 
 
 def _readings(line: str) -> list[str]:
     """Return the line, and then what is inside any quotes around it."""
     return [line, line[1:-1], line[1:-1].strip()] if is_quoted(line) else [line]
+
+
+def _strip_quotes(text: str) -> str:
+    text = text.lstrip(_BOM).strip()
+    return text[1:-1].strip() if is_quoted(text) else text
 
 
 def _problem(intended: _Credential, actual_user: str | None, claims: int) -> str:
@@ -152,7 +157,7 @@ def _looks_swapped(line: str) -> bool:
     match = next(filter(None, (form.fullmatch(line.strip()) for form in _LINE_FORMS)), None)
     if match is None or match["user"] is None:
         return False
-    user, token = strip_quotes(match["user"]), strip_quotes(match["token"])
+    user, token = _strip_quotes(match["user"]), _strip_quotes(match["token"])
     if _EMAIL.fullmatch(user) or not _TOKEN.fullmatch(user):
         return False
     return bool(_EMAIL.fullmatch(token)) or (_looks_random(user) and not _looks_random(token))

@@ -112,7 +112,7 @@ async def test_error_for_a_restricted_role_gives_the_sql_that_makes_it_work(data
     url = admin.replace("postgres@", f"{name}@")
     for restriction in (
         f"CREATE ROLE {name} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC",
-        "DROP TABLE zmqagents_records, zmqagents_sessions",  # as release 0.1.0 has left it
+        "DROP TABLE zmqagents_records, zmqagents_sessions",  # as in a store of release 0.1.0
         f"REVOKE UPDATE ON zmqagents_agents FROM {name}",
         f"REVOKE ALL ON zmqagents_data FROM {name}",
     ):
