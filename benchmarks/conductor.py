@@ -27,11 +27,12 @@ class Conductor:
         self._peers = peers
         self._stages: dict[str, Stage] = {}
         self._progress = Progress(sum(len(self._present(row)) * self._rounds(row) for row in rows))
-        self._bench = Bench(workers, settings, self._progress.detail)
+        self._bench = Bench(workers, settings)
         self.failures: list[str] = []
 
     def _taking_part(self, row: Row) -> list[Contender]:
-        return [CONTENDERS[name] for name in row.contenders if name in self._peers]
+        chosen = [CONTENDERS[name] for name in row.contenders if name in self._peers]
+        return chosen + [each.at(self._settings.baseline) for each in chosen if row.compares_with_baseline(each.name)]
 
     def _present(self, row: Row) -> list[Contender]:
         return [contender for contender in self._taking_part(row) if not contender.absent()]
@@ -45,26 +46,24 @@ class Conductor:
         for index, row in enumerate(self._rows):
             results.append(await self._measure(row))
             later = self._rows[index + 1 :]
-            needed = {name for row in later if row.how is not None for name in row.contenders}
+            needed = {each.label for row in later if row.how is not None for each in self._taking_part(row)}
             await self._close(name for name in list(self._stages) if name not in needed)
         self._progress.end()
         return results
 
     async def _measure(self, row: Row) -> RowResult:
-        results = {each.name: Result(each.name, each.title, absent=each.absent()) for each in self._taking_part(row)}
+        results = {each.label: Result(each.label, each.title, absent=each.absent()) for each in self._taking_part(row)}
         present = self._present(row)
         if row.how is not None:
-            self._progress.prepare(row.name, f"starting {', '.join(contender.name for contender in present)}")
-            await asyncio.gather(*(self._attempt(self._ready(row, each), row, results[each.name]) for each in present))
+            self._progress.prepare(row.name, f"starting {', '.join(contender.label for contender in present)}")
+            await asyncio.gather(*(self._attempt(self._ready(row, each), row, results[each.label]) for each in present))
         for number in range(self._rounds(row)):
             for contender in reversed(present) if number % 2 else present:  # whoever is first may find a slower machine
-                self._progress.step(row.name, f"round {number + 1} of {self._rounds(row)}, {contender.name}")
-                result = results[contender.name]
+                self._progress.step(row.name, f"round {number + 1} of {self._rounds(row)}, {contender.label}")
+                result = results[contender.label]
                 if not result.absent:
                     await self._attempt(self._one(row, contender, result), row, result)
-        agents = self._settings.agents
-        counts = {"agents": agents, "tenfold": agents * 10, "tenth": agents // 10, "fiftieth": agents // 50}
-        title = row.title.format(nodes=self._settings.nodes, **{name: f"{n:,}" for name, n in counts.items()})
+        title = row.title.format(nodes=self._settings.nodes)
         return RowResult(row.name, title, row.unit, row.better, list(results.values()), row.goals)
 
     async def _attempt(self, work: Coroutine[Any, Any, None], row: Row, result: Result) -> None:
@@ -78,14 +77,14 @@ class Conductor:
             await self._close([result.contender])
 
     async def _ready(self, row: Row, contender: Contender) -> None:
-        if contender.name not in self._stages:
-            self._stages[contender.name] = await open_stage(self._workers, contender)
+        if contender.label not in self._stages:
+            self._stages[contender.label] = await open_stage(self._workers, contender)
         if row.prepare is not None:
-            await row.prepare(self._stages[contender.name], self._settings.seconds)
+            await row.prepare(self._stages[contender.label], self._settings.seconds)
 
     async def _one(self, row: Row, contender: Contender, result: Result) -> None:
         if row.how is not None:
-            stage = self._stages[contender.name]
+            stage = self._stages[contender.label]
             if row.needs_warming and not result.values and self._settings.warm_seconds:
                 await row.how(stage, self._settings.warm_seconds)
             sample = await row.how(stage, self._settings.seconds)

@@ -11,7 +11,7 @@ from .wire import BenchError, Json
 
 Call = Callable[[Any], Awaitable[Any]]
 
-# A call that takes this long is hung: the slowest contender needs a millisecond, and a 1 MiB echo about 30.
+# A call that takes this long is hung: the slowest contender needs a millisecond.
 CALL_TIMEOUT_S = 30.0
 
 
@@ -56,7 +56,6 @@ async def sequential(call: Call, prepared: Any, seconds: float) -> Json:
         "calls": len(took_ns),
         "p50_us": quantile(took_ns, 0.5) / 1e3,
         "p99_us": quantile(took_ns, 0.99) / 1e3,
-        "slowest_us": took_ns[-1] / 1e3,
     }
 
 

@@ -1,17 +1,17 @@
-"""The workloads within one process, beside AutoGen's ``SingleThreadedAgentRuntime`` and the baseline release."""
+"""The workloads within one process, beside AutoGen's ``SingleThreadedAgentRuntime`` or the baseline."""
 
 from __future__ import annotations
 
 from functools import partial
 
-from .contenders import BASELINE
+from .baseline import at_baseline
 from .measures import Sample
 from .results import Better, Goal
 from .row import Row
 from .stages import Stage
 from .wire import Json
 
-OWN, RELEASED, AUTOGEN = "script", f"script-{BASELINE}", "autogen-script"
+OWN, AUTOGEN = "script", "autogen-script"
 
 _NO_SLOWER_THAN_AUTOGEN = Goal(OWN, AUTOGEN, must=1, aim=0.5)
 
@@ -24,11 +24,11 @@ async def _time_of_script(stage: Stage, _seconds: float) -> Sample:
     return Sample(await stage.caller.ask("run_script"), {})
 
 
-def _cpu_row(name: str, title: str, command: str, *goals: Goal, **arguments: object) -> Row:
-    """Return a row that compares one command of ``peers/one_process.py`` with the references of its goals."""
-    contenders = (OWN, *(goal.reference for goal in goals))
+def _cpu_row(name: str, title: str, command: str, goal: Goal, **arguments: object) -> Row:
+    """Return a row that compares one command of ``peers/one_process.py`` with the reference of its goal."""
+    contenders = (OWN, AUTOGEN) if goal.reference == AUTOGEN else (OWN,)
     how = partial(_cpu_us, command, arguments)
-    return Row(name, f"CPU of {title}", "µs", Better.LESS, contenders, how, goals=goals, needs_warming=False)
+    return Row(name, f"CPU of {title}", "µs", Better.LESS, contenders, how, goals=(goal,), needs_warming=False)
 
 
 def _state_rows(change: str, title: str) -> tuple[Row, Row]:
@@ -39,8 +39,8 @@ def _state_rows(change: str, title: str) -> tuple[Row, Row]:
         described = f"a call that {title} a chat of {size}, on SQLite"
         return _cpu_row(name, described, "change_state", goal, change=change, size_bytes=size_bytes)
 
-    small = row("100 kB", 100_000, Goal(OWN, RELEASED, aim=1))
-    large = row("1 MB", 1_000_000, Goal(OWN, RELEASED, must=1.15, aim=1))
+    small = row("100 kB", 100_000, Goal(OWN, at_baseline(OWN), aim=1))
+    large = row("1 MB", 1_000_000, Goal(OWN, at_baseline(OWN), must=1.15, aim=1))
     return small, large
 
 
@@ -56,22 +56,15 @@ LOCAL_ROWS = (
         count=500,
     ),
     _cpu_row("local-event", "a local event for one subscriber", "publish", _NO_SLOWER_THAN_AUTOGEN, subscribers=1),
-    _cpu_row(
-        "local-fan-out",
-        "a local event for 100 subscribers",
-        "publish",
-        Goal(OWN, RELEASED, must=1.05, aim=1),
-        _NO_SLOWER_THAN_AUTOGEN,
-        subscribers=100,
-    ),
+    _cpu_row("local-fan-out", "a local event for 100 subscribers", "publish", _NO_SLOWER_THAN_AUTOGEN, subscribers=100),
     Row(
         "local-start",
         "a script that makes one local call, from its launch to its exit",
         "ms",
         Better.LESS,
-        ("zmqagents-import", "autogen-import"),
+        ("script-start", "autogen-start"),
         _time_of_script,
-        goals=(Goal("zmqagents-import", "autogen-import", aim=1),),
+        goals=(Goal("script-start", "autogen-start", aim=1),),
     ),
 )
 

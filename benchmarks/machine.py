@@ -21,7 +21,6 @@ _DISTRIBUTIONS = (
     "nats-py",
     "xoscar",
     "uvloop",
-    "restate-sdk",
 )
 
 

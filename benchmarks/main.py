@@ -15,7 +15,7 @@ from typing import TypeAlias
 
 from rich.console import Console
 
-from . import chart, machine, profile, scale
+from . import baseline, chart, machine, profile, scale
 from .arguments import add_outputs, names_in, positive
 from .conductor import Conductor
 from .contenders import CONTENDERS
@@ -30,14 +30,14 @@ EXAMPLES = """examples:
   tools/bench                                       the README's comparisons
   tools/bench --rows all                            everything, which takes long
   tools/bench --quick                               every row for a moment, to see that all works
+  tools/bench --rows guards --baseline main         the hot paths, beside another commit
   tools/bench --rows calls,sequential --peers zmqagents,pyzmq,autogen-grpc
   tools/bench --rounds 5 --seconds 5 --json run.json --chart run.svg
   tools/bench scale --sizes 2,5,10,20,40            what one process costs as the cluster grows
   tools/bench profile                               where a call's microseconds go
 
-The peers need: pip install '.[bench]', for NATS and Serf: apt install nats-server serf, and for Restate:
-npm install --global @restatedev/restate-server@1.8. A peer that isn't installed is shown as such.
-Only the files that you name are written.
+The peers need: pip install '.[bench]', and: apt install nats-server redis-server postgresql.
+A peer that isn't installed is shown as such. Only the files that you name are written.
 
 exit status: 0 if everything was measured, even if a goal was missed; 1 if a measurement failed;
 2 for wrong arguments; 130 after Ctrl-C
@@ -74,10 +74,9 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--quick", action="store_true", help="one short round, small clusters: a smoke test")
     parser.add_argument(
         "--rows",
-        type=names_in([*ROWS, "messages", "all"]),
+        type=names_in([*ROWS, "guards", "all"]),
         metavar="LIST",
-        help="names, or the subject messages, or all (default: the README's comparisons;"
-        " all with --quick, --peers, --nodes or --agents)",
+        help="names, or guards, or all (default: the README's comparisons; all with --quick, --peers or --nodes)",
     )
     parser.add_argument(
         "--peers", type=names_in(list(CONTENDERS)), default=list(CONTENDERS), metavar="LIST", help="default: all"
@@ -91,7 +90,9 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--nodes", type=positive(int), metavar="N", help="processes in the idle cluster (default: 20)")
     parser.add_argument(
-        "--agents", type=positive(int), metavar="N", help="live agents in one process (default: 100,000)"
+        "--baseline",
+        metavar="COMMIT",
+        help=f"the hash, branch or tag to compare this tree with (default: {baseline.DEFAULT_BASELINE})",
     )
     parser.add_argument("--require-all", action="store_true", help="a peer that isn't installed is an error")
     add_outputs(parser)
@@ -99,23 +100,34 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def choose_rows(options: argparse.Namespace) -> None:
-    """Replace a missing ``--rows``, ``all`` or ``messages`` with the names of the rows."""
-    concerns_other_rows = options.quick or options.nodes or options.agents or options.peers != list(CONTENDERS)
+    """Replace a missing ``--rows``, ``all`` or ``guards`` with the names of the rows."""
+    concerns_other_rows = options.quick or options.nodes or options.peers != list(CONTENDERS)
     if options.rows is None and not concerns_other_rows:
         options.rows = list(DEFAULT_ROWS)
         options.seconds = options.seconds or _DEFAULT_ROWS_S
     elif options.rows is None or "all" in options.rows:
         options.rows = list(ROWS)
-    elif "messages" in options.rows:
-        others = [name for name in options.rows if name != "messages"]
-        options.rows = [row.name for row in SUBJECTS["messages"]] + others
+    elif "guards" in options.rows:
+        others = [name for name in options.rows if name != "guards"]
+        options.rows = list(dict.fromkeys([*(row.name for row in SUBJECTS["guards"]), *others]))
+
+
+def choose_baseline(options: argparse.Namespace) -> None:
+    """Replace ``--baseline`` with its commit's hash. Raises BenchError if there is none.
+
+    The default is looked up only if a row needs it, so that the other rows run without the history.
+    """
+    if options.baseline is not None:
+        options.baseline = baseline.resolve(options.baseline)
+    elif any(ROWS[row].compares_with_baseline(peer) for row in options.rows for peer in options.peers):
+        options.baseline = baseline.resolve(baseline.DEFAULT_BASELINE)
 
 
 def settings_of(options: argparse.Namespace) -> Settings:
     """The default or quick settings, with the arguments applied."""
     given = {
         name: value
-        for name in ("rounds", "seconds", "nodes", "agents")
+        for name in ("rounds", "seconds", "nodes", "baseline")
         if (value := getattr(options, name)) is not None
     }
     return dataclasses.replace(QUICK if options.quick else Settings(), **given)
@@ -131,7 +143,7 @@ def check_present(rows: Sequence[str], peers: Sequence[str]) -> None:
 
 async def compare(options: argparse.Namespace, console: Console, command: str, workers: Workers) -> None:
     """Measure the rows and show them."""
-    about = machine.describe(command)
+    about = machine.describe(command) | {"baseline": options.baseline}
     if options.require_all:
         check_present(options.rows, options.peers)
     rows = [ROWS[name] for name in options.rows if set(ROWS[name].contenders) & set(options.peers)]
@@ -195,6 +207,10 @@ def _work_of(arguments: Sequence[str], console: Console) -> Work:
         choose_rows(options)
         if not any(set(ROWS[row].contenders) & set(options.peers) for row in options.rows):
             parser.error("none of these peers is in one of these rows")
+        try:
+            choose_baseline(options)
+        except BenchError as error:
+            parser.error(f"--baseline: {error}")
     if options.chart is not None:
         try:
             chart.check_chart(options.chart)

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import os
 import signal
-import subprocess
 import sys
 import tempfile
 from asyncio.subprocess import PIPE, Process
@@ -19,10 +18,9 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from .contenders import BASELINE_COMMIT, OWN_NETWORK
+from .baseline import ROOT, extract
+from .contenders import OWN_NETWORK
 from .wire import MAX_LINE_BYTES, BenchError, Json, line, parse
-
-ROOT = Path(__file__).resolve().parents[1]
 
 SHARED_FOLDER = "BENCH_FOLDER"
 """The variable that names a temporary folder for what the processes of a run share, such as built programs."""
@@ -44,8 +42,6 @@ class Worker:
     def __init__(self, name: str, process: Process) -> None:
         self.name = name
         self.pid = process.pid
-        self.is_victim = False
-        """Whether a measurement kills it on purpose."""
         self._process = process
         self._stderr: deque[str] = deque(maxlen=STDERR_LINES)
         self._answers: asyncio.Queue[Json | None] = asyncio.Queue()
@@ -134,46 +130,41 @@ class Workers:
 
     def __init__(self) -> None:
         self._workers: list[Worker] = []
-        self._extracted: tempfile.TemporaryDirectory[str] | None = None
         self._shared = tempfile.TemporaryDirectory(prefix="zmqagents-bench-")
         self.left_badly: list[str] = []
         """Those that had to be killed or failed while exiting."""
 
-    def source_of(self, release: str) -> Path:
-        """The folder with the baseline release, extracted on first use; this tree for "". Raises BenchError."""
-        if not release:
+    def _source_of(self, commit: str) -> Path:
+        """The folder with that commit's package, extracted on first use; this tree for "". Raises BenchError."""
+        if not commit:
             return ROOT
-        if self._extracted is None:
-            command = ["git", "archive", BASELINE_COMMIT, "zmqagents", "dotnet"]
-            archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
-            if archive.returncode:
-                raise BenchError(f"release {release} needs a clone with its history: {archive.stderr.decode()}")
-            folder = self._extracted = tempfile.TemporaryDirectory(prefix="zmqagents-bench-")
-            subprocess.run(["tar", "x", "-C", folder.name], input=archive.stdout, check=True)
-        return Path(self._extracted.name)
+        folder = Path(self._shared.name, commit)
+        if not folder.exists():
+            folder.mkdir()
+            extract(commit, folder)
+        return folder
 
     async def close(self) -> None:
-        """End all processes, and delete the temporary folders."""
+        """End all processes, and delete the temporary folder."""
         try:
             await self.end(list(self._workers))
         finally:
             self._shared.cleanup()
-            if self._extracted:
-                self._extracted.cleanup()
 
-    async def start(self, name: str, arguments: Sequence[str], release: str = "", *, isolated: bool = False) -> Worker:
+    async def start(self, name: str, arguments: Sequence[str], commit: str = "", *, isolated: bool = False) -> Worker:
         """Start Python with ``arguments``; its imports may still be running when this returns (``Worker.ready``).
 
         It gets its own session, so that Ctrl-C reaches only the conductor, which then stops the others in order.
-        With ``isolated``, it also gets its own network namespace.
+        With ``isolated``, it also gets its own network namespace. With ``commit``, it imports that commit's package.
         """
         environment = {
             key: value for key, value in os.environ.items() if not key.startswith(("ZMQAGENTS_", "COVERAGE_"))
         }
-        environment.setdefault("PYTHONHASHSEED", "0")  # AgentChat's cost of a turn depends on the order of a set
+        environment.setdefault("PYTHONHASHSEED", "0")  # a cost may depend on the order of a set
         environment[SHARED_FOLDER] = self._shared.name
-        if release:  # after the working directory, which has the release's package
-            environment["PYTHONPATH"] = str(ROOT)
+        source = self._source_of(commit)
+        paths = [str(source), str(ROOT), environment.get("PYTHONPATH", "")]  # ahead of an installed zmqagents
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
         launcher = OWN_NETWORK if isolated else ()
         process = await asyncio.create_subprocess_exec(
             *launcher,
@@ -182,7 +173,7 @@ class Workers:
             stdin=PIPE,
             stdout=PIPE,
             stderr=PIPE,
-            cwd=self.source_of(release),
+            cwd=source,
             env=environment,
             limit=MAX_LINE_BYTES,
             start_new_session=True,
@@ -194,7 +185,7 @@ class Workers:
     async def end(self, workers: Sequence[Worker]) -> None:
         """Stop these concurrently."""
         await asyncio.gather(*(worker.end(EXIT_S * (len(workers) - 1)) for worker in workers))
-        failed = [worker for worker in workers if worker.status and not worker.is_victim]
+        failed = [worker for worker in workers if worker.status]
         self.left_badly += [f"{worker.name} left with status {worker.status}" for worker in failed]
         self._workers = [worker for worker in self._workers if worker not in workers]
 

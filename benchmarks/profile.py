@@ -23,7 +23,7 @@ from .stages import open_stage
 from .wire import BenchError, Json
 
 # Not on uvloop: there, a signal that arrives while the loop waits is handled in the next function that runs.
-PROFILED = ("zmqagents", "zmqagents-msgpack", "pyzmq", "pyzmq-json", "autogen-grpc")
+PROFILED = ("zmqagents", "pyzmq", "pyzmq-json", "autogen-grpc")
 
 LOOP = "event loop: epoll"
 OTHER_THREADS = "other threads (libzmq's I/O thread)"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from .baseline import at_baseline
 from .measures import Measure, MeasureAlone, Prepare
 from .results import Better, Goal
 
@@ -14,7 +15,7 @@ class Row:
 
     name: str
     title: str
-    """May name ``{nodes}`` and ``{agents}``, or ``{tenfold}``, ``{tenth}`` and ``{fiftieth}`` of the agents."""
+    """May name ``{nodes}``."""
     unit: str
     better: Better
     contenders: tuple[str, ...]
@@ -28,3 +29,7 @@ class Row:
     """For workloads that take long and vary little."""
     needs_warming: bool = True
     """False if ``how`` counts something that doesn't depend on warm caches."""
+
+    def compares_with_baseline(self, contender: str) -> bool:
+        """Whether a goal needs that contender to run on the baseline too."""
+        return any(goal.reference == at_baseline(contender) for goal in self.goals)

@@ -4,20 +4,11 @@ from __future__ import annotations
 
 from functools import partial
 
-from .measures import IN_FLIGHT, TEXT_SIZE, Sample
+from .measures import IN_FLIGHT, TEXT_SIZE, cpu_of_calls
 from .results import Better, Goal
 from .row import Row
-from .stages import Stage
 
 LARGE_BYTES = 1_000_000
-
-
-async def cpu_of_calls(size: int, stage: Stage, seconds: float) -> Sample:
-    """CPU time of both members and the forwarder for each call, in microseconds."""
-    before_s = await stage.cpu_s()
-    got = await stage.caller.ask("concurrent", size=size, in_flight=IN_FLIGHT, seconds=seconds)
-    calls = got["calls"] + 1  # a load starts with a call that it checks
-    return Sample((await stage.cpu_s() - before_s) / calls * 1e6, {})
 
 
 def _row(name: str, what: str, path: str, size: int, *, must: float, aim: float) -> Row:
@@ -28,7 +19,7 @@ def _row(name: str, what: str, path: str, size: int, *, must: float, aim: float)
         "µs",
         Better.LESS,
         (keyed, sealed),
-        partial(cpu_of_calls, size),
+        partial(cpu_of_calls, size=size),
         goals=(Goal(sealed, keyed, must=must, aim=aim),),
     )
 

@@ -19,8 +19,8 @@ EVENT_SERVERS = 4
 def new_address(contender: Contender) -> Address:
     """The initial address for the sides: a unique cluster name, so that no two runs meet."""
     address: Address = {"cluster": f"bench-{secrets.token_hex(4)}"}
-    if contender.setting:
-        address["settings"] = {contender.setting: make_key()}
+    if contender.has_key:
+        address["settings"] = {"cluster_key": make_key()}
     return address
 
 
@@ -66,11 +66,11 @@ class Stage:
         await asyncio.gather(*(worker.ready() for worker in launched))
 
     async def _launch(self, role: str, index: int) -> Worker:
-        name = f"{self.contender.name} {role}" + (f" {index}" if index else "")
-        # This tree starts the database, so that the release gets the same one.
-        release = "" if role == "host" and "engine" in self.contender.options else self.contender.release
+        name = f"{self.contender.label} {role}" + (f" {index}" if index else "")
+        # This tree starts the database, so that the baseline gets the same one.
+        commit = "" if role == "host" and "engine" in self.contender.options else self.contender.commit
         arguments = ["-m", WORKER, self.contender.name, role, str(index)]
-        worker = await self._workers.start(name, arguments, release, isolated=self.contender.isolated)
+        worker = await self._workers.start(name, arguments, commit, isolated=self.contender.isolated)
         self._all.append(worker)
         return worker
 
@@ -78,10 +78,6 @@ class Stage:
         """Start the sides, in the order that the contender needs."""
         for worker in self.hosts + self.servers + self.gateways + self.callers:
             self.address = await worker.ask("start", address=self.address)
-
-    async def begin_at_once(self) -> None:
-        """As ``begin``, for sides that find each other by themselves."""
-        await asyncio.gather(*(worker.ask("start", address=self.address) for worker in [*self.servers, self.caller]))
 
     async def deliver(self, count: int, in_flight: int, within_s: float) -> dict[str, float]:
         """Publish that many events and wait for them at every server; return deliveries per second, and losses."""
@@ -113,13 +109,6 @@ class Stage:
             self.address = await server.ask("start", address=self.address)
         self.servers += added
         await self.caller.ask("expect", address=self.address, servers=EVENT_SERVERS)
-
-    async def add_server(self) -> Worker:
-        """Start another server."""
-        server = await (await self._launch("server", len(self.servers))).ready()
-        await server.ask("start", address=self.address)
-        self.servers.append(server)
-        return server
 
     async def close(self) -> None:
         """End the processes: callers first, so that nobody loses a connection that it still uses."""

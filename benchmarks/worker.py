@@ -52,11 +52,11 @@ def start() -> None:
     os.dup2(2, 1)
     side = make_side(contender_name, role, int(index))
     options = CONTENDERS[contender_name].options
-    uvloop = bool(options.get("uvloop") or options.get(f"{role}_uvloop"))
+    uvloop = bool(options.get(f"{role}_uvloop"))
 
     async def start_side(address: Address) -> Address:
         address = await side.start(address)
-        if role != "caller" and side.has_our_runtime and not options.get("default_gc"):
+        if role != "caller" and side.has_our_runtime:
             tune_as_worker()
         return address
 

@@ -3,18 +3,17 @@
 **Included:** sockets, the event loop, one future for each call, and matching responses to calls by number.
 
 **Not included:** acknowledgements, windows, deduplication, membership, routing to agents, agents. Option ``json`` adds
-the cost of a typed message: a class is encoded as JSON and decoded in both directions. Option ``curve`` encrypts.
+the cost of a typed message: a class is encoded as JSON and decoded in both directions.
 
 As fast as plain code can be. A wake-up reads until nothing is left: the descriptor is edge-triggered, and any other
 call on the socket may swallow its signal, so each is followed by a check for input. Messages are sent at once, without
-batching. Small frames are copied, which is cheaper; large ones are not, unless option ``copying`` is set.
+batching. Small frames are copied, which is cheaper; large ones are not.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import sys
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
@@ -47,11 +46,8 @@ Part: TypeAlias = bytes | zmq.Frame
 class Link:
     """One socket on the event loop; ``on_message`` gets the parts of each incoming message."""
 
-    def __init__(
-        self, socket: zmq.Socket[bytes], options: Mapping[str, Any], on_message: Callable[[list[Any]], None]
-    ) -> None:
+    def __init__(self, socket: zmq.Socket[bytes], on_message: Callable[[list[Any]], None]) -> None:
         self._socket = socket
-        self._large_bytes = sys.maxsize if options.get("copying") else _LARGE_BYTES
         self._on_message = on_message
         self._loop = asyncio.get_running_loop()
         self._look_due = False
@@ -60,7 +56,7 @@ class Link:
 
     def send(self, parts: list[Any]) -> None:
         """Of these the last may be large. Raises zmq.Again if the queue is full, which _QUEUE_MESSAGES prevents."""
-        self._socket.send_multipart(parts, _NOBLOCK, copy=len(parts[-1]) < self._large_bytes)
+        self._socket.send_multipart(parts, _NOBLOCK, copy=len(parts[-1]) < _LARGE_BYTES)
         if not self._look_due:
             self._look_due = True
             self._loop.call_soon(self._look)
@@ -70,7 +66,7 @@ class Link:
         self._read()
 
     def _read(self) -> None:
-        receive, large_bytes = self._socket.recv, self._large_bytes
+        receive = self._socket.recv
         while True:
             try:
                 frame = receive(_NOBLOCK, copy=False)
@@ -79,7 +75,7 @@ class Link:
             parts: list[Part] = [frame.bytes]
             while frame.more:
                 frame = receive(_NOBLOCK, copy=False)
-                parts.append(frame.bytes if len(frame) < large_bytes else frame)
+                parts.append(frame.bytes if len(frame) < _LARGE_BYTES else frame)
             self._on_message(parts)
 
     def close(self) -> None:
@@ -106,13 +102,8 @@ class ZmqServer(Server):
         """See Side."""
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         socket = _socket(self._context, zmq.ROUTER)
-        address = dict(address)
-        if self.options.get("curve"):
-            public, secret = zmq.curve_keypair()
-            socket.curve_server, socket.curve_publickey, socket.curve_secretkey = True, public, secret
-            address["key"] = public.decode()
         port = socket.bind_to_random_port(f"tcp://{LOCALHOST}")
-        self._link = Link(socket, self.options, self._on_json if self.options.get("json") else self._on_raw)
+        self._link = Link(socket, self._on_json if self.options.get("json") else self._on_raw)
         return {**address, "servers": [*address.get("servers", []), f"tcp://{LOCALHOST}:{port}"]}
 
     def _on_raw(self, parts: list[Any]) -> None:
@@ -152,12 +143,8 @@ class ZmqCaller(Caller):
         """See Caller."""
         for endpoint in address["servers"][len(self._links) :]:
             socket = _socket(self._context, zmq.DEALER)
-            if "key" in address:
-                public, secret = zmq.curve_keypair()
-                socket.curve_serverkey, socket.curve_publickey = address["key"].encode(), public
-                socket.curve_secretkey = secret
             socket.connect(endpoint)
-            self._links.append(Link(socket, self.options, self._on_message))
+            self._links.append(Link(socket, self._on_message))
 
     def _on_message(self, parts: list[Any]) -> None:
         future = self._pending.pop(parts[0])

@@ -80,8 +80,6 @@ class Caller(Side):
             "call_once": self.call_once,
             "concurrent": self.concurrent,
             "sequential": self.sequential,
-            "prepare_echo": self.prepare_echo,
-            "echo_prepared": self.echo_prepared,
             "publish": self.publish_events,
             "expect": self.expect,
         }
@@ -122,15 +120,6 @@ class Caller(Side):
         """See load.sequential."""
         await self.call_once(size)
         return await load.sequential(self.call, self.prepare(load.payload(size)), seconds)
-
-    async def prepare_echo(self, size: int) -> None:
-        """Check one call, and keep its message. For a large one, that costs more than several calls."""
-        await self.call_once(size)
-        self._prepared = self.prepare(load.payload(size))
-
-    async def echo_prepared(self, seconds: float) -> Json:
-        """Make sequential calls with the message of ``prepare_echo``. See load.sequential."""
-        return await load.sequential(self.call, self._prepared, seconds)
 
     async def publish_events(self, first: int, count: int, in_flight: int) -> Json:
         """See load.publish."""

@@ -21,16 +21,11 @@ def _echo(text: str) -> str:
     return text
 
 
-def make_app(address: Address, *, prefetch: int) -> Any:
-    """Return an application on the address's Redis."""
+def _task(address: Address) -> Any:
     url = address["store"].replace("unix://", "redis+socket://")
     app = Celery("bench", broker=url, backend=url)
-    app.conf.update(task_acks_late=True, worker_prefetch_multiplier=prefetch, broker_connection_retry_on_startup=True)
-    return app
-
-
-def _task(address: Address) -> Any:
-    return make_app(address, prefetch=128).task(name="echo")(_echo)
+    app.conf.update(task_acks_late=True, worker_prefetch_multiplier=128, broker_connection_retry_on_startup=True)
+    return app.task(name="echo")(_echo)
 
 
 class CeleryServer(Server):

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib
 import tempfile
-import time
 from contextlib import AsyncExitStack, suppress
 
 import psutil
 
 from benchmarks.serving import Command
 
-from .base import LOCALHOST, Address, Side
+from .base import Address, Side
 
 
 class ServerProcesses(Side):
@@ -40,18 +38,12 @@ class ServerProcesses(Side):
 class Database(ServerProcesses):
     """PostgreSQL and SQLite flush each commit; Redis flushes its log once a second.
 
-    With the option ``delay_s``, PostgreSQL is behind a proxy that adds this time to each round trip. The option
-    ``compression`` is that of its large values.
+    The option ``compression`` is that of PostgreSQL's large values.
     """
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
-        own: dict[str, Command] = {
-            "round_trips": self.round_trips,
-            "sent_bytes": self.sent_bytes,
-            "wal_bytes": self.wal_bytes,
-        }
-        return super().commands() | own
+        return super().commands() | {"wal_bytes": self.wal_bytes}
 
     async def start(self, address: Address) -> Address:
         """See Side."""
@@ -70,21 +62,7 @@ class Database(ServerProcesses):
         self._url = url = server.fresh_url()
         if "compression" in self.options:  # the URL ends with its `options`
             url += f"%20-cdefault_toast_compression%3D{self.options['compression']}"
-        if "delay_s" not in self.options:
-            return {**address, "store": url}
-        self._proxy = DelayingProxy(f"{server.folder}/.s.PGSQL.5432", self.options["delay_s"])
-        listener = await asyncio.start_server(self._proxy.serve, LOCALHOST, 0)
-        self._stack.callback(listener.close)
-        place = f"host={LOCALHOST}&port={listener.sockets[0].getsockname()[1]}"
-        return {**address, "store": url.replace(f"host={server.folder}", place), "direct_store": url}
-
-    async def round_trips(self) -> int:
-        """The round trips through the proxy so far."""
-        return self._proxy.round_trips
-
-    async def sent_bytes(self) -> int:
-        """What clients have sent through the proxy so far."""
-        return self._proxy.sent_bytes
+        return {**address, "store": url}
 
     async def wal_bytes(self) -> int:
         """What PostgreSQL has written to its write-ahead log so far."""
@@ -93,46 +71,3 @@ class Database(ServerProcesses):
         with psycopg.connect(self._url) as connection:
             [(position,)] = connection.execute("SELECT pg_current_wal_insert_lsn() - '0/0'")
         return int(position)
-
-
-class DelayingProxy:
-    """Forwards connections to a Unix socket, with half of the delay in each direction."""
-
-    def __init__(self, path: str, delay_s: float) -> None:
-        self._path = path
-        self._delay_s = delay_s
-        self.round_trips = 0
-        """How often a client has begun to send, after connecting or after it had received something."""
-        self.sent_bytes = 0
-
-    async def serve(self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
-        """Forward one connection until both sides have closed it."""
-        server_reader, server_writer = await asyncio.open_unix_connection(self._path)
-        last_reader = None
-
-        async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            nonlocal last_reader
-            in_transit: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
-            delivering = asyncio.create_task(_deliver(in_transit, writer))
-            with suppress(ConnectionError):
-                while data := await reader.read(1 << 20):
-                    if reader is client_reader:
-                        self.sent_bytes += len(data)
-                        self.round_trips += last_reader is not client_reader
-                    last_reader = reader
-                    in_transit.put_nowait((time.monotonic() + self._delay_s / 2, data))
-            in_transit.put_nowait((0.0, b""))
-            await delivering
-
-        await asyncio.gather(forward(client_reader, server_writer), forward(server_reader, client_writer))
-
-
-async def _deliver(in_transit: asyncio.Queue[tuple[float, bytes]], writer: asyncio.StreamWriter) -> None:
-    """Write each chunk when it is due. An empty one closes the connection."""
-    while True:
-        due_s, data = await in_transit.get()
-        if not data:
-            writer.close()
-            return
-        await asyncio.sleep(due_s - time.monotonic())
-        writer.write(data)

@@ -16,7 +16,6 @@ from random import Random
 from typing import Any
 
 from benchmarks.serving import Command
-from benchmarks.wire import BenchError
 from zmqagents import ZmqAgentRuntime
 from zmqagents.conversations import Conversation
 
@@ -65,20 +64,6 @@ async def response_to(turn: Any) -> Any:
     async for _part in turn.parts():
         pass
     return await turn.result()
-
-
-class PageReader(HostingSide):
-    """Takes turns with many tool calls. It hosts an agent for each kind of work, whose message is their number."""
-
-    def commands(self) -> dict[str, Command]:
-        """See Side."""
-        return super().commands() | {"read_pages": self.read_pages}
-
-    async def read_pages(self, work: str, calls: int) -> None:
-        """Take the first turn of a conversation. Raises BenchError for a wrong answer."""
-        response = await response_to(await Conversation(self.runtime, work, uuid.uuid4().hex).submit(str(calls)))
-        if response.text != summary(calls):
-            raise BenchError(f"after {calls} calls, the agent has answered {response.text!r:.80}")
 
 
 class LongChat(HostingSide):

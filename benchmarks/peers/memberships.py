@@ -1,4 +1,4 @@
-"""An idle cluster with a key: of zmqagents, with the option ``settings``, or of Serf, with the option ``serf``.
+"""An idle cluster with a key, and with the option ``settings``.
 
 This process has its own network namespace, so its loopback interface carries only the traffic of the members, which are
 its children. They join through the first one, and print a line whenever they learn of a join or a failure.
@@ -7,10 +7,8 @@ its children. They join through the first one, and print a line whenever they le
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 import re
-import secrets
 import signal
 import subprocess
 import sys
@@ -29,7 +27,7 @@ from .base import LOCALHOST, Adapter, Address, Side, free_port
 _TIMEOUT_S = 100.0  # below the conductor's timeout for a command
 _POLL_S = 0.01
 _ETHERNET_HEADER_BYTES = 14  # which a network card counts, and the loopback interface doesn't
-_REPORT = re.compile(r"EventMember(Join|Failed): (\S+)")  # as in Serf's log
+_REPORT = re.compile(r"(joined|failed): (\S+)")
 
 _MEMBER = """
 import asyncio, json, sys
@@ -37,9 +35,9 @@ from zmqagents import ZmqAgentRuntime
 
 async def main(settings):
     async with ZmqAgentRuntime(discovery="none", listen="loopback", **settings) as runtime:
-        print("EventMemberJoin:", settings["instance_id"], flush=True)
+        print("joined:", settings["instance_id"], flush=True)
         async for peer, is_there in runtime.peer_changes():
-            print("EventMemberJoin:" if is_there else "EventMemberFailed:", peer.instance_id, flush=True)
+            print("joined:" if is_there else "failed:", peer.instance_id, flush=True)
 
 asyncio.run(main(json.loads(sys.argv[1])))
 """
@@ -59,7 +57,7 @@ class Member:
         """Follow its output until it has exited."""
         async for line in self.process.stdout or asyncio.StreamReader():
             for event, name in _REPORT.findall(line.decode()):
-                if event == "Join":
+                if event == "joined":
                     self.known.add(name)
                 else:
                     self.known.discard(name)
@@ -85,7 +83,6 @@ class Cluster(Side):
         self._members: list[Member] = []
         self._readers: list[asyncio.Task[None]] = []
         self._cluster = address["cluster"]
-        self._serf_key = base64.b64encode(secrets.token_bytes(32)).decode()
         self._settings = {**self.options.get("settings", {}), **address.get("settings", {})}
         await asyncio.to_thread(subprocess.run, ["ip", "link", "set", "lo", "up"], check=True)
         self._seed_port = free_port()
@@ -97,14 +94,7 @@ class Cluster(Side):
             member.kill()
         await asyncio.gather(*self._readers)
 
-    def _serf_command(self, name: str) -> list[str]:
-        command = ["serf", "agent", f"-node={name}", f"-encrypt={self._serf_key}", f"-rpc-addr={LOCALHOST}:0"]
-        seed = f"{LOCALHOST}:{self._seed_port}"
-        if self._members:
-            return [*command, f"-bind={LOCALHOST}:0", f"-join={seed}"]
-        return [*command, f"-bind={seed}"]
-
-    def _own_command(self, name: str) -> list[str]:
+    def _command(self, name: str) -> list[str]:
         settings = {**self._settings, "cluster": self._cluster, "instance_id": name}
         if self._members:
             settings["seeds"] = [f"tcp://{LOCALHOST}:{self._seed_port}"]
@@ -115,7 +105,7 @@ class Cluster(Side):
     async def add_member(self) -> None:
         """Start a member, and return once all know each other."""
         name = f"member-{len(self._readers)}"
-        command = self._serf_command(name) if self.options.get("serf") else self._own_command(name)
+        command = self._command(name)
         member = Member(name, await asyncio.create_subprocess_exec(*command, stdin=DEVNULL, stdout=PIPE))
         self._members.append(member)
         self._readers.append(asyncio.create_task(member.read_reports()))

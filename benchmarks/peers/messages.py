@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import base64
 import datetime as dt
 import functools
-import io
 from collections.abc import Callable
 from dataclasses import dataclass
-from decimal import Decimal
 from random import Random
 from typing import Any
 
-import PIL.Image
-from autogen_core import AgentId, AgentRuntime, BaseAgent, FunctionCall, Image, MessageContext, models
+from autogen_core import AgentId, AgentRuntime, BaseAgent, FunctionCall, MessageContext, models
 from pydantic import BaseModel
-from sqlmodel import Field, SQLModel
 
 from benchmarks import load
 from benchmarks.serving import Command
@@ -67,81 +62,10 @@ class Records(BaseModel):
     items: list[Record]
 
 
-class Labelled(Records):
-    """Models beside a set."""
-
-    labels: set[str]
-
-
-class Report(Records):
-    """Models beside data of any type."""
-
-    metadata: dict[str, Any]
-
-
-class Draft(Record):
-    """A product, with an optional field."""
-
-    note: str = ""
-
-
-class Drafts(BaseModel):
-    """Models with an unset field."""
-
-    items: list[Draft]
-
-
 class Vectors(BaseModel):
     """Embeddings."""
 
     vectors: list[list[float]]
-
-
-class Priced(Vectors):
-    """Embeddings beside a decimal."""
-
-    cost: Decimal
-
-
-class Chunk(BaseModel):
-    """An entry of a vector store."""
-
-    text: str
-    embedding: list[float]
-    metadata: dict[str, Any]
-
-
-class Chunks(BaseModel):
-    """Embeddings beside data of any type."""
-
-    items: list[Chunk]
-
-
-class Document(BaseModel):
-    """Data of any type."""
-
-    data: dict[str, Any]
-
-
-class Product(SQLModel, table=True):
-    """A row."""
-
-    id: int = Field(primary_key=True)
-    name: str
-    price: Decimal
-    at: dt.datetime
-
-
-class Products(BaseModel):
-    """Rows."""
-
-    items: list[Product]
-
-
-class Photo(BaseModel):
-    """An image."""
-
-    image: Image
 
 
 class Receipt(BaseModel):
@@ -150,7 +74,7 @@ class Receipt(BaseModel):
     is_intact: bool
 
 
-CLASSES = (Chat, Items, Records, Labelled, Report, Drafts, Vectors, Priced, Chunks, Document, Products, Photo, Receipt)
+CLASSES = (Chat, Items, Records, Vectors, Receipt)
 
 
 def _chat(length: int) -> Chat:
@@ -180,35 +104,11 @@ def _vectors() -> list[list[float]]:
     return [[random.random() for _ in range(1_536)] for _ in range(10)]
 
 
-def _rows() -> list[Product]:
-    return [Product(id=one.id, name=one.name, price=Decimal("1.50"), at=one.at) for one in _records()[:200]]
-
-
-def _photo() -> Photo:
-    """Return enlarged noise, which is smooth like a photo, as it is read from a JPEG."""
-    noise = PIL.Image.frombytes("RGB", (160, 120), Random(0).randbytes(160 * 120 * 3))
-    jpeg = io.BytesIO()
-    noise.resize((1_024, 768)).save(jpeg, "JPEG")
-    return Photo(image=Image.from_base64(base64.b64encode(jpeg.getvalue()).decode()))
-
-
 _MAKERS: dict[str, Callable[[], Any]] = {
     "chat": lambda: _chat(50),
     "dataclasses": lambda: Items([Item(**item) for item in _items()]),
     "models": lambda: Records(items=_records()),
-    "models-set": lambda: Labelled(items=_records(), labels={"north", "south", "west"}),
-    "models-date": lambda: Report(items=_records(), metadata={"at": _TIME}),
-    "models-unset": lambda: Drafts(items=[Draft(**dict(record)) for record in _records()]),
     "vectors": lambda: Vectors(vectors=_vectors()),
-    "vectors-decimal": lambda: Priced(vectors=_vectors(), cost=Decimal("0.02")),
-    "vectors-date": lambda: Chunks(
-        items=[Chunk(text=_TEXT, embedding=vector, metadata={"at": _TIME}) for vector in _vectors()]
-    ),
-    "dict": lambda: Document(data={"items": _items()}),
-    "dict-date": lambda: Document(data={"items": _items(), "at": _TIME}),
-    "dict-tuple": lambda: Document(data={"items": _items(), "range": (0, 999)}),
-    "rows": lambda: Products(items=_rows()),
-    "photo": _photo,
 }
 
 
@@ -228,10 +128,7 @@ class Sink(BaseAgent):
         """Answer one call."""
         if self.id.key == SINK.key:
             return Receipt(is_intact=True)
-        expected = message_named(self.id.key)
-        if isinstance(message, Photo):  # AutoGen's images compare by identity
-            return Receipt(is_intact=message.image.image.tobytes() == expected.image.image.tobytes())
-        return Receipt(is_intact=message == expected)
+        return Receipt(is_intact=message == message_named(self.id.key))
 
 
 class MessageSender(Side):

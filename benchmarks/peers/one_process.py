@@ -26,6 +26,7 @@ from autogen_core import (
     TypeSubscription,
     message_handler,
 )
+from pydantic import BaseModel
 
 from benchmarks import load
 from benchmarks.serving import Command
@@ -34,7 +35,7 @@ from zmqagents import ZmqAgentRuntime
 
 from .agents import ECHO, EVENT, NEWS, Ask, Echo, News, listener_type
 from .base import Adapter, Address, Side
-from .messages import Chat, Document, message_named
+from .messages import Chat, message_named
 
 Work: TypeAlias = Callable[[], Awaitable[object]]
 
@@ -45,6 +46,12 @@ _HISTORY = AgentId("history", "default")
 _WORDS = "Where is my order, and when will it come? " * 5
 _ENTRY_BYTES = 250  # of a message in a history, as JSON
 _CONTENT_CHARACTERS = 192
+
+
+class Document(BaseModel):
+    """Data of any type."""
+
+    data: dict[str, Any]
 
 
 class Reader(RoutedAgent):

@@ -23,13 +23,14 @@ from zmqagents.cli.serve import listen
 from zmqagents.http.server import serve, tune_collector
 
 from .base import LOCALHOST, Address, Caller, Server
-from .http_readers import NAME, REQUESTS_AT_ONCE, ai_sdk_body
 
+NAME = "writer"
+REQUESTS_AT_ONCE = 16
 OWN_PATH = "/chat"
 """Of a framework's own endpoint."""
 
 _TOKEN = re.compile(rb"@(\d+) ")
-_LAST_EVENT = re.compile(rb'event: done\n.*"succeeded"|"type":"(finish|RUN_FINISHED)"')
+_LAST_EVENT = re.compile(rb'event: done\n.*"succeeded"|"type":"finish"')
 
 
 def _now_us() -> int:
@@ -148,17 +149,13 @@ class TokenReader(Caller):
         return complete
 
     async def _request_turn(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        name = uuid.uuid4().hex
-        match self.options.get("protocol"):
-            case "ai-sdk":
-                path = OWN_PATH if self.options.get("unhosted") else f"/ai-sdk/{NAME}"
-                writer.write(_request("POST", path, "close", ai_sdk_body(name, "Hello")))
-            case "ag-ui":
-                run = {"threadId": name, "runId": name, "messages": [{"id": name, "role": "user", "content": "Hello"}]}
-                writer.write(_request("POST", f"/ag-ui/{NAME}", "close", run))
-            case _:
-                turn = await _submit_turn(reader, writer)
-                writer.write(_request("GET", f"{turn}/events", "close"))
+        if self.options.get("unhosted"):
+            message = {"id": uuid.uuid4().hex, "role": "user", "parts": [{"type": "text", "text": "Hello"}]}
+            body = {"trigger": "submit-message", "id": uuid.uuid4().hex, "messages": [message]}  # as from useChat
+            writer.write(_request("POST", OWN_PATH, "close", body))
+        else:
+            turn = await _submit_turn(reader, writer)
+            writer.write(_request("GET", f"{turn}/events", "close"))
 
     async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
         try:

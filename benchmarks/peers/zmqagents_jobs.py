@@ -14,12 +14,10 @@ class JobServer(ZmqServer):
 
     async def start(self, address: Address) -> Address:
         """See Side."""
-        settings = {"state": address["store"], "idle_s": self.options.get("idle_s")}
-        self._runtime = make_runtime({"settings": settings}, address)
+        self._runtime = make_runtime({"settings": {"state": address["store"]}}, address)
         await Echo.register(self._runtime, ECHO.type, Echo)
         await Counting.register(self._runtime, "kept", Counting)
-        if not self.options.get("default_gc"):
-            freeze_as_worker()
+        freeze_as_worker()
         await self._runtime.start()
         return address
 

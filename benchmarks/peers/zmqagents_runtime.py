@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from zmqagents import MsgpackSerializer, ZmqAgentRuntime
+from zmqagents import ZmqAgentRuntime
 from zmqagents._platform import memory
 
-from .agents import ECHO, EVENT, NEWS, Answer, Ask, News, listener_type, register_server
+from .agents import ECHO, EVENT, NEWS, Answer, Ask, listener_type, register_server
 from .base import Adapter, Address, Caller, Server
 
 MEET_TIMEOUT_S = 30.0
@@ -22,11 +22,7 @@ def freeze_as_worker() -> None:
 def make_runtime(options: Mapping[str, Any], address: Address) -> ZmqAgentRuntime:
     """A runtime of the cluster that the address names."""
     settings = {"listen": "loopback", **options.get("settings", {}), **address.get("settings", {})}
-    runtime = ZmqAgentRuntime(cluster=address["cluster"], **settings)
-    if options.get("msgpack"):
-        for message_type in (Ask, Answer, News):
-            runtime.add_message_serializer(MsgpackSerializer(message_type))
-    return runtime
+    return ZmqAgentRuntime(cluster=address["cluster"], **settings)
 
 
 class ZmqServer(Server):

@@ -13,10 +13,12 @@ from zmqagents.forwarder import Forwarder, ForwarderSettings
 from zmqagents.keys import forwarder_key
 
 from .base import LOCALHOST, Adapter, Address, Side
-from .zmqagents_relayed import NOBODYS
 from .zmqagents_runtime import MEET_TIMEOUT_S, ZmqCaller, ZmqServer
 
 _POLL_S = 0.01
+
+# Also a local address, but the processes listen only at LOCALHOST, so dialling this one is refused.
+NOBODYS = "127.0.0.9"
 
 
 class KeyedForwarder(Side):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from starlette.types import ASGIApp
 
-from benchmarks.pauses import collect
 from benchmarks.serving import Command
 from zmqagents import conversations
 from zmqagents.conversations import TextDelta, TurnContext, TurnResponse, TurnResult
@@ -12,8 +11,7 @@ from zmqagents.http import create_app
 
 from .base import Adapter, Address, Server
 from .databases import Database
-from .http_readers import NAME
-from .token_streams import Model, TokenReader, WebServer
+from .token_streams import NAME, Model, TokenReader, WebServer
 from .zmqagents_runtime import MEET_TIMEOUT_S, freeze_as_worker, make_runtime
 
 MODEL = Model()
@@ -46,7 +44,7 @@ class TokenHost(Server):
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
-        return super().commands() | MODEL.commands() | {"collect": collect}
+        return super().commands() | MODEL.commands()
 
     async def start(self, address: Address) -> Address:
         """See Side."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 import signal
 import socket
 import subprocess
@@ -16,6 +17,7 @@ from typing import Any
 import psutil
 import pytest
 
+from benchmarks.baseline import DEFAULT_BASELINE, at_baseline
 from benchmarks.contenders import CONTENDERS
 from benchmarks.rows import ROWS
 from tests.support.effort import soak
@@ -62,12 +64,13 @@ def test_quick_run_measures_every_row_and_writes_only_the_named_files(names: lis
     rows: list[dict[str, Any]] = json.loads((tmp_path / "run.json").read_text())["rows"]
     assert [row["name"] for row in rows] == names
     for row in rows:
-        assert [result["contender"] for result in row["results"]] == list(ROWS[row["name"]].contenders)
-        for result in row["results"]:
-            contender = CONTENDERS[result["contender"]]
+        own = ROWS[row["name"]].contenders
+        compared = [name for name in own if ROWS[row["name"]].compares_with_baseline(name)]
+        assert [result["contender"] for result in row["results"]] == [*own, *map(at_baseline, compared)]
+        for name, result in zip([*own, *compared], row["results"], strict=True):
+            contender = CONTENDERS[name]
             assert result["absent"] == contender.absent()
-            figures = result["details"] or {"median": result["median"]}  # a difference may be 0 or less
-            assert contender.absent() or max(figures.values()) > 0, f"{row['name']}: {result}"
+            assert contender.absent() or result["median"] > 0, f"{row['name']}: {result}"
             assert set(contender.absent().split()) <= set(shown.split())
             assert contender.absent() or ROWS[row["name"]].unit in shown
     assert listing(ROOT / "benchmarks") == before
@@ -106,12 +109,37 @@ def test_hosted_graph_is_measured_in_cpu_time_and_bytes(tmp_path):
     assert result["detail_values"]["kB of WAL"][0] > 0.6  # a turn's three texts
 
 
-def test_message_arrives_equal_and_is_measured_in_each_way(tmp_path):
-    bench("--quick", "--rows", "dict-date", "--json", str(tmp_path / "run.json"))
+def test_realistic_message_is_measured_beside_the_default_baseline(tmp_path):
+    bench("--quick", "--rows", "job-with-chat", "--json", str(tmp_path / "run.json"))
 
-    [result] = json.loads((tmp_path / "run.json").read_text())["rows"][0]["results"]
-    assert list(result["details"]) == ["call", "id", "job"]
-    assert result["median"] == max(result["details"].values()) > 0
+    run = json.loads((tmp_path / "run.json").read_text())
+    assert run["machine"]["baseline"].startswith(DEFAULT_BASELINE)
+    assert run["rows"][0]["goals"][0]["achieved"] > 0
+
+
+WASTE = """
+def _wasteful(self, *arguments, _send=ZmqAgentRuntime.send_message, **options):
+    for _ in range(1_000):
+        len("")
+    return _send(self, *arguments, **options)
+
+ZmqAgentRuntime.send_message = _wasteful
+"""
+
+
+def test_guard_runs_the_code_of_the_named_commit(tmp_path, monkeypatch):
+    shutil.copytree(ROOT / "zmqagents", tmp_path / "zmqagents", ignore=shutil.ignore_patterns("__pycache__"))
+    with (tmp_path / "zmqagents/__init__.py").open("a") as file:
+        file.write(f"\nfrom zmqagents import ZmqAgentRuntime\n{WASTE}")
+    monkeypatch.setenv("GIT_DIR", str(tmp_path / ".git"))
+    git = ["git", "-c", "user.name=Test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]
+    for command in ("init -q -b wasteful", "add zmqagents", "commit -q -m Waste"):
+        subprocess.run([*git, *command.split()], cwd=tmp_path, check=True)
+
+    bench("--quick", "--rows", "count-local-call", "--baseline", "wasteful", "--json", str(tmp_path / "run.json"))
+
+    ours, theirs = json.loads((tmp_path / "run.json").read_text())["rows"][0]["results"]
+    assert theirs["median"] - ours["median"] == pytest.approx(1_000, abs=100)
 
 
 @pytest.mark.soak

@@ -6,6 +6,8 @@ import asyncio
 import io
 import json
 import os
+import re
+import shlex
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -17,9 +19,9 @@ import pytest
 from rich.console import Console
 
 from benchmarks import chart, load, main, processes, profile, scale
-from benchmarks.balancing import Burst, Host
+from benchmarks.baseline import DEFAULT_BASELINE, ROOT, at_baseline
 from benchmarks.conductor import Conductor
-from benchmarks.contenders import CONTENDERS, INSTALL_EXTRA, NO_CLUSTER_KEYS, Contender
+from benchmarks.contenders import CONTENDERS, INSTALL_EXTRA, Contender
 from benchmarks.measures import QUICK, Bench, Sample, Settings
 from benchmarks.processes import Workers
 from benchmarks.progress import Progress
@@ -135,24 +137,48 @@ def test_chart_is_drawn_from_rows_with_and_without_values(suffix: str, tmp_path:
 
 
 def test_contender_with_a_key_has_one_that_its_runtime_takes() -> None:
-    settings = new_address(CONTENDERS["zmqagents-curve"])["settings"]
+    settings = new_address(CONTENDERS["relayed-keyed"])["settings"]
     assert RuntimeConfig(**settings).curve_secrets()
 
 
 def test_every_row_names_contenders_that_exist_and_can_be_measured() -> None:
     for each in ROWS.values():
         assert set(each.contenders) <= CONTENDERS.keys()
-        assert {name for goal in each.goals for name in (goal.subject, goal.reference) if name} <= set(each.contenders)
+        assert {goal.subject for goal in each.goals} <= set(each.contenders)
+        assert all(goal.reference in {"", at_baseline(goal.subject), *each.contenders} for goal in each.goals)
         assert (each.how is None) != (each.how_alone is None)
         assert all((goal.must, goal.aim) != (None, None) for goal in each.goals)
         with_both = [goal for goal in each.goals if None not in (goal.must, goal.aim)]
         assert all((goal.aim > goal.must) == (each.better is Better.MORE) for goal in with_both)
 
 
-def test_ideal_burst_gives_each_task_to_the_host_that_is_free_first():
-    assert Burst([Host(), Host(10)], [1] * 12).ideal_ticks() == 11
-    assert Burst([Host(), Host(10)], [1] * 13).ideal_ticks() == 20
-    assert Burst([Host(), Host(joins_at_tick=2)], [2] * 5).ideal_ticks() == 6
+def test_every_guard_requires_about_the_cost_of_the_baseline():
+    for each in SUBJECTS["guards"]:
+        [goal] = each.goals
+        assert (goal.reference, each.better) == (at_baseline(goal.subject), Better.LESS)
+        assert 1 < goal.must <= 1.1
+
+
+def documented_commands() -> list[list[str]]:
+    """The arguments of each command in the documents that chooses rows."""
+    documents = [*ROOT.glob("*.md"), *ROOT.glob("[a-z]*/README.md"), *(ROOT / "docs").rglob("*.md")]
+    texts = [main.EXAMPLES.replace("   ", "\n"), *(path.read_text(encoding="utf-8") for path in documents)]
+    found = [re.findall(r"(?:tools/bench |`)(--rows [^`\n]*)", text) for text in texts]
+    return [shlex.split(command, comments=True) for commands in found for command in commands]
+
+
+def test_documents_name_only_rows_that_exist_and_name_every_row_that_is_not_a_guard():
+    named = {name for arguments in documented_commands() for name in main.make_parser().parse_args(arguments).rows}
+
+    assert named - {"all", "guards"} | {each.name for each in SUBJECTS["guards"]} == ROWS.keys()
+
+
+def test_method_lists_the_guards_and_the_default_baseline():
+    text = (ROOT / "benchmarks/README.md").read_text(encoding="utf-8")
+    section = text.partition("\n## Guards\n")[2].partition("\n## ")[0]
+
+    assert re.findall(r"^\| `([\w-]+)` \|", section, re.MULTILINE) == [each.name for each in SUBJECTS["guards"]]
+    assert DEFAULT_BASELINE in section
 
 
 def test_every_contender_is_in_a_row() -> None:
@@ -167,8 +193,6 @@ def test_every_contender_is_in_a_row() -> None:
         (Contender("a", "A", "a"), ""),
         (Contender("a", "A", "a", imports=("json", "no_such_module")), INSTALL_EXTRA),
         (Contender("a", "A", "a", program="no-such-program", package="its-package"), "apt install its-package"),
-        (Contender("a", "A", "a", setting="no_such_setting"), NO_CLUSTER_KEYS),
-        (Contender("a", "A", "a", setting="cluster"), ""),
     ],
 )
 def test_contender_tells_why_it_cannot_run(contender: Contender, why: str) -> None:
@@ -187,7 +211,12 @@ def test_contender_tells_why_it_cannot_run(contender: Contender, why: str) -> No
         ("--rounds 0", "0 is not above 0"),
         ("--rounds many", "'many' is not a number"),
         ("--seconds nan", "nan is not above 0"),
-        ("--rows start --peers pyzmq", "none of these peers is in one of these rows"),
+        ("--rows jobs --peers pyzmq", "none of these peers is in one of these rows"),
+        ("--baseline no-such-branch", "--baseline: 'no-such-branch' is not a commit of this clone"),
+        ("--baseline=", "'' is not a commit"),
+        ("--baseline=--all", "'--all' is not a commit"),
+        ("--baseline HEAD:zmqagents", "'HEAD:zmqagents' is not a commit"),
+        (f"--baseline {'1' * 40}", "is not a commit"),
         ("--chart run.gif", "write a name that ends in .png or .svg"),
         ("--json no/such/folder/run.json", "no/such/folder is not a directory"),
         ("scale --sizes 2,few", "write numbers separated by commas"),
@@ -221,7 +250,7 @@ def test_help_explains_every_command(arguments: list[str], capsys: pytest.Captur
         ([], Settings()),
         (["--quick"], QUICK),
         (["--rounds", "5", "--seconds", "0.5"], Settings(rounds=5, seconds=0.5)),
-        (["--quick", "--nodes", "2"], Settings(QUICK.rounds, QUICK.seconds, QUICK.warm_seconds, 2, QUICK.agents)),
+        (["--quick", "--nodes", "2"], Settings(QUICK.rounds, QUICK.seconds, QUICK.warm_seconds, 2)),
     ],
 )
 def test_settings_are_the_defaults_with_what_was_asked_for(arguments: list[str], settings: Settings) -> None:
@@ -234,9 +263,9 @@ def test_settings_are_the_defaults_with_what_was_asked_for(arguments: list[str],
         ("", DEFAULT_ROWS, 1),
         ("--seconds 2", DEFAULT_ROWS, 2),
         ("--rows all", ROWS, 3),
-        ("--rows jobs,echo", ["jobs", "echo"], 3),
-        ("--rows messages,echo", [*(one.name for one in SUBJECTS["messages"]), "echo"], 3),
-        ("--peers restate", ROWS, 3),
+        ("--rows jobs,calls", ["jobs", "calls"], 3),
+        ("--rows guards,jobs,cpu-calls", [*(one.name for one in SUBJECTS["guards"]), "jobs"], 3),
+        ("--peers celery", ROWS, 3),
         ("--nodes 5", ROWS, 3),
         ("--quick", ROWS, QUICK.seconds),
     ],
@@ -246,6 +275,18 @@ def test_default_rows_are_measured_unless_an_argument_concerns_others(arguments,
     main.choose_rows(options)
     assert [ROWS[name].name for name in options.rows] == list(rows)
     assert main.settings_of(options).seconds == seconds
+
+
+@pytest.mark.parametrize("rows", ["count-call", "state-read-1mb"])
+def test_default_baseline_is_needed_only_by_rows_that_compare_with_it(rows, monkeypatch, tmp_path, capsys):
+    monkeypatch.setenv("GIT_DIR", str(tmp_path))  # as in a download without the history
+    options = main.make_parser().parse_args(["--rows", "calls"])
+    main.choose_baseline(options)
+    assert options.baseline is None
+
+    with pytest.raises(SystemExit):
+        main.main(["--rows", rows])
+    assert f"{DEFAULT_BASELINE!r} is not a commit" in capsys.readouterr().err
 
 
 def test_help_lists_each_row_under_one_subject():
@@ -260,7 +301,7 @@ def test_required_peers_that_are_missing_are_named_with_what_to_do(monkeypatch: 
 
     with pytest.raises(BenchError, match="nats: not installed: apt install nats-server"):
         main.check_present(["calls"], ["zmqagents", "nats"])
-    main.check_present(["start"], ["zmqagents", "nats"])  # it takes no part there
+    main.check_present(["jobs"], ["zmqagents", "nats"])  # it takes no part there
 
 
 # -- the work ------------------------------------------------------------------------------------------------------
@@ -553,4 +594,4 @@ def test_progress_overwrites_one_line_on_a_terminal() -> None:
 def test_database_servers_are_importable_without_pytest() -> None:
     """The extra ``bench`` doesn't include it."""
     program = "import sys; sys.modules['pytest'] = None; import tests.support.databases"
-    subprocess.run([sys.executable, "-c", program], cwd=processes.ROOT, check=True)
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)

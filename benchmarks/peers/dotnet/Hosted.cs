@@ -1,5 +1,5 @@
 // Answers calls in a generic host, until its input ends. The arguments are the cluster, and the number of items in the
-// state of a DurableAgent, if it is to host one.
+// state of its DurableAgent.
 using Microsoft.Extensions.DependencyInjection;
 using Microsoft.Extensions.Hosting;
 using Microsoft.Extensions.Logging;
@@ -8,11 +8,8 @@ using ZmqAgents.Bench;
 
 var builder = Host.CreateEmptyApplicationBuilder(null);
 builder.Logging.AddConsole(console => console.LogToStandardErrorThreshold = LogLevel.Trace);
-builder.Services.AddZmqAgents(settings => settings.Cluster = args[0]).AddScoped<Replies>().AddAgent<Echo>("echo");
-if (args.Length > 1)
-{
-    builder.Services.AddSingleton(new Filling(int.Parse(args[1]))).AddAgent<Counting>("kept");
-}
+builder.Services.AddZmqAgents(settings => settings.Cluster = args[0]).AddScoped<Replies>();
+builder.Services.AddSingleton(new Filling(int.Parse(args[1]))).AddAgent<Counting>("kept");
 using var host = builder.Build();
 await host.StartAsync();
 Console.WriteLine("started");
@@ -23,12 +20,6 @@ await host.StopAsync();
 internal sealed class Replies
 {
     public Answer To(Ask message) => new() { Text = message.Text };
-}
-
-internal sealed class Echo : RoutedAgent
-{
-    [RpcMethod]
-    public Task<Answer> OnAsk(Ask message, Replies replies) => Task.FromResult(replies.To(message));
 }
 
 internal sealed record Filling(int Items);
