@@ -234,15 +234,6 @@ async def test_jobs_stored_without_a_host_are_moved_to_a_backlog(wired, data, st
     assert [name for name in started if name != "other"] == NAMES
 
 
-async def test_backlog_returns_to_the_type_queue_for_an_earlier_release(host, data, monkeypatch):
-    jobs = await submit_all(host)
-    monkeypatch.setattr("zmqagents.runtime.cluster.view.BACKLOGS", "a feature that the host lacks")
-    await eventually(lambda: queues_of(data)["pending/serial"] == len(NAMES))
-    gates["g"].set()
-    await results(jobs)
-    assert started == NAMES
-
-
 async def test_marker_of_an_empty_backlog_is_deleted(host, start_host, data, monkeypatch):
     jobs = await submit_all(host)
     gates["g"].set()

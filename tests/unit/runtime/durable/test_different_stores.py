@@ -56,7 +56,7 @@ async def test_a_host_without_a_store_gets_no_stateless_jobs(host, caplog, polic
     assert "delayed" not in caplog.text
 
 
-async def test_homes_stay_as_an_older_host_computes_them(host):
+async def test_homes_stay_as_a_host_that_shares_no_work_computes_them(host):
     desk, laptop = [
         node_of(await host(name, file, "random")).record for name, file in [("desk", "a"), ("laptop", None)]
     ]

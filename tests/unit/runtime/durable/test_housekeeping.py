@@ -90,7 +90,7 @@ async def test_work_of_one_name_runs_one_at_a_time(housekeeper):
     await eventually(lambda: work.runs == 2)
 
 
-def test_each_queue_is_purged_by_the_chore_that_does_so_in_earlier_releases():
+def test_each_queue_is_purged_by_the_chore_that_does_so_in_the_previous_release():
     by_sweep = {queue.name for queue in purged_queues(by_sweep=True)}
     assert by_sweep == {"finished", "dead", "owned", "notices", "positions"}
     assert {queue.name for queue in purged_queues(by_sweep=False)} == {"receipts", "announced", "decided"}

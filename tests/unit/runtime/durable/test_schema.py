@@ -72,7 +72,7 @@ async def forget_by_command(data, agent):
     await admin.forget(store, MessageStore(store), str(agent))
 
 
-def test_keys_are_those_of_earlier_releases():
+def test_keys_are_those_that_stores_hold():
     agent = "t/a\x1fb"
     assert [kind.of(agent) for kind in owned_by_agents()] == [
         "position/t/a\x1e1b\x1f",

@@ -43,7 +43,7 @@ def test_state_that_json_holds_is_stored_as_plain_json():
     assert encode_state(state) == json.dumps(state).encode()
 
 
-def test_earlier_release_reads_what_it_would_have_written():
+def test_plain_json_reader_gets_what_it_would_have_written():
     state = {"counts": {7: (1, 2)}, "mixed": {None: 1, 1.5: 2, False: 3, Level.LOW: Level.LOW}}
     assert json.dumps(json.loads(encode_state(state))) == json.dumps(state)
 

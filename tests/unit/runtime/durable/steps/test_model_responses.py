@@ -84,7 +84,7 @@ async def test_new_process_replays_responses_before_its_first_request(sdk):
     run([sys.executable, "-c", REPLAY], input=msgspec.msgpack.encode(stored))
 
 
-async def test_valid_response_keeps_the_form_that_earlier_releases_read(sdk):
+async def test_valid_response_keeps_the_ordinary_stored_form(sdk):
     for response in (await sdk.chat(), await sdk.responses(), await sdk.messages()):
         assert new_codec().encode_own(response) == (new_codec().encode(response), "")
 
