@@ -86,6 +86,27 @@ namespace ZmqAgents.Tests
             }
         }
 
+        public static async Task LeavingHostClaimsItsBusyAgentWhenTheMembersChange()
+        {
+            using (var lab = new Lab())
+            {
+                var handler = new Gate();
+                var old = await lab.Host(() => new Sum { OnSlow = handler.Pass });
+                var next = await lab.Host(() => new Sum());
+                var slow = next.SendMessageAsync<long>("slowly", new AgentId("a", "busy"));
+                await handler.Reached;
+
+                var stop = old.StopAsync(Deadline);
+                await Until(next, node => node.Homes.Find("a/busy") == node.Id);
+                await lab.Caller();
+                await Until(next, node => node.Traffic.Claims.ClaimantOf("a/busy") == NodeOf(old).Id);
+                handler.Open();
+
+                await Task.WhenAll(slow, stop);
+                Expect.Equal(1L, await Add(next, "busy", 0));
+            }
+        }
+
         public static async Task CallOutlastsALongMove()
         {
             using (var lab = new Lab())
