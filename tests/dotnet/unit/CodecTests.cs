@@ -17,6 +17,12 @@ namespace ZmqAgents.Tests
         public int Euros;
     }
 
+    [WireName("Payment")]
+    public struct Settled
+    {
+        public int Euros;
+    }
+
     public class Basket
     {
         public readonly List<string> Notes = new List<string>();
@@ -93,25 +99,19 @@ namespace ZmqAgents.Tests
 
     internal static class CodecTests
     {
-        public static void StructRefusesAResponseWithNoneOfItsMembers()
+        public static void StructRefusesAResponseOfAnotherName()
         {
-            Expect.Equal("bank/1 answered with Declined, not with Paid",
-                Failure(() => Respond<Paid>("Declined", "{\"reason\": \"no funds\"}", null)));
-            Expect.Contains("Declined", Failure(() => Respond<Paid?>("Declined", "{}", null)));
+            Expect.Equal("bank/1 answered with Payment, not with Paid. If both are the same message, add "
+                + "[WireName(\"Payment\")] to the struct Paid",
+                Failure(() => Respond<Paid>("Payment", "{\"order\": 1, \"euros\": 3}", null)));
+            Expect.Contains("Declined, not with Paid",
+                Failure(() => Respond<Paid?>("Declined", "{\"order\": 1, \"reason\": \"no funds\"}", null)));
         }
 
-        public static void StructTakesAResponseOfAnotherNameWithAWarning()
-        {
-            var log = new List<string>();
+        public static void StructTakesAResponseOfItsWireName() =>
+            Expect.Equal(3, Respond<Settled>("Payment", "{\"order\": 1, \"euros\": 3}", null).Euros);
 
-            Expect.Equal(3, Respond<Paid>("Payment", "{\"order\": 1, \"euros\": 3}", log).Euros);
-            Expect.Equal(1, Respond<Paid>("Declined", "{\"order\": 1, \"reason\": \"no funds\"}", log).Order);
-
-            Expect.Contains("give the struct [WireName(\"Payment\")]", log[0]);
-            Expect.Contains("Declined is read as the struct Paid, with defaults for Euros", log[1]);
-        }
-
-        public static void StructTakesItsOwnNameAndADictInSilence()
+        public static void StructTakesItsOwnNameAndADict()
         {
             var log = new List<string>();
             Expect.Equal(3, Respond<Paid>("Paid", "{\"euros\": 3}", log).Euros);
