@@ -8,8 +8,9 @@ using ZmqAgents.Serialization;
 namespace ZmqAgents.Messages
 {
     /// <summary>
-    /// Finds where the built-in JSON does not treat a class as it is declared. It only warns, because existing programs
-    /// rely on the format. Attributes are recognised by name, since the library refers to no JSON package.
+    /// Finds where the built-in JSON does not treat a class as it is declared. It only warns, because the manual
+    /// documents this format, and stored states have it. Attributes are recognised by name, since the library refers to
+    /// no JSON package.
     /// </summary>
     internal static class Losses
     {

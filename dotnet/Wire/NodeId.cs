@@ -7,7 +7,7 @@ namespace ZmqAgents.Wire
     {
         public const int Size = 16;
 
-        private const ulong Ordered = 0xFF;  // the first byte: above nearly all random ids of earlier releases
+        private const ulong Ordered = 0xFF;  // the first byte, which puts the id above nearly all random ones
         private const long LatestStartMs = (1L << 42) - 1;
         private const int HighRandomBits = 14;
 

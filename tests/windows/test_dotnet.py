@@ -40,7 +40,7 @@ async def start_actor(dotnet_and_libraries, tmp_path, tmp_path_factory):
 async def test_encrypted_calls_go_both_ways_with_the_library_that_the_variable_names(cluster, start_actor, libraries):
     key = make_key()
     python = await cluster.host(Echo, cluster_key=key)
-    environment = {"ZMQAGENTS_LIBZMQ": f'"Z:{libraries}/libzmq.dll"'.replace("/", "\\")}
+    environment = {"ZMQAGENTS_LIBZMQ": f"Z:{libraries}/libzmq.dll".replace("/", "\\")}
     seed = cluster.endpoints()[0]
     actor = await start_actor(cluster=cluster.name, seeds=seed, cluster_key=key, type="sharp", environment=environment)
 
@@ -64,7 +64,11 @@ async def test_library_is_found_on_the_path_and_beside_the_program(cluster, star
 
 @pytest.mark.parametrize(
     ("environment", "advice"),
-    [({}, "install conda-forge's zeromq"), ({"ZMQAGENTS_LIBZMQ": r"C:\none.dll"}, r"'C:\none.dll' can't be loaded")],
+    [
+        ({}, "install conda-forge's zeromq"),
+        ({"ZMQAGENTS_LIBZMQ": r"C:\none.dll"}, r"'C:\none.dll' can't be loaded"),
+        ({"ZMQAGENTS_LIBZMQ": r'"C:\none.dll"'}, "remove the quotes"),
+    ],
 )
 async def test_missing_library_is_refused_with_advice_for_windows(cluster, start_actor, environment, advice):
     actor = await start_actor(cluster=cluster.name, cluster_key=make_key(), environment=environment, waits=False)
