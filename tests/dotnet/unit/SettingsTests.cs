@@ -24,6 +24,9 @@ namespace ZmqAgents.Tests
         public static void CommentAfterTheClustersNameIsRefused() =>
             Expect.Contains("on a line of its own", Refusal(() => ReadWith("ZMQAGENTS_CLUSTER", "shop # live")));
 
+        public static void ByteOrderMarkBeforeTheClustersNameIsRefused() =>
+            Expect.Contains("byte order mark", Refusal(() => new RuntimeSettings { Cluster = "\uFEFFshop" }.Read()));
+
         public static void NameMayContainAQuoteOrAHash()
         {
             Expect.Equal("ann's#1", ReadWith("ZMQAGENTS_CLUSTER", "ann's#1\r").Cluster);
