@@ -91,12 +91,13 @@ def shared(factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def released(version: str, factory: pytest.TempPathFactory) -> Path:
-    """A checkout of a release's libraries and test programs. Tests share the builds in its folder ``build``."""
-    return releases.shared(factory, _with_csharp, version)
+def previous_csharp(factory: pytest.TempPathFactory) -> Path:
+    """A checkout of the previous release, with its C#. Tests share the builds in its folder ``build``."""
+    return releases.shared(factory, with_csharp, releases.PREVIOUS)
 
 
-def _with_csharp(commit: str, folder: Path) -> None:
+def with_csharp(commit: str, folder: Path) -> None:
+    """Extract a commit's package, libraries and test programs, and add today's released/Program.cs."""
     releases.checkout(commit, folder, ["zmqagents", "dotnet*", "tests/dotnet"])
     shutil.copytree(HERE / "released", folder / "tests/dotnet/released", dirs_exist_ok=True)
     (folder / "build").mkdir()

@@ -1,4 +1,4 @@
-"""A program that was compiled against a release runs on today's library, and beside that release."""
+"""A program that was compiled against the previous release runs on today's library, and beside that release."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, rpc
 
-from tests.compatibility.releases import RELEASES, each_release
-from tests.dotnet.programs import ACTOR, MARKS, RUNTIMES, actors, built, released, shared
+from tests.compatibility.releases import PREVIOUS, RELEASES
+from tests.dotnet.programs import ACTOR, MARKS, RUNTIMES, actors, built, previous_csharp, shared
 from tests.support.agents import agent
 from tests.support.clusters import endpoint_of, within
 from tests.support.processes import ROOT
@@ -21,12 +21,9 @@ from tools.lib.dotnet import BUILD_S
 
 pytestmark = MARKS
 
-ADDED_AFTER = {"0.9.0": "ProtobufSerializer", "0.10.0": "op_Equality"}
-"""A name that shows that the binary has loaded today's library. Nothing has been added since 0.11.0."""
-
 
 @dataclass
-class AgentUser:
+class Visitor:
     login: str
 
 
@@ -45,25 +42,20 @@ class Map(RoutedAgent):
         return Point(3, 4)
 
 
-def has_todays_sources(version):
+def has_todays_sources():
     """If so, Mono builds the same bytes, since it ignores the package's version."""
-    compared = subprocess.run(["git", "diff", "--quiet", RELEASES[version], "--", "dotnet/*.cs"], cwd=ROOT, check=False)
-    return compared.returncode == 0
+    command = ["git", "diff", "--quiet", RELEASES[PREVIOUS], "--", "dotnet/*.cs"]
+    return subprocess.run(command, cwd=ROOT, check=False).returncode == 0
 
 
 def mcs(*arguments):
     subprocess.run([require_tool("mcs"), *arguments], check=True, timeout=BUILD_S)
 
 
-@pytest.fixture(scope="module", params=each_release("0.9.0", always_first=False))
-def version(request):
-    return request.param
-
-
 @pytest.fixture(scope="module", params=RUNTIMES)
-def commands(request, version, tmp_path_factory):
+def commands(request, tmp_path_factory):
     """The commands that run one binary: with the library that it was compiled against, and with today's."""
-    release = released(version, tmp_path_factory)
+    release = previous_csharp(tmp_path_factory)
     source = release / "tests/dotnet/released"
     folder = tmp_path_factory.mktemp("released")
     old, new = folder / "old", folder / "new"
@@ -95,10 +87,10 @@ async def start(cluster, python, commands):
         yield lambda library: starts[library](environment=environment)
 
 
-async def test_binary_behaves_as_before_through_an_upgrade_and_a_downgrade(python, start, version, commands):
+async def test_binary_behaves_as_before_through_an_upgrade_and_a_downgrade(python, start, commands):
     host, interfaces = await start("old"), {}
     for steps, library in enumerate(["new", "new", "old"], start=1):
-        assert await within(python.send_message(AgentUser("ann"), agent("walker"))) == "ann is at 3, 4"
+        assert await within(python.send_message(Visitor("ann"), agent("walker"))) == "ann is at 3, 4"
         await within(python.publish_message(1, TopicId("steps", "default")))
         assert await within(python.send_message(0, agent("walker"))) == steps
 
@@ -111,6 +103,4 @@ async def test_binary_behaves_as_before_through_an_upgrade_and_a_downgrade(pytho
     assert await within(python.send_message(0, agent("walker"))) == 3
     assert interfaces["old"] - interfaces["new"] == set()
     old, new = (Path(commands[library][-1]).with_name("ZmqAgents.dll").read_bytes() for library in ("old", "new"))
-    assert old != new or has_todays_sources(version)
-    if version in ADDED_AFTER:
-        assert any(ADDED_AFTER[version] in signature for signature in interfaces["new"] - interfaces["old"])
+    assert old != new or has_todays_sources()

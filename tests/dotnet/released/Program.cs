@@ -1,4 +1,4 @@
-// A program written for release 0.9.0, with the habits that later releases could break. It uses nothing newer.
+// A program that follows the previous release's manual, and uses nothing newer.
 using System;
 using System.Collections.Generic;
 using System.Linq;
@@ -8,14 +8,13 @@ using ZmqAgents;
 
 namespace Released
 {
-    /// <summary>The library has had a class of this name since.</summary>
-    public class AgentUser
+    public class Visitor
     {
         [WireName("login")]
         public string Name { get; set; }
     }
 
-    /// <summary>Python calls it Point.</summary>
+    [WireName("Point")]
     public struct Vector
     {
         public int X, Y;
@@ -33,7 +32,7 @@ namespace Released
         public Task OnSteps(long steps, MessageContext context) => Walk(steps);
 
         [RpcMethod]
-        private async Task<string> Locate(AgentUser user, MessageContext context)
+        private async Task<string> Locate(Visitor user, MessageContext context)
         {
             var place = await SendMessageAsync<Vector>(user.Name, new AgentId("map"), null, context.CancellationToken);
             return $"{user.Name} is at {place.X}, {place.Y}";
