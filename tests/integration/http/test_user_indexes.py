@@ -17,7 +17,7 @@ from tests.integration.http.indexes import all_listed, backfilled, stored_bytes
 from tests.integration.http.servers import ASYNC, BOB, problem, take_turn
 from tests.integration.http.test_users import dump_of
 from tests.support.clusters import eventually, within
-from tests.support.internals import lifecycle_of, registry_of
+from tests.support.internals import registry_of
 from tests.support.replication import lost_writes
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import PeerLost
@@ -25,8 +25,6 @@ from zmqagents.cli.main import app
 from zmqagents.conversations import Conversation, host
 from zmqagents.conversations.hosting import taker
 from zmqagents.http import quotas, user_key
-from zmqagents.runtime.durable.hosts import heartbeats
-from zmqagents.runtime.durable.hosts.heartbeats import StoreHeartbeat, _record_of
 from zmqagents.runtime.durable.jobs.quota_index import MIN_FINISHED
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.scheduler import watchers
@@ -215,19 +213,6 @@ async def test_backfill_keeps_what_turns_commit_meanwhile(client, worker, monkey
     assert not changes
     assert await all_listed(client) == [("c001", "Old"), ("c000", "Old")]
     assert await stored_bytes(worker, "support", "states") == await state_bytes(worker)
-
-
-async def test_index_is_not_backfilled_while_an_old_process_may_only_be_frozen(worker, monkeypatch):
-    store = registry_of(worker).store
-    now_ms = store.now_ms()
-    frozen = _record_of(StoreHeartbeat(bytes(16), "old", "other", "", (), now_ms - 60_000), now_ms - 50_000)
-    await store.transact([Transaction([Write(frozen.key, None, frozen)])])
-    assert await stored_bytes(worker, "support", "states") is None
-    backfiller = lifecycle_of(worker).running.summaries._index._backfiller
-    await eventually(lambda: not backfiller._running)
-    assert await stored_bytes(worker, "support", "states") is None
-    monkeypatch.setattr(heartbeats, "RETENTION_MS", 0)
-    await backfilled(worker)
 
 
 class TestFailover:

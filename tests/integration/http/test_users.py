@@ -28,7 +28,7 @@ from zmqagents.errors import ConfigError, StoreError
 from zmqagents.http import create_app, user_key
 from zmqagents.runtime.administration import messages as administration
 from zmqagents.runtime.dispatch import failures
-from zmqagents.runtime.durable import housekeeping, reminders, user_data
+from zmqagents.runtime.durable import housekeeping, user_data
 from zmqagents.runtime.durable.core.message import RetryPolicy
 from zmqagents.runtime.durable.hosts import backfill
 from zmqagents.runtime.durable.hosts.backfill import has_all_links
@@ -228,7 +228,8 @@ class TestDeletion:
     def store(self, engine_url, monkeypatch):
         limit_scheduler(monkeypatch, sweep_s=0.2)
         monkeypatch.setattr(administration, "NOTICE_WAIT_S", 1.0)
-        monkeypatch.setattr(reminders, "RETRY", RetryPolicy(2, ("builtins.ConnectionError",), 3_600_000, 3_600_000))
+        slow = RetryPolicy(2, ("builtins.ConnectionError",), 3_600_000, 3_600_000)
+        monkeypatch.setattr("zmqagents.runtime.durable.core.message.REMINDER_RETRY", slow)
         monkeypatch.setattr(housekeeping, "LINK_CHECK_S", 0.1)
         monkeypatch.setattr(failures, "EVENT_PAUSES_MS", ())
         return engine_url
