@@ -5,12 +5,13 @@ from autogen_core.models import UserMessage
 from zmqagents.conversations.functions.calls import _compared
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.replay.digests import Arguments
+from zmqagents.runtime.durable.replay.upgrades import short_digest
 
 
 def digests_of(text):
     entry, call = Entry("step", (), 0), _compared(print, (UserMessage(content=text, source="ann"),), {})
     Arguments(call, None).describe(entry, is_concurrent=True)
-    return entry.arguments.hex(), entry.closure.hex(), entry.digest.hex()
+    return entry.arguments.hex(), entry.closure.hex(), short_digest(call).hex()
 
 
 def test_message_has_the_digests_of_release_0_8_0():

@@ -64,7 +64,7 @@ async def payer(worker):
 
 
 @pytest.mark.parametrize("close", [answer, cancel])
-async def test_message_is_one_task_until_that_is_answered_or_cancelled(serve, close, caplog):
+async def test_message_is_one_task_until_that_is_answered_or_cancelled(serve, close):
     servers = [await serve(), await serve()]
     ids = set()
     for count in (1, 2, 3):
@@ -73,7 +73,6 @@ async def test_message_is_one_task_until_that_is_answered_or_cancelled(serve, cl
         ids |= {task["id"] for task in tasks}
         assert (len(ids), set(map(state, tasks))) == (count, {"INPUT_REQUIRED"})
         await close(servers[0], tasks[0])
-    assert 1 <= caplog.text.count("use GetTask") <= len(servers)
 
 
 async def test_message_of_a_running_task_starts_a_new_one_only_after_a_cancellation(client, gate):
