@@ -1,4 +1,4 @@
-"""Counts the function calls that a message costs. Unlike its CPU time, that hardly depends on the machine's load.
+"""Counts the function calls that a message costs. Unlike its CPU time, that depends little on the machine's load.
 
 A count covers the event loop's thread in every process, and includes built-in functions.
 """

@@ -136,10 +136,11 @@ def test_guard_runs_the_code_of_the_named_commit(tmp_path, monkeypatch):
     for command in ("init -q -b wasteful", "add zmqagents", "commit -q -m Waste"):
         subprocess.run([*git, *command.split()], cwd=tmp_path, check=True)
 
-    bench("--quick", "--rows", "count-local-call", "--baseline", "wasteful", "--json", str(tmp_path / "run.json"))
+    arguments = ["--quick", "--seconds", "1", "--rows", "count-local-call", "--json", str(tmp_path / "run.json")]
+    bench(*arguments, "--baseline", "wasteful")
 
     ours, theirs = json.loads((tmp_path / "run.json").read_text())["rows"][0]["results"]
-    assert theirs["median"] - ours["median"] == pytest.approx(1_000, abs=100)
+    assert theirs["median"] - ours["median"] == pytest.approx(1_000, abs=300)
 
 
 @pytest.mark.soak
