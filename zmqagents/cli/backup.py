@@ -35,7 +35,7 @@ BATCH_BYTES = 8 << 20
 _INCOMPLETE = ".incomplete"
 
 
-async def export_states(target: StoreTarget, prefix: str, output: str) -> None:
+async def export_states(target: StoreTarget, prefix: str, output: str = "-") -> None:
     """Write an export to a file, or print it for "-". Raises CommandError afterwards if it lacks damaged rows."""
     damaged: list[str] = []
     async with target.opened() as (store, _):
@@ -56,7 +56,7 @@ async def export_states(target: StoreTarget, prefix: str, output: str) -> None:
         raise CommandError(f"the export{where} is complete except for these damaged rows: {rows}")
 
 
-async def export_user(target: StoreTarget, user_id: str, output: str) -> None:
+async def export_user(target: StoreTarget, user_id: str, output: str = "-") -> None:
     """Export a copy of a user's data. Raises CommandError if there is none, since the id may be misspelt."""
     async with target.opened() as (store, name):
         with _output_file(output, target) as file:

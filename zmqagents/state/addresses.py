@@ -6,7 +6,15 @@ was switched to a new primary, and the former one may still accept writes, which
 
 from __future__ import annotations
 
+import asyncio
+import socket
+from collections.abc import Sequence
+
 from zmqagents._platform.threads import resolve_tcp
+
+
+class NameServerError(OSError):
+    """No name server responds, so the servers that it would name may well be running."""
 
 
 async def resolve_addresses(host: str) -> list[str]:
@@ -16,6 +24,16 @@ async def resolve_addresses(host: str) -> list[str]:
     except UnicodeError as error:
         raise OSError(f"invalid host name: {error}") from None
     return list(dict.fromkeys(_text_of(address) for *_, address in found))
+
+
+async def resolve_each(hosts: Sequence[str]) -> dict[str, list[str] | BaseException]:
+    """Return each host's addresses, or why it has none. Raises NameServerError if that keeps all from having any."""
+    answers = await asyncio.gather(*map(resolve_addresses, hosts), return_exceptions=True)
+    if not any(isinstance(answer, list) for answer in answers):
+        for host, answer in zip(hosts, answers, strict=True):
+            if isinstance(answer, socket.gaierror) and answer.errno == socket.EAI_AGAIN:
+                raise NameServerError(f"failed to resolve host {host!r}: {answer}")
+    return dict(zip(hosts, answers, strict=True))
 
 
 def _text_of(address: tuple[object, ...]) -> str:

@@ -22,6 +22,7 @@ from zmqagents._platform import environment
 from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import StoreError
 from zmqagents.state import redis_scripts as scripts
+from zmqagents.state.addresses import NameServerError
 from zmqagents.state.chunked_rows import chunk_prefix
 from zmqagents.state.confirmed import ConfirmedRow
 from zmqagents.state.engine import NO_STORE, FullError, GoneError, RejectedError, needs_space
@@ -201,6 +202,8 @@ class RedisStore(ServerEngine):
         elif watch.must_ask(role, now_s()):
             try:
                 is_replaced = await self._topology.discover() != watch.address
+            except NameServerError as error:  # the sentinels may be replacing it, but can't be asked
+                raise UnavailableError(str(error), committed=False) from None
             except _FAILURES as error:  # without its sentinels, a primary goes on
                 is_replaced = isinstance(error, FailoverInProgressError)
             if is_replaced:

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
+from functools import partial
 from threading import Thread
 from typing import Any, TypeVar
 
@@ -53,13 +54,16 @@ class TlsConnection(TcpConnection, SSLConnection):
             open_transport.abort()
 
 
-async def on_private_loop(work: Callable[[], Awaitable[T]]) -> T:
-    """Run ``work`` in a new thread and event loop, for clients that create their connections themselves."""
+async def on_private_loop(work: Callable[[], Awaitable[T]], resolved: Mapping[str, list[str] | BaseException]) -> T:
+    """Run ``work`` in a new thread and event loop, for clients that create their connections themselves.
+
+    ``resolved`` has the outcomes of lookups that the caller has just made.
+    """
     outcome: Future[T] = Future()
     outcome.set_running_or_notify_cancel()
 
     async def run() -> None:  # the result doesn't wait for the loop to close
-        asyncio.get_running_loop().getaddrinfo = _getaddrinfo  # type: ignore[method-assign]
+        asyncio.get_running_loop().getaddrinfo = partial(_getaddrinfo, resolved)  # type: ignore[method-assign]
         try:
             outcome.set_result(await work())
         except Exception as error:  # noqa: BLE001 - raised in the caller
@@ -69,6 +73,11 @@ async def on_private_loop(work: Callable[[], Awaitable[T]]) -> T:
     return await asyncio.wrap_future(outcome)
 
 
-async def _getaddrinfo(host: Any, port: Any, **options: int) -> list[Any]:
+async def _getaddrinfo(
+    resolved: Mapping[str, list[str] | BaseException], host: Any, port: Any, **options: int
+) -> list[Any]:
     """Resolve a name outside the loop's executor, where a lookup that hangs would keep the process from exiting."""
-    return [info for address in await resolve_addresses(host) for info in socket.getaddrinfo(address, port, **options)]
+    answer = resolved.get(host) or await resolve_addresses(host)
+    if isinstance(answer, BaseException):
+        raise answer
+    return [info for address in answer for info in socket.getaddrinfo(address, port, **options)]

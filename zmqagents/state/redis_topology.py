@@ -22,6 +22,7 @@ from redis.exceptions import AuthenticationError, RedisClusterException, RedisEr
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from zmqagents._secret_files import failed_login, read_password
+from zmqagents.state.addresses import resolve_each
 from zmqagents.state.redis_connection import TcpConnection, TlsConnection, on_private_loop
 from zmqagents.state.redis_scripts import TAG
 from zmqagents.state.redis_sentinel import Address, FailoverInProgressError, primary_of
@@ -94,14 +95,16 @@ class Topology:
             self._nodes = [(name or ip or own, int(port)) for ip, port, name in found]
 
     async def discover(self) -> Address:
-        """Find the current primary. Raises what redis-py does."""
+        """Find the current primary. Raises NameServerError, or what redis-py does."""
         options = {name: value for name, value in self._options.items() if name.startswith("ssl_")}
         options.update(ssl=self._is_tls, socket_timeout=_DISCOVERY_S, socket_connect_timeout=_DISCOVERY_S)
         options.update(retry=Retry(NoBackoff(), 0))
         if self._service:
+            # Within a sentinel's timeout, a silent name server would look as if no sentinel were running.
+            resolved = await resolve_each([host for host, _ in self._seeds])
             ask = partial(primary_of, self._service, self._seeds)
-            return await on_private_loop(partial(_log_in, options | self._sentinel_login, ask))
-        return await on_private_loop(partial(_log_in, self._options | options, self._ask_cluster))
+            return await on_private_loop(partial(_log_in, options | self._sentinel_login, ask), resolved)
+        return await on_private_loop(partial(_log_in, self._options | options, self._ask_cluster), resolved={})
 
     async def _ask_cluster(self, options: dict[str, Any]) -> Address:
         known = inspect.signature(RedisCluster.__init__).parameters.keys() - {"host", "port", "db"}

@@ -3,7 +3,7 @@
 import socket
 import sys
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 
 import pytest
 import redis
@@ -34,7 +34,7 @@ class NameServer:
         if fault == "silent":
             self.responds.clear()
         else:
-            self.answer = socket.EAI_AGAIN
+            self.answer = socket.EAI_NONAME if fault == "deleted" else socket.EAI_AGAIN
 
     def recover(self, answer):
         self.answer = answer
@@ -79,6 +79,25 @@ async def test_redis_is_not_written_until_its_name_resolves(names, kind, fault):
                 await within(store.transact([insert("during")]))
             names.recover("127.0.0.1")
             assert await within(store.transact([insert("after")])) == [True]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["silent", "failing", "deleted"])
+async def test_primary_whose_replica_has_left_goes_on_only_if_the_sentinels_are_gone(names, fault, monkeypatch):
+    monkeypatch.setattr("zmqagents.state.redis_sentinel.CHECK_S", 0)
+    with (
+        running(TcpRedis()) as primary,
+        running(TcpRedis("--replicaof", "127.0.0.1", str(primary.port))) as replica,
+        running(Sentinel(primary)) as sentinel,
+    ):
+        await eventually(replica.is_replicating)
+        async with opened(f"redis+sentinel://{NAME}:{sentinel.port}/shop") as store:
+            await store.transact([insert("before")])
+            names.fail(fault)
+            replica.ask("REPLICAOF", "NO", "ONE")  # as in SENTINEL FAILOVER
+            await eventually(lambda: not primary.ask("INFO")["connected_slaves"])
+            with nullcontext() if fault == "deleted" else pytest.raises(StoreError):
+                assert await within(store.transact([insert("during")])) == [True]
 
 
 # -- a name that is switched to a new primary ----------------------------------------------------------------------

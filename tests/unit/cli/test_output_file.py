@@ -1,6 +1,7 @@
 """``--output`` of ``keygen`` and ``state export``."""
 
 import errno
+import json
 import os
 import sqlite3
 import stat
@@ -16,6 +17,7 @@ from tests.support.timeouts import DEADLINE_S
 from zmqagents.cli.main import app
 from zmqagents.cli.output_file import OutputFile
 from zmqagents.cli.session import CommandError
+from zmqagents.http import user_key
 from zmqagents.keys import canonical_key, check_key, forwarder_key, make_key
 
 posix = pytest.mark.skipif(sys.platform == "win32", reason="needs file modes, links and /dev")
@@ -84,6 +86,13 @@ def test_export_replaces_an_earlier_one():
     Path("backup").write_text("earlier")
     assert run(*EXPORT, "--output", "backup").output == ""
     assert (Path("backup").read_text(), files()) == (run(*EXPORT).stdout, ["backup"])
+
+
+def test_copy_of_a_user_is_saved():
+    Path("store/rows").write_text(json.dumps({"agent": f"cart/{user_key('ann', 'c')}", "state": {"n": 7}}))
+    run("state", "import", "store/rows", *EXPORT[2:])
+    assert run(*EXPORT, "--user", "ann", "--output", "copy").output == ""
+    assert json.loads(Path("copy").read_text())["state"] == {"n": 7}
 
 
 @posix
