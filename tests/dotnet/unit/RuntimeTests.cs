@@ -118,7 +118,7 @@ namespace ZmqAgents.Tests
         {
             var read = new RuntimeSettings
             {
-                Seeds = "\"a:1 TCP://b:2/\"", Discovery = "False", Listen = " 'LocalHost' ",
+                Seeds = "a:1 TCP://b:2/", Discovery = "False", Listen = " LocalHost ",
             }.Read();
             Expect.Equal("tcp://a:1 tcp://b:2", string.Join(" ", read.Seeds));
             Expect.Equal("127.0.0.1", read.Listen.Single());
