@@ -46,7 +46,7 @@ Examples:
 _EXPORT_EXAMPLES = """\b
 Examples:
   zmqagents state export --output states.jsonl
-  zmqagents state export cart/ --cluster shop | gzip > carts.jsonl.gz
+  zmqagents state export cart/ --cluster shop --output carts.jsonl
   zmqagents state export --user ann --output ann.jsonl
 """
 _IMPORT_EXAMPLES = """\b
