@@ -25,9 +25,10 @@ from .wire import MAX_LINE_BYTES, BenchError, Json, line, parse
 SHARED_FOLDER = "BENCH_FOLDER"
 """The variable that names a temporary folder for what the processes of a run share, such as built programs."""
 
-# Leaving a cluster takes milliseconds; AutoGen's gRPC host gives its connections a few seconds.
+# Leaving a cluster takes milliseconds; AutoGen's gRPC host gives its connections a few seconds. On a busy machine,
+# removing a database can take longer still.
 EXIT_S = 0.5  # for each further process that leaves at the same time: they share the cores
-LEAVE_TIMEOUT_S = 8.0
+LEAVE_TIMEOUT_S = 30.0
 
 # Imports of forty processes that start together on two cores take half a minute.
 ANSWER_TIMEOUT_S = 120.0
