@@ -65,7 +65,7 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
         return [
             *findings,
             network.check_ports(config, adapters, ()),
-            fail(cluster_checks.CLUSTER, f"can't join: {error}", "correct the setting named above"),
+            fail(cluster_checks.CLUSTER, f"can't join: {error}", "correct what the error names"),
         ]
     return [
         *findings,

@@ -241,7 +241,8 @@ async def test_tokens_are_summed_by_agent_type(show):
 
 async def test_search_that_has_stopped_early_claims_neither_none_nor_calm(show):
     stopped = Listing(scanned=2_000, next=Cursor("finished", time=1, key="k"))
-    summary = Inspection(store="db", summary=StoreSummary(failed=stopped, dead=Listing(), approvals=Listing()))
+    empty = dict.fromkeys(("dead", "approvals", "retrying", "blocked"), Listing())
+    summary = Inspection(store="db", summary=StoreSummary(failed=stopped, due_since={}, **empty))
 
     async def listed(route):
         listing = stopped if "after=null" in route.request.url else Listing()

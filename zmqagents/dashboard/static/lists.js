@@ -22,7 +22,7 @@ export function storedFindings({ data, error }) {
   if (dead.count) found.push({ level: "bad", link: listLink("dead"), title: `${amount(dead, "dead letter")}:`, text: latest(dead) });
   if (failed.count) found.push({ level: "bad", link: listLink("runs", { state: "failed" }), title: `${amount(failed, "failed run")}:`, text: latest(failed) });
   if (blocked?.count) found.push({ level: "warn", link: linkTo(blocked.messages[0].agent, blocked.messages[0].id), title: `${amount(blocked, "blocked message")}:`, text: latest(blocked) });
-  if (retrying?.count) found.push({ level: "warn", link: listLink("schedules"), title: `${amount(retrying, "reminder")} being retried:`, text: latest(retrying) });
+  if (retrying.count) found.push({ level: "warn", link: listLink("schedules"), title: `${amount(retrying, "reminder")} being retried:`, text: latest(retrying) });
   if (approvals.count) found.push({ level: "warn", link: listLink("approvals"), title: `${amount(approvals, "open request")}:`, text: "waiting for an approval or an answer." });
   for (const [type, since] of Object.entries(dueSince).sort()) {
     if (Date.now() - Date.parse(since) < UNHOSTED_MS) continue;
