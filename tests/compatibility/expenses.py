@@ -4,18 +4,14 @@ A story is begun by one release and finished by another. Each try of a step appe
 """
 
 import asyncio
-import os
-import sys
-import uuid
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-import zmqagents
 from tests.compatibility.claims import logged, until_waiting
-from zmqagents import NotApproverError, User, ZmqAgentRuntime, current_user, step, wait_for_job, wait_for_signal
+from zmqagents import NotApproverError, User, current_user, step, wait_for_job, wait_for_signal
 from zmqagents.conversations import Conversation, ask, host
 
 ANN, BOB, CAROL = User("ann", {"managers", "sales"}), User("bob", {"managers"}), User("carol", {"interns"})
@@ -292,22 +288,3 @@ STORIES = {
 
 def story(runtime, log, name):
     return STORIES[name](runtime, log, name)
-
-
-async def fill_and_crash(url, log):
-    runtime = ZmqAgentRuntime(cluster=uuid.uuid4().hex, discovery="none", listen="loopback", state=url)
-    await host_accountants(runtime, log)
-    await runtime.start()
-    for name in STORIES:
-        await story(runtime, log, name).begin()
-    for name, user in {"for-operator": ANN, "for-deletion": CAROL}.items():
-        request = OpenApproval(runtime, log, name)
-        await request.submit(user)
-        await until_waiting(request.job, "approval")
-    print(zmqagents.__version__, flush=True)  # noqa: T201
-    os._exit(0)
-
-
-def main():
-    """Takes a store's URL and the log's path. Begins all stories, prints the version of zmqagents, and crashes."""
-    asyncio.run(fill_and_crash(*sys.argv[1:]))

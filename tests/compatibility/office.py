@@ -1,12 +1,7 @@
-"""An application that uses the durable features of release 0.2.0, and only its public API.
-
-Run with that release or a later one, it fills the stores whose URLs are its arguments, and crashes with jobs under way.
-"""
+"""An application that uses the durable features of release 0.2.0, and only its public API."""
 
 import asyncio
 import enum
-import os
-import sys
 import uuid
 from collections import Counter, defaultdict
 from dataclasses import dataclass
@@ -21,7 +16,6 @@ from autogen_core import (
     MessageContext,
     RoutedAgent,
     TopicId,
-    UnknownPayload,
     message_handler,
     type_subscription,
 )
@@ -29,7 +23,7 @@ from autogen_core.models import CreateResult, RequestUsage, UserMessage
 from autogen_ext.models.replay import ReplayChatCompletionClient
 from pydantic import BaseModel
 
-from zmqagents import Retry, ZmqAgentRuntime, agentchat, concurrency
+from zmqagents import agentchat, concurrency
 
 HAS_AGENT_FRAMEWORK = find_spec("agent_framework") is not None
 WEEK_S = 7 * 24 * 3600
@@ -152,77 +146,3 @@ async def tasks_done(runtime, agent, count):
     while len(done := (await runtime.agent_save_state(agent))["done"]) < count:  # noqa: ASYNC110
         await asyncio.sleep(0.02)
     return done
-
-
-async def _fill_events(runtime, dead_letters):
-    await runtime.publish_message(Task("handled"), TopicId("audit", "receipt"), message_id="e-1", durable=True)
-    await runtime.publish_message(Task("refused", "raise"), TopicId("audit", "dead"), message_id="e-2", durable=True)
-    while not dead_letters:  # noqa: ASYNC110 - stop_when_idle of 0.4.0 doesn't wait for the retries
-        await asyncio.sleep(0.02)
-    await runtime.stop_when_idle()
-
-
-async def _fill_jobs(runtime, starts, dead_letters):
-    async def submit(name, fault="", key=None, **options):
-        return await runtime.submit(Task(name, fault), clerk(key or name), job_id=name, **options)
-
-    async def is_under_way():
-        have_started = starts["retrying"] > 1 and starts["child"] and starts["reminder"]
-        states = [(await job.status()).state for job in running]
-        return states == ["running"] * 2 and have_started and len(dead_letters) == 2
-
-    await runtime.remind(clerk("reminded"), Task("reminder", "raise"), name="retrying")
-    await runtime.remind(clerk("reminded"), UnknownPayload("Task", "application/json", b'{"name": 5}'), name="dead")
-    ended = [await submit("succeeded"), await submit("failed", "raise"), await submit("dead", "unserializable")]
-    await asyncio.gather(*(job.result() for job in ended), return_exceptions=True)
-    await (await submit("cancelled", in_s=WEEK_S)).cancel()
-    await submit("delayed", in_s=WEEK_S)
-    await submit("retrying", "flaky", retry=Retry(attempts=1000, on=ConnectionError, backoff_s=0.2, max_backoff_s=0.2))
-    running = [await submit("running", "hang", key="queue"), await submit("parent", "hang")]
-    await submit("second", key="queue", sender=BOSS)
-    await submit("third", key="queue")
-    while not await is_under_way():  # noqa: ASYNC110
-        await asyncio.sleep(0.02)
-    await runtime.job(clerk("child"), "parent/child").result()
-
-
-async def _fill_conversations(runtime, poet):
-    assistant = agentchat.RemoteAgent(runtime, "assistant", conversation="ann")
-    await assistant.with_turn_id("t-1").run(task="one")
-    await (await assistant.submit("two", turn_id="t-2")).result()
-    if poet is not None:
-        await poet.with_turn_id("t-1").run("one")
-        await (await poet.submit("two", turn_id="t-2")).result()
-
-
-async def fill(url):
-    settings = {"cluster": uuid.uuid4().hex, "discovery": "none", "state": url}
-    dead_events = []
-    first = ZmqAgentRuntime(**settings, on_dead_letter=dead_events.append)
-    await host_clerks(first, repaired=False)
-    async with first:
-        await _fill_events(first, dead_events)
-
-    dead_letters = []
-    runtime = ZmqAgentRuntime(**settings, on_dead_letter=dead_letters.append)
-    starts = await host_clerks(runtime, repaired=False, auditors=False)
-    await host_assistant(runtime)
-    poet = (await host_poet(runtime))[1] if HAS_AGENT_FRAMEWORK else None
-    await runtime.start()
-    await runtime.agent_load_state(clerk("typed"), TYPED)
-    await runtime.agent_load_state(clerk("chunked"), CHUNKED)
-    for number in range(3):
-        await runtime.publish_message(Task(f"waiting-{number}"), TopicId("audit", "waiting"), durable=True)
-    await runtime.send_message(Task("announce"), clerk("announcer"))
-    await _fill_conversations(runtime, poet)
-    await _fill_jobs(runtime, starts, dead_letters)
-    return runtime
-
-
-async def fill_and_crash(urls):
-    await asyncio.gather(*map(fill, urls))
-    os._exit(0)
-
-
-def main():
-    asyncio.run(fill_and_crash(sys.argv[1:]))

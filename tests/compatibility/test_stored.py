@@ -3,9 +3,10 @@
 import pytest
 
 from tests.compatibility.releases import RELEASES
-from tests.compatibility.stored import captures, dumps
-from tests.compatibility.stored.loading import restored
+from tests.compatibility.stored import captures
+from tests.compatibility.stored.loading import empty_store, restored
 from tests.compatibility.stored.scene import SCENARIOS, module_of
+from tests.support.mistakes import messages_named
 
 pytest.register_assert_rewrite(*(f"{SCENARIOS}.{name}" for name in captures.SCENARIOS))
 
@@ -18,23 +19,15 @@ BASIC = ("shop", "office")
 def cases():
     for release, scenario, engine in captures.captured():
         for kind in ("sqlite", "export") if engine == "sqlite" else (engine,):
-            marks = () if kind == "sqlite" or scenario in BASIC else pytest.mark.soak
+            marks = () if kind in ("sqlite", "files") or scenario in BASIC else pytest.mark.soak
             yield pytest.param(release, scenario, kind, marks=marks, id=f"{scenario}-{release}-{kind}")
 
 
-@pytest.fixture
-def empty_store(request, kind, tmp_path):
-    if kind == "redis":
-        return request.getfixturevalue("redis_server").fresh_url()
-    if kind == "postgresql":
-        return dumps.new_database(request.getfixturevalue("postgresql_server"))
-    return f"sqlite://{tmp_path}/state.db"
-
-
 @pytest.mark.parametrize(("release", "scenario", "kind"), list(cases()))
-async def test_work_continues_after_an_upgrade(release, scenario, kind, empty_store, tmp_path):
-    async with restored(release, scenario, kind, empty_store, tmp_path / "files") as scene:
+async def test_work_continues_after_an_upgrade(request, release, scenario, kind, tmp_path, caplog):
+    async with restored(release, scenario, kind, empty_store(request, kind), tmp_path / "files") as scene:
         await scene.play(scenario)
+    assert messages_named(caplog, "record-unreadable") == []
 
 
 @pytest.mark.parametrize("scenario", captures.SCENARIOS)

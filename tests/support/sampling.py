@@ -10,11 +10,6 @@ import re
 
 # For a folder, file or test in tests/. The longest prefix applies, so an empty entry keeps a test's grid whole.
 GRIDS = {
-    "compatibility/test_jobs_check.py": "engine_url",
-    "compatibility/test_stored_data.py": "kind",
-    "compatibility/test_stored_since_0_4_0.py": "upgraded",
-    "compatibility/test_stored_work.py": "url",
-    "compatibility/test_waiting_work.py": "upgraded package",
     "integration/": "engine_url",
     "integration/agentchat/test_snapshots.py": "shared",
     "integration/conversations/conformance/": "forker",

@@ -5,7 +5,9 @@ from dataclasses import dataclass
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, message_handler
 
-RELEASES = tuple(f"0.{minor}.0" for minor in range(1, 13))
+from tests.compatibility.stored.scene import releases_from
+
+RELEASES = releases_from("0.1.0")
 ON_SERVERS = True
 
 ANN, BOB, EVE = AgentId("cart", "ann"), AgentId("cart", "bob/ü 🛒"), AgentId("closed", "eve")

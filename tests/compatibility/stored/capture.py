@@ -45,10 +45,13 @@ class Stage:
         path = os.pathsep.join(str(self._source / name) for name in ("", "stdlib", "purelib"))
         environment = inherited | {"PYTHONPATH": path, "PYTHONHASHSEED": "1"}
         command = [sys.executable, *arguments]
-        return subprocess.run(command, cwd=self._source, env=environment, stdout=subprocess.PIPE, check=True).stdout
+        done = subprocess.run(command, cwd=self._source, env=environment, capture_output=True, check=False)
+        if done.returncode:
+            sys.exit(f"{done.stderr.decode()}\n{self.release} has failed to run {arguments}")
+        return done.stdout
 
     def _empty_store(self, engine, folder):
-        if engine == "sqlite":
+        if engine in ("sqlite", "files"):
             return f"sqlite://{folder}.db"
         if engine not in self._servers:
             server = RedisServer() if engine == "redis" else PostgresqlServer()
@@ -66,7 +69,7 @@ class Stage:
             cluster=scene.cluster,
             captured_s=int(time.time()),
             files={file.name: file.read_text(encoding="utf-8") for file in sorted(folder.iterdir())},
-            dump=dumps.DUMP[engine](scene.url),
+            dump=[] if engine == "files" else dumps.DUMP[engine](scene.url),
             export=[],
         )
         if engine == "sqlite":

@@ -56,11 +56,13 @@ def captured():
 
 
 def engines_of(release, scenario):
-    """The engines on which that release must have run the scenario."""
+    """The engines on which that release must have run the scenario. "files" stands for none."""
     module = module_of(scenario)
     is_complete = number_of(release) >= max(number_of(COMPLETE_SINCE), number_of(module.RELEASES[0]))
     if not is_complete and release not in module.RELEASES:
         return []
+    if not getattr(module, "HAS_STORE", True):
+        return ["files"]
     if not getattr(module, "ON_SERVERS", False):
         return ["sqlite"]
     return ["sqlite", *(engine for engine, changed in EARLIER_LAYOUTS.items() if is_complete or release in changed)]

@@ -11,6 +11,15 @@ DOWNTIME_S = 60
 """Between the crash and the upgrade: its leases have ended, and the outcomes of its calls are still kept."""
 
 
+def empty_store(request, kind):
+    """The URL of an empty store for that kind of capture. ``request`` is pytest's fixture."""
+    if kind == "redis":
+        return request.getfixturevalue("redis_server").fresh_url()
+    if kind == "postgresql":
+        return dumps.new_database(request.getfixturevalue("postgresql_server"))
+    return f"sqlite://{request.getfixturevalue('tmp_path')}/state.db"
+
+
 @asynccontextmanager
 async def restored(release, scenario, kind, url, folder):
     """Fill the empty store, and give the scene for ``finish``. ``kind`` is an engine, or "export"."""
@@ -22,7 +31,7 @@ async def restored(release, scenario, kind, url, folder):
         (folder / name).write_text(text, encoding="utf-8")
     if kind == "export":
         await scene.command("state", "import", "-", text="\n".join(capture.export))
-    else:
+    elif kind != "files":
         dumps.RESTORE[kind](capture.dump, url, behind_s)
     with set_back(behind_s):
         yield scene

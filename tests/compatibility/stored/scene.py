@@ -88,6 +88,11 @@ class Scene:
         return "-m", __spec__.name, scenario, json.dumps(asdict(self), default=str)
 
 
+def releases_from(first):
+    """That release and all later ones before 0.13.0, for a scenario's ``RELEASES``."""
+    return tuple(f"0.{minor}.0" for minor in range(number_of(first)[1], 13))
+
+
 def number_of(version):
     return tuple(map(int, version.split(".")))
 
