@@ -1,15 +1,15 @@
-"""Graphs whose nodes send jobs and events outside steps, and fail until a later attempt. They also run on 0.10.0."""
+"""Graphs whose nodes send jobs and events outside steps, and fail until a later attempt."""
 
+from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from autogen_core import AgentId, TopicId
 from langgraph.graph import START, MessagesState, StateGraph
 
 from tests.differential.effects.story import host_ledgers, lines_of
-from tests.support.clusters import new_name, within
 from zmqagents import JobFailedError
 from zmqagents.conversations import Conversation, host
-from zmqagents.testing import AgentCluster
 
 
 def unfinished_node(book, attempt):
@@ -66,35 +66,51 @@ def reordered_node(book, attempt):
     return [order]
 
 
-GRAPHS = {graph.__name__: graph for graph in (unfinished_node, finished_node, reworded_subagent, reordered_node)}
+class Story(NamedTuple):
+    """One turn of a graph."""
+
+    graph: Callable
+    halves: list[str]
+    """The half of the scenario that makes each attempt."""
 
 
-async def make_attempt(graph, attempt, settings):
-    """Begins or retries the turn on a new worker. Returns its state, and the jobs and events that have arrived."""
+async def make_attempts(scene, stories):
+    """Make the attempts of this half. The first, second and third attempts each have a new worker."""
+    for attempt in (1, 2, 3):
+        due = {name: story for name, story in stories.items() if story.halves[attempt - 1 : attempt] == [scene.half]}
+        if due:
+            runtime = await _start(scene)
+            for name, story in due.items():
+                await _make_attempt(runtime, name, story.graph, attempt)
+            await runtime.stop_when_idle()
 
+
+async def outcomes_of(scene, names):
+    """The state of each turn, the texts of its jobs, and the number of its events."""
+    runtime, outcomes = await _start(scene), {}
+    for name in names:
+        state = (await runtime.job(AgentId(name, "ann"), "1").status()).state
+        jobs, events = await lines_of(runtime, f"{name}-jobs"), await lines_of(runtime, f"{name}-events")
+        outcomes[name] = state, " ".join(jobs), len(events)
+    return outcomes
+
+
+async def _start(scene):
+    runtime = scene.runtime()
+    await host_ledgers(runtime)
+    await runtime.start()
+    return runtime
+
+
+async def _make_attempt(runtime, name, graph, attempt):
     async def book(text):
-        await runtime.publish_message("credit", TopicId("notes", "events"))
-        return await (await runtime.submit(text, AgentId("ledger", "jobs"))).result()
+        await runtime.publish_message("credit", TopicId("notes", f"{name}-events"))
+        return await (await runtime.submit(text, AgentId("ledger", f"{name}-jobs"))).result()
 
-    nodes = GRAPHS[graph](book, attempt)
-    async with AgentCluster() as cluster, cluster.runtime(**settings) as runtime:
-        await host_ledgers(runtime)
-        builder = StateGraph(MessagesState).add_sequence(nodes).add_edge(START, "order")
-        await host(runtime, builder.compile(), name="shop")
-        turn = await Conversation(runtime, "shop", "ann").submit("Go", turn_id="1")
-        if attempt > 1:
-            await turn.retry()
-        with suppress(ConnectionError, JobFailedError):
-            await turn.result()
-        await cluster.advance(0)
-        return [(await turn.status()).state, await lines_of(runtime, "jobs"), len(await lines_of(runtime, "events"))]
-
-
-async def outcome_of_attempts(old, folder, graph, *releases):
-    """Makes one attempt at a new turn on each of these releases. ``old`` is the process of the earlier one."""
-    name = new_name()
-    settings = {"cluster": name, "state": f"sqlite:///{folder}/{name}.db?synchronous=normal"}
-    for attempt, release in enumerate(releases, 1):
-        arguments = {"graph": graph, "attempt": attempt, "settings": settings}
-        outcome = await within(old.ask("attempt", **arguments) if release == "old" else make_attempt(**arguments))
-    return outcome
+    builder = StateGraph(MessagesState).add_sequence(graph(book, attempt)).add_edge(START, "order")
+    await host(runtime, builder.compile(), name=name)
+    turn = await Conversation(runtime, name, "ann").submit("Go", turn_id="1")
+    if attempt > 1:
+        await turn.retry()
+    with suppress(ConnectionError, JobFailedError):
+        await turn.result()

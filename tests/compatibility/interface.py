@@ -2,6 +2,10 @@
 
 A later release may add facts, but not lose one. So what would break a caller by being added, such as a required
 argument, is part of a single fact that lists all of its kind.
+
+test_programs.py compares the facts with those of the previous release. Save a new release's on its commit::
+
+    python -m tests.compatibility.interface | xz > tests/compatibility/interface.txt.xz
 """
 
 import ast
@@ -32,7 +36,7 @@ MODULES = [
     "zmqagents.http",
     "zmqagents.langgraph",
     "zmqagents.migration",
-    *(["zmqagents.openai_agents"] if find_spec("agents") else []),
+    "zmqagents.openai_agents",
     "zmqagents.pydantic_ai",
     "zmqagents.state",
     "zmqagents.state.store",
@@ -40,7 +44,12 @@ MODULES = [
 ]
 DOCUMENTED = {"zmqagents.config": {"Placement", "RuntimeConfig"}}
 """The public names of the modules that also define internal ones."""
-NEED_AGENT_FRAMEWORK = {"zmqagents.agent_framework", "zmqagents.migration"}
+OPTIONAL = {
+    "zmqagents.agent_framework": "agent_framework",
+    "zmqagents.migration": "agent_framework",
+    "zmqagents.openai_agents": "agents",
+}
+"""The modules whose framework needs Python 3.11."""
 SPECIAL_METHODS = {"__aenter__", "__aexit__", "__aiter__", "__anext__", "__await__", "__enter__", "__exit__"}
 CREATED_BY_THE_RUNTIME = {"BlockingJob", "BlockingStream", "Job", "Stream"}
 
@@ -125,11 +134,8 @@ def literals(folder, pattern):
 
 
 def is_available(module):
-    """Whether this release has the module, and this Python its dependencies."""
-    if module in NEED_AGENT_FRAMEWORK and not find_spec("agent_framework"):
-        return False
-    path = PACKAGE.joinpath(*module.split(".")[1:])  # find_spec would also search an editable install of today's tree
-    return (path / "__init__.py").exists() or path.with_suffix(".py").exists()
+    """Whether the module's framework is installed."""
+    return module not in OPTIONAL or find_spec(OPTIONAL[module]) is not None
 
 
 def http_routes():
@@ -144,8 +150,7 @@ def http_routes():
 def facts():
     for module in filter(is_available, MODULES):
         yield from of_module(import_module(module))
-    if is_available("zmqagents.http"):
-        yield from http_routes()
+    yield from http_routes()
     yield from of_command("zmqagents", typer.main.get_command(app))
     yield from (f"zmqagents-forwarder {flag}" for flag in _parser()._option_string_actions)
     yield from (f"variable {variable} sets {setting}" for setting, variable in VARIABLES.items())
@@ -156,4 +161,4 @@ def facts():
 
 
 if __name__ == "__main__":
-    print(*facts(), sep="\n")  # noqa: T201
+    print(*sorted(set(facts())), sep="\n")  # noqa: T201

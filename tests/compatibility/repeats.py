@@ -1,6 +1,7 @@
-"""Sends the same messages at each start, in every way that promises one effect. It also runs on release 0.9.0.
+"""Sends the same messages at each start, in every way that promises one effect.
 
 The second start is a deploy, which adds fields with defaults. Its jobs then get the signal that they wait for.
+Usage: repeats STORE CLUSTER BEHIND_S first|second. BEHIND_S sets the clocks back.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from autogen_core import type_subscription as subscription
 from google.protobuf.struct_pb2 import Struct
 from pydantic import BaseModel
 
+from tests.compatibility.stored.clock import set_back
 from tests.support.clusters import eventually
 from tests.support.ports import free_port
 from tests.unit.runtime.durable.steps.scripts import reach
@@ -122,7 +124,7 @@ async def repeat(worker, caller):
     return {"requests": len(response.requests), "warnings": (await waiting.status()).warnings}
 
 
-async def main(store, cluster, _start):
+async def main(store, cluster):
     port = free_port()
     settings = {"cluster": cluster, "discovery": "none", "listen": "loopback"}
     worker = ZmqAgentRuntime(**settings, port=port, state=store, drain_timeout_s=0.1)
@@ -139,4 +141,5 @@ async def main(store, cluster, _start):
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    with set_back(int(sys.argv[3]), with_redis=False):
+        asyncio.run(main(*sys.argv[1:3]))

@@ -9,11 +9,12 @@ import sys
 import sysconfig
 import tempfile
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from tests.compatibility import releases
 from tests.compatibility.stored import captures, dumps
-from tests.compatibility.stored.scene import Scene
+from tests.compatibility.stored.scene import Scene, module_of
 from tests.support.databases import PostgresqlServer, RedisServer, running
 from tests.support.processes import ROOT
 
@@ -29,6 +30,7 @@ class Stage:
         self.release = release
         self._stack = stack
         self._servers = {}
+        self._stages = {release: self}
         self._source = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zmqagents-")))
         releases.with_current_tests(releases.RELEASES[release], self._source)
         if release in releases.LAST_PYDANTIC_AI:
@@ -59,10 +61,18 @@ class Stage:
         server = self._servers[engine]
         return server.fresh_url() if engine == "redis" else dumps.new_database(server)
 
+    def _prepare(self, scenario, scene, release):
+        """Let a later release fill the store first, so that this one runs as after a rollback."""
+        if release not in self._stages:
+            self._stages[release] = Stage(release, self._stack)
+        self._stages[release].python(*replace(scene, half="prepare").arguments(scenario))
+
     def capture(self, scenario, engine):
         folder = self._source / f"{scenario}-{engine}"
         folder.mkdir()
         scene = Scene("begin", self.release, self._empty_store(engine, folder), f"stored-{scenario}", folder)
+        if preparer := getattr(module_of(scenario), "PREPARED_BY", None):
+            self._prepare(scenario, scene, preparer)
         assert self.python(*scene.arguments(scenario)).split()[-1].decode() == self.release
         capture = captures.Capture(
             commit=releases.RELEASES[self.release],

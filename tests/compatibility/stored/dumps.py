@@ -27,6 +27,12 @@ def _rows_of(db):
     return {name: db.execute(f"SELECT * FROM {name}").fetchall() for (name,) in tables}
 
 
+def lines_of_sqlite(url):
+    """Each row as text, in which a test can search for keys and values."""
+    with closing(sqlite3.connect(url.removeprefix("sqlite://"))) as db:
+        return [repr(row) for rows in _rows_of(db).values() for row in rows]
+
+
 def _restore_sqlite(dump, url, behind_s):
     with closing(sqlite3.connect(url.removeprefix("sqlite://"))) as db:
         db.executescript("\n".join(["PRAGMA synchronous = OFF;", *dump]))

@@ -24,7 +24,7 @@ class Scene:
     """The surroundings of one half of a scenario."""
 
     half: str
-    """Either "begin" or "finish"."""
+    """Either "begin" or "finish"; or "prepare", which a few scenarios have before them."""
     release: str
     """The version that runs ``begin``."""
     url: str

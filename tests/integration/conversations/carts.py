@@ -1,16 +1,12 @@
-"""A shop with a persisted cart, whose classes a deploy may change. As a program, it takes one turn."""
+"""A shop with a persisted cart, whose classes a deploy may change."""
 
-import asyncio
 import sys
-import uuid
 from dataclasses import field, make_dataclass
 from importlib import import_module
-from pathlib import Path
 from types import ModuleType
 
 from tests.integration.conversations import shops
-from tests.integration.conversations.conformance.script import Log, call, plan
-from zmqagents import ZmqAgentRuntime
+from tests.integration.conversations.conformance.script import call, plan
 from zmqagents.conversations import Conversation, ask, host
 
 FRAMEWORKS = ["pydantic_ai", "openai_agents"]
@@ -81,17 +77,3 @@ async def host_shop(runtime, framework, models, ordered):
 
 async def approve(chat):
     return await shops.as_job(chat, answers={request.id: True for request in await chat.pending()})
-
-
-async def main(framework, folder, action):
-    Log.folder, ordered = Path(folder), []
-    models = deploy("cart_items", DEFAULTED) if action == "deploy and approve" else deploy()
-    place = {"cluster": f"carts-{uuid.uuid4().hex}", "discovery": "none", "state": f"sqlite:///{folder}/state.db"}
-    async with ZmqAgentRuntime(**place) as runtime:
-        chat = await host_shop(runtime, framework, models, ordered)
-        await (shops.as_job(chat, plan("hi", [ADD], [ADD], [ORDER])) if action == "ask" else approve(chat))
-    print([[item.name for item in cart] for cart in ordered])  # noqa: T201
-
-
-if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))

@@ -78,14 +78,14 @@ def graph_with_notes_in_its_state(tools):
 GRAPHS = {"langgraph": graph_of, "langgraph_state": graph_with_notes_in_its_state}
 
 
-async def host_notebook(runtime, framework, tools=(note, count, file), **options):
+async def host_notebook(runtime, framework, tools=(note, count, file), name="notebook", **options):
     def run_options(_turn):
         limit = {"max_turns": 100} if framework == "openai_agents" else {}
         return {"deps" if framework == "pydantic_ai" else "context": Notebook(), **limit}
 
     agent = GRAPHS[framework](tools) if framework in GRAPHS else carts.agent_of(framework, tools)
-    await host(runtime, agent, name="notebook", options=run_options, **options)
-    return Conversation(runtime, "notebook", "ann")
+    await host(runtime, agent, name=name, options=run_options, **options)
+    return Conversation(runtime, name, "ann")
 
 
 def notes_then(number, *calls, **options):
