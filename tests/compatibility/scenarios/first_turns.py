@@ -38,7 +38,7 @@ async def finish(scene):
     runtime, chat = await start(scene)
     assert (await chat.history())[0].files == (PICTURE,)
     if scene.is_from_before("0.4.0"):
-        with pytest.raises(ReplaceRefusedError, match=r"0\.3\.0"):
+        with pytest.raises(ReplaceRefusedError, match="the state before it is not stored"):
             await chat.send("b", replaces="m2", force=True)
     await chat.send("b", turn_id="m3")
     assert (await chat.send("c", replaces="m3")).text == "a ask"

@@ -61,11 +61,13 @@ async def begin(scene):
 
 @with_logs
 async def finish(scene):
+    from zmqagents import JobError
+
     runtime = await start(scene)
     job = runtime.job(REPORTER, "r")
     is_unmarked = scene.is_from_before("0.7.0")
     if is_unmarked:
-        with pytest.raises(ValueError, match=r"before 0\.7\.0 has stored step 'summarize'"):
+        with pytest.raises(JobError, match="needs force=True.* step 'summarize'"):
             await job.retry(from_step="summarize")
     assert await job.retry(from_step="summarize", force=is_unmarked)
     assert (await job.result(), (await job.status()).warnings) == ("tea 2", ())
