@@ -12,6 +12,7 @@ from zmqagents.http import user_key
 RELEASES = ("0.7.0",)
 
 FRAMEWORKS = installed("pydantic_ai", "langgraph", "openai_agents")
+FIRST = "<m1 mail fail>"
 
 
 async def by_use_chat(client, agent_type, text, message_id):
@@ -19,7 +20,8 @@ async def by_use_chat(client, agent_type, text, message_id):
 
 
 async def by_ag_ui(client, agent_type, text, message_id):
-    messages = [{"id": message_id, "role": "user", "content": text}]
+    """As its client does, this sends the whole thread."""
+    messages = [{"id": one, "role": "user", "content": said} for one, said in {"m1": FIRST, message_id: text}.items()]
     return await client.post(
         f"/ag-ui/{agent_type}", json={"threadId": "c", "runId": uuid.uuid4().hex, "messages": messages}
     )
@@ -43,7 +45,7 @@ async def send_to_all(scene, text, message_id):
 
 @with_logs
 async def begin(scene):
-    for body, effects in await send_to_all(scene, "<m1 mail fail>", "m1"):
+    for body, effects in await send_to_all(scene, FIRST, "m1"):
         assert ("Answer" in body, effects) == (False, ["mail"])
 
 

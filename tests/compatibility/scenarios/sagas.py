@@ -51,7 +51,9 @@ class Merchant(RoutedAgent):
 
     async def parent(self):
         await self._steps("charge")
-        return await (await submit(self.runtime, "pack", "child")).result()
+        child = await submit(self.runtime, "pack", "child")
+        await self._steps("notify")
+        return await child.result()
 
     async def pack(self):
         return await self._steps("pack")
@@ -75,7 +77,9 @@ async def begin(scene):
     failed = await submit(runtime, "order", "failed")
     await failed.signal("approval", "approved")
     await reach(failed, "failed")
-    await submit(runtime, "parent", "parent")
+    parent = await submit(runtime, "parent", "parent")
+    while "notify" not in [one.name for one in await parent.steps()]:  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
     await log_of("child").wait_for("pack")
 
 
@@ -98,4 +102,4 @@ async def finish(scene):
     assert await parent.cancel(children=True)
     for job in (parent, child):
         await reach(job, "cancelled")
-    assert log_of("parent").lines() == ["charge"]
+    assert log_of("parent").lines() == ["charge", "notify"]

@@ -1,4 +1,4 @@
-"""Hosts jobs whose message names a workflow, or with no ``hosts`` is their client.
+"""Hosts jobs whose message names a workflow.
 
 Each step reports its start. Those in ``holds`` then wait for the command "release", and those in ``fails`` raise.
 """
@@ -11,9 +11,8 @@ import sys
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-import zmqagents
 from tests.integration.programs.reporting import SETTINGS, Commands, report
-from zmqagents import ZmqAgentRuntime, durable_sleep, step, wait_for_signal
+from zmqagents import ZmqAgentRuntime, durable_sleep, step, wait_for_job, wait_for_signal
 
 HOSTS, HOLDS, FAILS = (SETTINGS.pop(name, ()) for name in ("hosts", "holds", "fails"))
 DIES_BEFORE_WAKING = SETTINGS.pop("dies_before_waking", False)
@@ -56,20 +55,10 @@ class Merchant(RoutedAgent):
             await steps("unreserve", "refund", "apologize")
             raise
 
-    async def fallback(self):
-        await steps("charge")
-        try:
-            courier = await steps("express")
-        except ConnectionError:
-            courier = await steps("mail")
-        return f"{await wait_for_signal('approval')} {courier}"
-
     async def parent(self):
         await steps("charge")
         child = await self.runtime.submit("run pack", AgentId("warehouse", "1"), job_id="child")
-        if not hasattr(zmqagents, "wait_for_job"):
-            return await child.result()
-        return f"{await zmqagents.wait_for_job(child)} {await steps('ship')}"
+        return f"{await wait_for_job(child)} {await steps('ship')}"
 
     async def race(self, deadline_s):
         waits = {
@@ -96,20 +85,11 @@ class Merchant(RoutedAgent):
 
 async def obey(runtime, commands):
     while command := await commands.next():
-        value = None
         if command["do"] == "release":
             released.set()
         elif command["do"] == "await_hosts":
             await runtime.wait_for_agents("merchant", command["count"])
-        elif command["do"] == "look":
-            job = runtime.job(AgentId("merchant", "1"), command["id"])
-            value = {"state": (await job.status()).state, "steps": [one.name for one in await job.steps()]}
-        elif command["do"] == "result":
-            [outcome] = await asyncio.gather(
-                runtime.job(AgentId("merchant", "1"), command["id"]).result(), return_exceptions=True
-            )
-            value = outcome if isinstance(outcome, str) else type(outcome).__name__
-        report(command["do"], value=value)
+        report(command["do"], value=None)
 
 
 async def main():

@@ -33,7 +33,7 @@ def path_of(store: Store) -> Path:
         ("sqlite:data/shop.db", "{here}/data/shop.db"),
         ("sqlite:///./shop.db", "{here}/shop.db"),
         ("sqlite:///../shop.db", "{here}/../shop.db"),
-        (' sqlite+aiosqlite:///~/shop.db ', "{home}/shop.db"),
+        (" sqlite+aiosqlite:///~/shop.db ", "{home}/shop.db"),
         ("sqlite:///home/ann@corp/shop.db \n", "/home/ann@corp/shop.db"),
         ("sqlite:~/shop.db", "{home}/shop.db"),
     ],
