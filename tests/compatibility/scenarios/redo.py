@@ -67,7 +67,7 @@ async def finish(scene):
     job = runtime.job(REPORTER, "r")
     is_unmarked = scene.is_from_before("0.7.0")
     if is_unmarked:
-        with pytest.raises(JobError, match="needs force=True.* step 'summarize'"):
+        with pytest.raises(JobError, match=r"needs force=True.* step 'summarize'"):
             await job.retry(from_step="summarize")
     assert await job.retry(from_step="summarize", force=is_unmarked)
     assert (await job.result(), (await job.status()).warnings) == ("tea 2", ())
