@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.compatibility.releases import RELEASES
+from tests.compatibility.releases import PREVIOUS, RELEASES
 from tests.compatibility.stored import captures
 from tests.compatibility.stored.loading import empty_store, restored
 from tests.compatibility.stored.scene import SCENARIOS, module_of
@@ -12,14 +12,22 @@ pytest.register_assert_rewrite(*(f"{SCENARIOS}.{name}" for name in captures.SCEN
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-BASIC = ("shop", "office")
-"""CI opens these in every form. Of the other scenarios, it opens the SQLite dumps."""
+
+def is_in_ci(release, scenario, kind):
+    """Whether the case is no soak. CI opens every release in every form, and most SQLite dumps."""
+    if scenario == "shop":
+        return True
+    if kind not in ("sqlite", "files"):
+        return scenario == "office" and release in ("0.2.0", PREVIOUS)
+    if scenario == "helpdesk":  # it is expensive; the first two have formats of their own
+        return release in ("0.3.0", "0.4.0", PREVIOUS)
+    return True
 
 
 def cases():
     for release, scenario, engine in captures.captured():
         for kind in ("sqlite", "export") if engine == "sqlite" else (engine,):
-            marks = () if kind in ("sqlite", "files") or scenario in BASIC else pytest.mark.soak
+            marks = () if is_in_ci(release, scenario, kind) else pytest.mark.soak
             yield pytest.param(release, scenario, kind, marks=marks, id=f"{scenario}-{release}-{kind}")
 
 
