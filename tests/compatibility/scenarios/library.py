@@ -170,7 +170,8 @@ async def begin(scene):
 async def finish(scene):
     from tests.integration.http.test_users import dump_of, traces_in
 
-    assert any("steps_with_differences" in line for line in dump_of(scene.url))
+    if scene.is_from_before("0.14.0"):  # these have renamed such steps
+        assert any("steps_with_differences" in line for line in dump_of(scene.url))
     ran.clear()
     runtime = await start(scene)
     await finish_chats(runtime)
