@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 def is_in_ci(release, scenario, kind):
     """Whether the case is no soak. CI opens every release in every form, and most SQLite dumps."""
-    if scenario == "shop":
+    if scenario == "shop" or (scenario, kind) == ("erasure_after_rollback", "export"):  # only that has reminder rows
         return True
     if kind not in ("sqlite", "files"):
         return scenario == "office" and release in ("0.2.0", PREVIOUS)

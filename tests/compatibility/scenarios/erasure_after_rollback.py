@@ -3,7 +3,6 @@
 import asyncio
 import re
 
-import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.compatibility.stored.dumps import lines_of_sqlite
@@ -69,8 +68,5 @@ async def finish(scene):
     assert "secret-of-ann" in traces
     assert "TurnEnded" in traces or not scene.is_from_before("0.8.0")
     await scene.command("state", "forget", "--user", "ann")
-    left = traces_of("ann", scene)
-    if scene.is_imported and left and all(line.startswith("('@reminder/") for line in left):
-        pytest.xfail("`state forget` misses a user's notification that `state import` has stored as a reminder row")
-    assert left == []
+    assert traces_of("ann", scene) == []
     assert any("secret-of-bob" in line for line in traces_of("bob", scene))

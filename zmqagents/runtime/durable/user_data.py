@@ -28,6 +28,7 @@ from zmqagents.runtime.durable.retention import (
     with_bodies,
 )
 from zmqagents.runtime.durable.store.journal_records import read_all_entries
+from zmqagents.runtime.durable.store.reminder_rows import ReminderRows
 from zmqagents.runtime.durable.store.storage import (
     PAGE,
     KeyedT,
@@ -128,7 +129,9 @@ class UserDeletion:
     async def run(self) -> int:
         """Delete until nothing more is found. Return the number of agents, plus messages sent to other agents."""
         for _ in range(MAX_PASSES):
-            found = 0 if self._records is None else await self._delete_messages(self._records)
+            found = await self._delete_reminder_rows()  # first: a row that migrates meanwhile becomes a record
+            if self._records is not None:
+                found += await self._delete_messages(self._records)
             found += await self._delete_agents()
             if self._records is not None:
                 found += await self._delete_references(self._records)
@@ -166,6 +169,19 @@ class UserDeletion:
             await self._store.forget([agent])
         self._agents |= agents
         return len(agents)
+
+    async def _delete_reminder_rows(self) -> int:
+        """Delete and count the user's reports that are stored as rows, as after an import. Rows have no links."""
+        rows = ReminderRows(self._store)
+        keys = [
+            reminder.key
+            async for page in rows.with_row_prefix(REMINDER_ROWS)
+            for reminder in page
+            if not self._is_own(reminder.agent) and self._is_users(reminder)
+        ]
+        await rows.delete(keys)
+        self._messages.update(keys)
+        return len(keys)
 
     async def _delete_messages(self, records: MessageStore) -> int:
         """Delete and count the user's messages at other agents, and delete the links to all the user's messages."""
