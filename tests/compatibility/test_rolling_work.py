@@ -81,7 +81,7 @@ async def reminders_run(runtime, agent, names):
 
 
 @pytest.mark.parametrize("engine_url", ["sqlite", *soak("redis", "postgresql")], indirect=True)
-async def test_accepted_work_has_one_effect_through_upgrade_and_rollback(deployment, previous, record_property):
+async def test_accepted_work_has_one_effect_through_upgrade_and_rollback(deployment, previous):
     await deployment.start(previous)
     await deployment.replace(ROOT)
     await deployment.ask_clients("wake")
@@ -98,4 +98,3 @@ async def test_accepted_work_has_one_effect_through_upgrade_and_rollback(deploym
         # The versions that have begun and finished each job with waits.
         versions = Counter(map(tuple, sent["versions"]))
         assert versions.keys() >= {(PREVIOUS, __version__), (__version__, PREVIOUS)}
-        record_property("sent", {"of_each_kind": versions.total(), "turns": sent["turns"], "versions": versions})
