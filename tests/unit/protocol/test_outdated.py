@@ -8,6 +8,8 @@ from tests.unit.protocol.test_node import PEER, Wire
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.connections.features import FEATURES
+from zmqagents.protocol.connections.handshake import REFUSE_AGAIN_S
+from zmqagents.protocol.connections.lost import REFUSAL_LINGER_S
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import Delta, encode_gossip
 from zmqagents.protocol.wire.records import LINEAGE, LISTS_AGENTS, STREAMS_RESPONSES, HostedType, encode_record
@@ -34,7 +36,8 @@ def dial_and_be_welcomed(wire):
 
 
 def assert_refused_once(wire):
-    [bye], [refused] = wire.frames(), wire.effects(e.PeerRefused)
+    [bye, *goodbye], [refused] = wire.frames(), wire.effects(e.PeerRefused)
+    assert [frame.code for frame in goodbye] == ([] if PEER in wire.node.membership else [0])
     assert (bye.code, bye.text) == (WireCode.VERSION_MISMATCH, refused.text)
     assert bye.text.startswith("peer runs zmqagents 0.12.0 or earlier")
     assert not wire.is_up
@@ -60,6 +63,28 @@ def test_its_welcome_is_refused_and_what_follows_is_not_handled(is_gossiped):
     assert not wire.is_up
     assert not wire.node.served.calls
     assert f.Hello not in map(type, wire.frames_during(3.0))
+
+
+@pytest.mark.parametrize("is_gossiped", [False, True])
+def test_hello_that_it_repeats_at_once_is_neither_answered_nor_logged(is_gossiped):
+    wire = beside(OUTDATED)
+    if is_gossiped:
+        gossip_its_record(wire)
+    for _ in range(2):
+        wire.say(wire.hello())
+        assert_refused_once(wire)
+        wire.say(wire.hello())
+        assert (wire.frames(), wire.effects(e.PeerRefused)) == ([], [])
+        assert wire.node.is_synchronised() or is_gossiped
+        wire.now_s += REFUSE_AGAIN_S
+
+
+def test_connection_that_carries_the_refusal_is_closed_only_later():
+    wire = beside(OUTDATED)
+    dial_and_be_welcomed(wire)
+    assert wire.effects(e.ClosePath) == []
+    wire.frames_during(2 * REFUSAL_LINGER_S)
+    assert len(wire.effects(e.ClosePath)) == 1
 
 
 def test_its_types_do_not_count_if_another_member_gossips_its_record():

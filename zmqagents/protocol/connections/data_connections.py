@@ -27,6 +27,8 @@ class DataConnection(Struct, eq=False):
     """The node that is expected there; None unless it is a candidate."""
     refused: bool = False
     """Whether the node there refused us. It is not asked again on this connection."""
+    close_at_s: float = math.inf
+    """When to close it after a refusal, unless it is a seed's, or has a peer again."""
     asked_s: float = 0.0
     """When the node there was last asked for its id."""
     again_s: float | None = None

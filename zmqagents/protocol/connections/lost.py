@@ -20,6 +20,8 @@ from zmqagents.protocol.liveness.overload import OverloadDetector
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId, PathId
 
+REFUSAL_LINGER_S = 1.0  # closing a connection drops what is queued on it, such as our refusal of a WELCOME
+
 
 class LostConnections:
     """Handles the failures of one node's connections. ``declare_dead`` is called with the id of a dead member."""
@@ -150,6 +152,8 @@ class LostConnections:
                 self.detector.seeking.seek(node_id, gossip, now_s)
         for connection in self._data:
             owner, dial = connection.node_id, connection.dial
+            if owner is None and connection.close_at_s <= now_s:
+                self._data.close(connection.path)
             if owner is None or dial.up:
                 continue
             if self._state.membership.get(owner) is not None or is_out_of_reach([dial], 0.0, now_s, stretch=stretch):
@@ -166,13 +170,15 @@ class LostConnections:
 
     # -- teardown ----------------------------------------------------------------------------------------------
 
-    def refused(self, peer: Peer) -> None:
+    def refused(self, peer: Peer, now_s: float) -> None:
         """Forget a non-member after either side refused the handshake. It gets no HELLO until it has a new path."""
         self._dialling.attachments.avoid(peer.node_id)
         connection = self._data.get(peer.dialled) if peer.dialled is not None else None
-        if connection is not None and self._dialling.seeds.include((connection.dial.endpoint,)):
+        if connection is not None:
             self._data.detach(connection)
             connection.refused = True
+            if not self._dialling.seeds.include((connection.dial.endpoint,)):
+                connection.close_at_s = now_s + REFUSAL_LINGER_S
         self.forget(peer.node_id)
 
     def forget(self, node_id: NodeId) -> None:

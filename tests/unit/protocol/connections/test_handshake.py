@@ -88,7 +88,7 @@ def test_hello_is_repeated_with_backoff_until_it_is_answered(side: Side) -> None
         now_s = side.peer.hello_timer.due_s
         side.handshaker.repeat_hellos(now_s)
     assert waits == [HELLO_AGAIN_S, 1, 2, 4, HELLO_AGAIN_MAX_S, HELLO_AGAIN_MAX_S, HELLO_AGAIN_MAX_S]
-    assert [type(envelope.frames[0]) for _, envelope in sent(side)] == 2 * [f.Hello] + 6 * [f.Hello, f.Ping]
+    assert [type(envelope.frames[0]) for _, envelope in sent(side)] == 8 * [f.Hello]
     side.handshaker.welcome(side.peer, PATH, 1, welcome(side.peer.link.session), now_s)
     side.handshaker.repeat_hellos(now_s + 60)
     assert sent(side) == []
