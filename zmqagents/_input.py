@@ -10,8 +10,9 @@ from zmqagents.errors import ConfigError
 
 ENCODING = "utf-8-sig"  # Notepad may write a byte order mark
 CONVERT_ADVICE = (
-    "If it is UTF-16, as from > in Windows PowerShell, convert it with `iconv -f UTF-16 -t UTF-8 OLD > NEW`, or in"
-    " PowerShell with `Get-Content -Encoding Unicode OLD | Set-Content -Encoding UTF8 NEW`"
+    "If it is UTF-16, as from > in Windows PowerShell, convert it with"
+    " `(umask 077 && iconv -f UTF-16 -t UTF-8 OLD > NEW)`, or in PowerShell with"
+    " `Get-Content -Encoding Unicode OLD | Set-Content -Encoding UTF8 NEW`"
 )
 QUOTES = ('"', "'")
 _FLAGS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)

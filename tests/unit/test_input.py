@@ -151,6 +151,10 @@ def test_key_file_may_have_crlf_and_a_byte_order_mark(keys_in, encoding):
     assert keys_in(f"# the new key\r\n{KEY} \r\n# the old key\r\n{OTHER}\r\n".encode(encoding)) == (KEY, OTHER)
 
 
+def test_key_files_with_byte_order_marks_may_be_concatenated_for_a_rotation(keys_in):
+    assert keys_in(f"{KEY}\r\n".encode("utf-8-sig") + f"# old\r\n{OTHER}\r\n".encode("utf-8-sig")) == (KEY, OTHER)
+
+
 @pytest.mark.parametrize("encoding", WIDE_ENCODINGS)
 def test_key_file_in_utf_16_is_refused_with_advice(keys_in, encoding):
     with pytest.raises(ConfigError, match="iconv -f UTF-16"):

@@ -12,9 +12,9 @@ import json
 import re
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
-from typing import IO, BinaryIO
+from typing import IO, Any, BinaryIO
 
 import typer
 
@@ -41,7 +41,10 @@ async def export_states(target: StoreTarget, prefix: str, output: str = "-") -> 
     async with target.opened() as (store, _):
         with _output_file(output, target) as file:
             with progress("exported", shown=file is not None or not sys.stdout.isatty()) as done:
-                async for line in marked(administration.export_documents(store, prefix, damaged)):
+                documents = administration.export_documents(store, prefix, damaged)
+                if prefix and file is not None:
+                    documents = _at_least_one(documents, damaged, prefix)
+                async for line in marked(documents):
                     (file or sys.stdout).write(line)
                     done(1)
             sys.stdout.flush()
@@ -54,6 +57,18 @@ async def export_states(target: StoreTarget, prefix: str, output: str = "-") -> 
     if damaged:
         rows = printable(", ".join(damaged))
         raise CommandError(f"the export{where} is complete except for these damaged rows: {rows}")
+
+
+async def _at_least_one(
+    documents: AsyncIterator[dict[str, Any]], damaged: list[str], prefix: str
+) -> AsyncIterator[dict[str, Any]]:
+    """Yield the documents. Raises CommandError if there is none, so that a misspelt prefix replaces no backup."""
+    is_empty = True
+    async for document in documents:
+        is_empty = False
+        yield document
+    if is_empty and not damaged:
+        raise CommandError(f"no agent's id starts with {prefix!r}, so no file was written")
 
 
 async def export_user(target: StoreTarget, user_id: str, output: str = "-") -> None:

@@ -70,12 +70,12 @@ class OutputFile:
             raise
 
     def _check_target(self, path: Path) -> None:
+        if self._name.endswith(("/", os.sep)) or path.is_dir():
+            raise CommandError(f"--output {self._name} is a folder: name a file in it")
         try:
             status = path.stat()
         except FileNotFoundError:
             return
-        if stat.S_ISDIR(status.st_mode):
-            raise CommandError(f"--output {self._name} is a folder: name a file in it")
         # /dev/stdout can lead to a regular file, such as a log that the shell appends to.
         if not stat.S_ISREG(status.st_mode) or _is_standard_stream(status):
             raise CommandError(f"--output {self._name} is a device or a stream: omit --output to print instead")
@@ -93,7 +93,11 @@ class OutputFile:
 
 
 def _is_standard_stream(status: os.stat_result) -> bool:
-    return any(os.path.samestat(status, os.fstat(descriptor)) for descriptor in _STANDARD_STREAMS)
+    for descriptor in _STANDARD_STREAMS:
+        with suppress(OSError):  # the stream is closed
+            if os.path.samestat(status, os.fstat(descriptor)):
+                return True
+    return False
 
 
 def _sync_folder(folder: Path) -> None:

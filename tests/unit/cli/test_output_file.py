@@ -118,7 +118,7 @@ def test_full_disk_leaves_the_earlier_export(monkeypatch):
     assert (Path("backup").read_text(), files()) == ("earlier", ["backup"])
 
 
-@pytest.mark.parametrize("options", [("--user", "nobody"), ("--state", "sqlite:store/rows")])
+@pytest.mark.parametrize("options", [("--user", "nobody"), ("crat/",), ("--state", "sqlite:store/rows")])
 def test_failed_export_leaves_the_earlier_one(options):
     Path("backup").write_text("earlier")
     assert run(*EXPORT, *options, "--output", "backup").exit_code == 1
@@ -155,7 +155,8 @@ def test_store_is_not_overwritten_by_its_export(name):
 @posix
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize(
-    ("name", "problem"), [("absent/file", "folder does not exist"), ("store", "is a folder"), ("pipe", "or a stream")]
+    ("name", "problem"),
+    [("absent/file", "does not exist"), ("store", "is a folder"), ("absent/", "is a folder"), ("pipe", "or a stream")],
 )
 def test_unusable_target_is_refused(command, name, problem):
     os.mkfifo("pipe")

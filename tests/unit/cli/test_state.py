@@ -266,8 +266,9 @@ def test_export_in_utf_16_is_imported_after_the_advised_conversion(lines, tmp_pa
     state("import", lines)
     export = state("export").stdout
     (tmp_path / "OLD").write_text(export, encoding="utf-16", newline="\r\n")  # as > in Windows PowerShell
-    advice = re.search("`(iconv .*?)`", state("import", tmp_path / "OLD", "--cluster", "other").stderr)[1]
+    advice = re.search("`(.*?iconv .*?)`", state("import", tmp_path / "OLD", "--cluster", "other").stderr)[1]
     subprocess.run(["/bin/sh", "-c", advice], cwd=tmp_path, check=True, timeout=DEADLINE_S)
+    assert (tmp_path / "NEW").stat().st_mode & 0o077 == 0
     assert document("import", tmp_path / "NEW", "--cluster", "other")["agents"] == 1_205
     assert state("export", "--cluster", "other").stdout == export
 
