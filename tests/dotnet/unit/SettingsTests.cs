@@ -41,6 +41,13 @@ namespace ZmqAgents.Tests
             }
         }
 
+        public static void ConcatenatedKeyFilesMayEachHaveAByteOrderMark()
+        {
+            string plain = $"{Sealer.OldKey}\n# the old key\n{Sealer.NewKey}\n";
+            var marked = ReadKeyFile(plain.Replace("#", "\uFEFF#"), Encoding.UTF8);
+            Expect.Equal(2, marked.Keys.Count());
+        }
+
         public static void QuotedKeyInAFileIsRefused() =>
             Expect.Contains("remove the quotes", Refusal(() => ReadKeyFile($"\"{Sealer.OldKey}\"\n", Encoding.UTF8)));
 
