@@ -12,7 +12,7 @@ from autogen_core import MessageContext, RoutedAgent, rpc
 from tests.integration.programs.reporting import SETTINGS, Commands, report
 from zmqagents import ZmqAgentRuntime, concurrency, durable_sleep, step, wait_for_signal
 from zmqagents.runtime.durable.core.message import decode_header
-from zmqagents.runtime.durable.store.journal_records import _decode_entry
+from zmqagents.runtime.durable.store.upgrades import upgraded_entry
 from zmqagents.runtime.schema import ENTRIES
 
 DIES, RELEASE = SETTINGS.pop("dies", None), SETTINGS.pop("release", 1)
@@ -55,7 +55,7 @@ def die_after_records(engine):
             write for one, is_applied in zip(transactions, applied, strict=True) if is_applied for write in one.writes
         ]
         records = [write.record for write in writes if write.record is not None]
-        entries = [_decode_entry(record.header) for record in records if record.queue == ENTRIES.name]
+        entries = [upgraded_entry(record) for record in records if record.queue == ENTRIES.name]
         for entry in entries:
             if entry.kind == "step":
                 report("step", name=entry.name, event="stored")
