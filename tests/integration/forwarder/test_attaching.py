@@ -27,6 +27,7 @@ from tests.support.fault_messages import Add, Added
 from tests.support.forwarders import ForwarderProgram, Lab, clean_environment, new_lab
 from tests.support.load import Load
 from tests.support.messages import Number, Text
+from tests.support.ports import free_port
 from tests.support.timeouts import NEVER_S
 from zmqagents import PeerInfo, ZmqAgentRuntime
 from zmqagents.keys import make_key
@@ -203,7 +204,7 @@ async def test_no_call_fails_when_the_only_forwarder_restarts_gracefully(lab: La
 async def test_forwarder_that_is_down_at_start_is_used_once_it_is_up(
     lab: Lab, cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    forwarder = await lab.program()
+    forwarder = await lab.program(bind=f"tcp://127.0.0.1:{free_port()}")  # nobody takes the port while it is down
     await within(forwarder.stop())
     with caplog.at_level(logging.WARNING, "zmqagents"):
         worker = await host(cluster, forwarder, classes=(Echo,), join_timeout_s=0.3)
