@@ -5,10 +5,8 @@ import pytest
 from tests.compatibility.releases import PREVIOUS, RELEASES
 from tests.compatibility.stored import captures
 from tests.compatibility.stored.loading import empty_store, restored
-from tests.compatibility.stored.scene import SCENARIOS, module_of
+from tests.compatibility.stored.scene import module_of
 from tests.support.mistakes import messages_named
-
-pytest.register_assert_rewrite(*(f"{SCENARIOS}.{name}" for name in captures.SCENARIOS))
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

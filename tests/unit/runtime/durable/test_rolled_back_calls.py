@@ -15,7 +15,6 @@ from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import gates, started
 from zmqagents import ConfigError, Retry, StateError, concurrency, idempotent, interleave, persistent, send_part
-from zmqagents.runtime.durable import reminders
 from zmqagents.runtime.durable.core.message import RetryPolicy
 from zmqagents.runtime.inspection.inspector import await_stack
 
@@ -114,7 +113,7 @@ def account(**options):
 
 @pytest.fixture(autouse=True)
 def _quick_retries(monkeypatch):
-    monkeypatch.setattr(reminders, "RETRY", RetryPolicy(attempts=3, backoff_ms=1))
+    monkeypatch.setattr("zmqagents.runtime.durable.core.message.REMINDER_RETRY", RetryPolicy(attempts=3, backoff_ms=1))
 
 
 @pytest.fixture(params=["new", "stored", "every_s", "pinned"])
