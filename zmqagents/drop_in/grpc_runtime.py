@@ -194,7 +194,7 @@ class GrpcWorkerAgentRuntimeHost:
         """Listen in the running event loop.
 
         Raises:
-            ConfigError: The port is taken, or the address is not this machine's.
+            ConfigError: The port is taken, the address is not this machine's, or the user key can't be kept.
             RuntimeError: The host is already started.
         """
         if self._forwarder is not None:
@@ -202,6 +202,8 @@ class GrpcWorkerAgentRuntimeHost:
         try:
             self._forwarder = Forwarder(self._settings, keeps_records=True)
         except ConfigError as error:  # its text is for the forwarder's command line
+            if error.__cause__ is None:  # not the socket's error, but that of the user key
+                raise
             raise ConfigError(
                 f"the host can't listen at address={quoted(self._address)}: {error.__cause__}. Write an address of this"
                 " machine, with a free port"
