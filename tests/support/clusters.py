@@ -19,9 +19,6 @@ from tests.support.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.records import Phase
-from zmqagents.runtime.cluster.membership import _warn_of_local_users
-
-_warn_of_local_users()  # logged once per process: this keeps it out of the tests' logs, whoever else uses this machine
 
 T = TypeVar("T")
 

@@ -28,7 +28,8 @@ Tests a member of a cluster, written in any language, over real sockets on loopb
 bad path: it loses, repeats and regroups frames, and resets the link."""
 EPILOG = """\
 COMMAND must join the cluster that these variables describe, and host the agent type "probe":
-  ZMQAGENTS_CLUSTER, ZMQAGENTS_SEEDS (with --forwarder: BROKER_URL), and with --key ZMQAGENTS_CLUSTER_KEY
+  ZMQAGENTS_CLUSTER, ZMQAGENTS_SEEDS (with --forwarder: BROKER_URL),
+  ZMQAGENTS_INSECURE_LAN=1 for plain connections (with --key: ZMQAGENTS_CLUSTER_KEY)
 docs/reference/protocol-tests.md#write-a-member says what the probe does.
 
 example:
@@ -135,7 +136,9 @@ class Session:
         environment["ZMQAGENTS_CLUSTER"] = self._options.cluster
         environment["ZMQAGENTS_DISCOVERY"] = "none"
         environment["ZMQAGENTS_LISTEN"] = "loopback"
-        if self._key is not None:
+        if self._key is None:
+            environment["ZMQAGENTS_INSECURE_LAN"] = "1"
+        else:
             environment["ZMQAGENTS_CLUSTER_KEY"] = self._key
         program = self._stack.enter_context(closing(Program(name, command, environment | settings, self._folder)))
         self._programs.append(program)

@@ -12,7 +12,7 @@ from zmqagents.transport.base import TransportEvents, TransportOptions
 from zmqagents.transport.zeromq.curve import KeyPair
 from zmqagents.transport.zeromq.dialling import Connection, ConnectionCallbacks
 from zmqagents.transport.zeromq.monitor import Monitor
-from zmqagents.transport.zeromq.options import get_int, set_timeouts
+from zmqagents.transport.zeromq.options import get_int, key_advice_for, set_timeouts
 from zmqagents.transport.zeromq.reading import Reader
 from zmqagents.transport.zeromq.stopwatch import HandshakeStopwatch
 
@@ -67,6 +67,7 @@ class Subscriber:
             stopwatch=HandshakeStopwatch(self._options, partial(self._events.on_slow_handshake, key), is_gossip=True),
             redial_ms=self._options.reconnect_max_ms,
             pairs=self._pairs,
+            key_advice=key_advice_for(self._options),
         )
         self._reader.touch()
 
