@@ -16,13 +16,12 @@ from pathlib import Path
 from typing import Any
 
 import zmq
-from zmq.utils import z85
 
 from tests.support.clusters import DEADLINE_S, eventually, new_name
+from tests.support.curve import give_key
 from tests.support.lines import Line
 from tests.support.processes import ROOT, Program
 from zmqagents.forwarder import Forwarder, ForwarderSettings
-from zmqagents.keys import curve_secret
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, decode_envelope, encode_envelope
 from zmqagents.protocol.wire.ids import ANYONE, NodeId, make_node_id
@@ -51,10 +50,7 @@ class RawNode:
             self.socket.set(option, value)
         # The queue has no limit, so a send would only block once libzmq has given up the endpoint, and then forever.
         self.socket.sndtimeo = 0
-        if key is not None:
-            secret = z85.encode(curve_secret(key, cluster))
-            self.socket.curve_publickey = self.socket.curve_serverkey = zmq.curve_public(secret)
-            self.socket.curve_secretkey = secret
+        give_key(self.socket, cluster, key)
         self.socket.ipv6 = "[" in endpoint
         self.socket.connect(endpoint)
 

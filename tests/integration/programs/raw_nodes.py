@@ -10,6 +10,7 @@ import resource
 import zmq
 
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.support.curve import give_key
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import encode_envelope
 from zmqagents.protocol.wire.ids import ANYONE, make_node_id
@@ -30,6 +31,7 @@ async def main() -> None:
         node.set(zmq.ROUTING_ID, node_id)
         node.set(zmq.HEARTBEAT_IVL, 750)  # as SPEC.md section 1 asks for
         node.set(zmq.HEARTBEAT_TTL, 1_500)
+        give_key(node, SETTINGS["cluster"])
         node.connect(SETTINGS["endpoint"])
         attach = f.Attach(1, 1, SETTINGS["cluster"], 1)
         node.send_multipart(encode_envelope(f.Envelope(node_id, ANYONE, 0, 0, 0, 0, [attach])))

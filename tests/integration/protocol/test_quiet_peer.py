@@ -17,7 +17,7 @@ pytestmark = pytest.mark.integration
 
 
 async def test_plain_pyzmq_and_msgpack_peer_is_called_by_all_and_calls_back(cluster: Cluster, launch: Launch) -> None:
-    first, second = await cluster.pair(Echo)
+    first, second = await cluster.pair(Echo, insecure_lan=True)
     stranger = await launch("minimal_peer", cluster=cluster.name, seed=endpoint_of(first))
     for runtime in (first, second):  # it has dialled the first alone
         await runtime.wait_for_agents("clerk", 1, DEADLINE_S)
@@ -28,7 +28,7 @@ async def test_plain_pyzmq_and_msgpack_peer_is_called_by_all_and_calls_back(clus
 async def test_call_to_a_killed_undiallable_member_ends_and_the_member_is_removed(
     cluster: Cluster, launch: Launch
 ) -> None:
-    first, second = await cluster.pair(Echo)
+    first, second = await cluster.pair(Echo, insecure_lan=True)
     stranger = await launch("minimal_peer", cluster=cluster.name, seed=endpoint_of(first))
     for runtime in (first, second):
         await runtime.wait_for_agents("clerk", 1, DEADLINE_S)

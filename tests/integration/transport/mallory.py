@@ -10,6 +10,7 @@ import msgpack
 import zmq
 
 from tests.support.clusters import endpoint_of, eventually, node_of
+from tests.support.curve import give_key
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Delta, Heartbeat, encode_envelope, encode_gossip, pack_records
@@ -30,11 +31,13 @@ class Mallory:
         if routing_id != b"":
             self._dealer.set(zmq.ROUTING_ID, routing_id or self.node_id)
         self._dealer.set(zmq.LINGER, 0)
+        give_key(self._dealer, target.config.cluster)
         self._dealer.connect(endpoint_of(target))
         self._gossip = self._context.socket(zmq.XPUB)
         self._gossip.set(zmq.LINGER, 0)
         self._gossip.set(zmq.SNDHWM, 0)  # else it drops what its I/O thread is too slow for
         self._gossip.set(zmq.XPUB_VERBOSE, 1)  # report every subscriber, not only the first
+        give_key(self._gossip, target.config.cluster, is_server=True)
         self._gossip_port = self._gossip.bind_to_random_port("tcp://127.0.0.1")
         self.sent = 0
 

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import pickle
 import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from autogen_core.exceptions import UndeliverableException
@@ -23,7 +21,6 @@ from zmqagents import ConfigError, ZmqAgentRuntime
 from zmqagents.discovery.advert import write_txt
 from zmqagents.discovery.base import Advertisement
 from zmqagents.keys import curve_secret, make_key
-from zmqagents.runtime.cluster.membership import _has_other_users, logger
 
 pytestmark = pytest.mark.integration
 
@@ -193,34 +190,3 @@ async def test_key_file_that_others_can_read_is_a_warning_at_the_start(
     monkeypatch.setenv("ZMQAGENTS_CLUSTER_KEY_FILE", str(file))
     await cluster.host()
     assert (f"chmod 600 {file}" in caplog.text) is warned
-
-
-@pytest.mark.parametrize(("others", "level"), [(False, logging.INFO), (True, logging.WARNING)])
-async def test_start_without_a_key_logs_local_access_once_and_warns_if_other_users_exist(
-    cluster: Cluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, others: bool, level: int
-) -> None:
-    caplog.set_level(logging.INFO)
-    monkeypatch.setattr("zmqagents.runtime.cluster.membership._has_other_users", lambda: others)
-    logger.forget("cluster-key-missing")
-    await cluster.pair()
-    assert [record.levelno for record in caplog.records if "every user of this machine" in record.message] == [level]
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="others don't tell")
-@pytest.mark.parametrize(
-    ("user", "known", "counts"),
-    [(1_234, True, True), (1_234, False, False), (33, True, False), (os.getuid(), True, False)],
-)
-def test_other_users_are_named_accounts_with_running_processes(
-    monkeypatch: pytest.MonkeyPatch, user: int, known: bool, counts: bool
-) -> None:
-    def name_of(uid: int) -> str:
-        if not known:
-            raise KeyError(uid)
-        return "somebody"
-
-    with monkeypatch.context() as patched:
-        patched.setattr("os.scandir", lambda _: [SimpleNamespace(stat=lambda: SimpleNamespace(st_uid=user))])
-        patched.setattr("pwd.getpwuid", name_of)
-        found = _has_other_users()
-    assert found is counts
