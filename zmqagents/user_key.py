@@ -19,6 +19,11 @@ from zmqagents._secret_files import explain, read_text
 from zmqagents.errors import ConfigError
 from zmqagents.keys import check_key, is_self_chosen, make_key
 
+WHO_IS_MISSED = (
+    "Without a cluster key, a process meets no process of another user or XDG_STATE_HOME, and none of a release up to"
+    " 0.13.0: restart all with this release as one user, or give all a cluster key (ZMQAGENTS_CLUSTER_KEY)"
+)
+
 _MAX_FILE_BYTES = 4_096
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 

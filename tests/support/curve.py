@@ -1,10 +1,13 @@
-"""Bare sockets that have the key of a cluster."""
+"""Bare sockets and state folders that have the key of a cluster."""
+
+import shutil
+from pathlib import Path
 
 import zmq
 from zmq.utils import z85
 
 from zmqagents.keys import curve_secret
-from zmqagents.user_key import user_key
+from zmqagents.user_key import key_file, user_key
 
 
 def give_key(socket: zmq.Socket[bytes], cluster: str, key: str | None = None, *, is_server: bool = False) -> None:
@@ -15,3 +18,11 @@ def give_key(socket: zmq.Socket[bytes], cluster: str, key: str | None = None, *,
         socket.curve_server = True
     else:
         socket.curve_serverkey = zmq.curve_public(secret)
+
+
+def state_home(folder: Path) -> str:
+    """An XDG_STATE_HOME with default stores of its own, whose processes still meet those of the tests."""
+    user_key()
+    (folder / "zmqagents").mkdir(parents=True, exist_ok=True)
+    shutil.copy(key_file(), folder / "zmqagents")
+    return str(folder)

@@ -16,6 +16,7 @@ import uvicorn
 
 from examples.chat_backend.provider import Provider
 from tests.support.clusters import endpoint_of, eventually
+from tests.support.curve import state_home
 from tests.support.ports import free_port
 from tests.support.processes import FORKED, ROOT
 from tests.support.timeouts import DEADLINE_S
@@ -48,7 +49,7 @@ class Backend:
             "ZMQAGENTS_CLUSTER": seed.config.cluster,
             "ZMQAGENTS_DISCOVERY": "none",
             "ZMQAGENTS_SEEDS": endpoint_of(seed),
-            "XDG_STATE_HOME": str(folder),
+            "XDG_STATE_HOME": state_home(folder),
             "CHAT_LEDGER": str(folder / "refunds.db"),
             "OPENAI_BASE_URL": f"http://127.0.0.1:{model_port}/v1",
             "OPENAI_MODEL": "scripted",

@@ -15,6 +15,7 @@ import pytest
 from examples.streaming_chat import per_session
 from tests.integration.examples.example_runner import ROOT
 from tests.support.clusters import endpoint_of, eventually, within
+from tests.support.curve import state_home
 from tests.support.forwarders import clean_environment
 from tests.support.timeouts import DEADLINE_S
 
@@ -41,7 +42,7 @@ async def start(cluster, tmp_path):
     """Starts a module in the test's cluster, and returns the path of its log."""
     environment = clean_environment() | {
         "PYTHONPATH": str(ROOT),
-        "XDG_STATE_HOME": str(tmp_path),
+        "XDG_STATE_HOME": state_home(tmp_path),
         "OPENAI_MODEL": "",
         "ZMQAGENTS_CLUSTER": cluster.name,
         "ZMQAGENTS_DISCOVERY": "none",

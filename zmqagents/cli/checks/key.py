@@ -7,9 +7,10 @@ import os
 from zmqagents._secrets import masked
 from zmqagents.cli.checks.findings import Finding, fail, ok, warn
 from zmqagents.cli.target import Target
-from zmqagents.config import RuntimeConfig
+from zmqagents.config import RuntimeConfig, insecure_lan_from
 from zmqagents.errors import ConfigError
 from zmqagents.keys import check_key, is_self_chosen, readers_of
+from zmqagents.user_key import key_file, user_key
 
 CHECK = "key"
 
@@ -24,7 +25,7 @@ def check_cluster_key(target: Target) -> Finding:
         advice = "name the file that has the cluster's key; for a new cluster, generate one with `zmqagents keygen`"
         return fail(CHECK, str(error), advice)
     if not keys:
-        return ok(CHECK, "none: nothing is encrypted, and processes listen on loopback only")
+        return _check_user_key()
     if "cluster_key" not in keys:
         return fail(CHECK, "the second cluster key is set, but the first is not", "set ZMQAGENTS_CLUSTER_KEY too")
     path = target.key_file or os.environ.get("ZMQAGENTS_CLUSTER_KEY_FILE")
@@ -37,6 +38,21 @@ def check_cluster_key(target: Target) -> Finding:
     if any(map(is_self_chosen, keys.values())):
         return warn(CHECK, "self-chosen, so it may be guessable", "replace it with one from `zmqagents keygen`")
     return ok(CHECK, seen)
+
+
+def _check_user_key() -> Finding:
+    """Check what a process without a cluster key uses instead. This creates the user key, as joining would."""
+    try:
+        if insecure_lan_from(os.environ):
+            return warn(
+                CHECK,
+                "none, and insecure_lan is set: nothing is encrypted, and whoever can connect can call every agent",
+                "unset ZMQAGENTS_INSECURE_LAN in all processes; between machines, use a key from `zmqagents keygen`",
+            )
+        user_key()
+    except ConfigError as error:
+        return fail(CHECK, str(error), "correct what the error names")
+    return ok(CHECK, f"the user key in {key_file()}: processes listen on loopback only, and admit only this user's")
 
 
 def check_exposure(config: RuntimeConfig) -> Finding | None:

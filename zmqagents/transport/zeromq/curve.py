@@ -37,7 +37,7 @@ class KeyPair:
 
 
 def key_pairs(options: TransportOptions) -> tuple[KeyPair, ...]:
-    """Return the pair to bind with, then the others that are accepted; empty without a cluster key."""
+    """Return the pair to bind with, then the others that are accepted; empty for plain connections."""
     return tuple(KeyPair(secret) for secret in options.curve_secrets)
 
 
