@@ -33,6 +33,11 @@ def resolve(revision: str) -> str:
     return commit
 
 
+def encrypts_by_default(commit: str) -> bool:
+    """Return whether the commit's package has the user key."""
+    return bool(_git("ls-tree", commit, f"{_PACKAGE}/user_key.py"))
+
+
 def extract(commit: str, folder: Path) -> None:
     """Write the commit's package into the folder."""
     subprocess.run(["tar", "x", "-C", folder], input=_git("archive", commit, _PACKAGE), check=True)

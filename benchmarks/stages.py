@@ -7,6 +7,7 @@ import secrets
 
 from zmqagents.keys import make_key
 
+from .baseline import encrypts_by_default
 from .contenders import Contender
 from .peers.base import Address
 from .processes import Worker, Workers
@@ -19,7 +20,8 @@ EVENT_SERVERS = 4
 def new_address(contender: Contender) -> Address:
     """The initial address for the sides: a unique cluster name, so that no two runs meet."""
     address: Address = {"cluster": f"bench-{secrets.token_hex(4)}"}
-    if contender.has_key:
+    # A baseline with plain connections would make every guard measure the cost of encryption.
+    if contender.has_key or (contender.commit and not encrypts_by_default(contender.commit)):
         address["settings"] = {"cluster_key": make_key()}
     return address
 
