@@ -163,6 +163,7 @@ class Workers:
         }
         environment.setdefault("PYTHONHASHSEED", "0")  # a cost may depend on the order of a set
         environment[SHARED_FOLDER] = self._shared.name
+        environment["XDG_STATE_HOME"] = self._shared.name  # for the user key
         source = self._source_of(commit)
         paths = [str(source), str(ROOT), environment.get("PYTHONPATH", "")]  # ahead of an installed zmqagents
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))

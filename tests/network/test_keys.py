@@ -54,7 +54,7 @@ async def test_hosts_with_one_key_meet_by_multicast_and_call_each_other(launch: 
     [
         (["another cluster key"], {"cluster_key": make_key()}),
         # the second, if the stranger hung up first each time
-        (["no cluster key", "another cluster key, or none"], {"insecure_lan": True}),
+        (["uses plain connections", "another cluster key, or none"], {"insecure_lan": True}),
     ],
     ids=["another key", "no key"],
 )

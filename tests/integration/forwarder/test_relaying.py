@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import signal
 from collections.abc import AsyncIterator
 
 import pytest
-import zmq
 
 from tests.support.clusters import eventually, within
 from tests.support.forwarders import Lab, RawNode, new_lab
@@ -232,33 +230,24 @@ async def test_backlog_of_a_node_is_dropped_when_it_leaves(lab: Lab) -> None:
     await eventually(lambda: waiting(forwarder) == (0, 0))
 
 
-@pytest.mark.parametrize(
-    ("theirs", "said"), [(OTHER_KEY, "another cluster key"), (None, "has no cluster key")], ids=["another", "none"]
-)
+@pytest.mark.parametrize("theirs", [OTHER_KEY, None], ids=["another", "the user key"])
 async def test_node_with_a_wrong_or_missing_key_is_refused_and_logged_once(
-    lab: Lab, caplog: pytest.LogCaptureFixture, theirs: str | None, said: str
+    lab: Lab, caplog: pytest.LogCaptureFixture, theirs: str | None
 ) -> None:
     caplog.set_level(logging.INFO, logger="zmqagents.forwarder")
     forwarder = await lab.forwarder(cluster_key=KEY)
-    # As soon as libzmq sees that the other side wants a key it hangs up for good, at times before it has said that it
-    # has none; then there is nothing to report, and the dialling starts anew as a runtime's does.
-    strangers: list[RawNode] = []
-    while "no connection with" not in caplog.text:
-        assert len(strangers) < 20
-        strangers.append(lab.node(forwarder, key=theirs))
-        with contextlib.suppress(zmq.Again):  # the handshake may fail before the send
-            strangers[-1].tell(f.Attach(1, 1, lab.name, 1))
-        with contextlib.suppress(AssertionError):
-            await eventually(lambda: "no connection with" in caplog.text, 2.0)
+    stranger = lab.node(forwarder, key=theirs)
+    with contextlib.suppress(zmq.Again):  # the handshake may fail before the send
+        stranger.tell(f.Attach(1, 1, lab.name, 1))
+    await eventually(lambda: "no connection with" in caplog.text)
     lines = [record.getMessage() for record in caplog.records if "no connection with" in record.getMessage()]
     # A connection that has closed before its address was read is reported under a placeholder, which counts apart.
     addresses = [line.partition(": ")[0] for line in lines]
     assert len(addresses) == len(set(addresses))
-    assert said in lines[0]
+    assert "another cluster key" in lines[0]
     assert KEY not in caplog.text
-    for stranger in strangers:
-        stranger.hear()
-        assert not stranger.rosters
+    stranger.hear()
+    assert not stranger.rosters
     assert not relay_of(forwarder).attached
 
 

@@ -69,7 +69,8 @@ async def test_file_relays_with_a_key_and_stops_on_request(lab: Lab, single_file
 
 
 async def test_killing_the_file_leaves_no_process_behind(lab: Lab, single_file: Path, tmp_path: Path) -> None:
-    program = await lab.program(command=[str(single_file)], environment={**NOTHING, "TMPDIR": str(tmp_path)})
+    environment = {**NOTHING, "TMPDIR": str(tmp_path), "XDG_STATE_HOME": str(tmp_path)}
+    program = await lab.program(command=[str(single_file)], environment=environment)
     started = psutil.Process(program.pid).children(recursive=True)
     assert started
     program.kill()

@@ -51,8 +51,8 @@ def turned_away(node: Node) -> list[tuple[str, str]]:
 
 STRANGERS = [
     ((OTHER,), (NEW,), "it has another cluster key", "ended the handshake: it has another cluster key, or none"),
-    ((), (NEW,), "it has no cluster key, and this process has one", "has a cluster key"),
-    ((NEW,), (), "it has a cluster key, and this process has none", "cluster key"),
+    ((), (NEW,), "it uses plain connections, and this process has a key", "has a key"),
+    ((NEW,), (), "it has a key, and this process uses plain connections", "key"),
 ]
 
 

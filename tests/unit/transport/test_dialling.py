@@ -142,15 +142,15 @@ OURS, OTHER = KeyPair(b"o" * 32), KeyPair(b"x" * 32)
 @pytest.mark.parametrize(
     ("pairs", "failure", "text"),
     [
-        ((OURS,), (zmq.EVENT_HANDSHAKE_FAILED_AUTH, 400), "does not admit this process's cluster key"),
+        ((OURS,), (zmq.EVENT_HANDSHAKE_FAILED_AUTH, 400), "does not admit this process's key"),
         (
             (OURS,),
             (PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH),
-            "has no cluster key, and this process has one",
+            "uses plain connections, and this process has a key",
         ),
-        ((), (PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH), "has a cluster key, and this process has none"),
+        ((), (PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH), "has a key, and this process uses plain"),
         ((OURS,), (ENDED, 32), "ended the handshake: it has another cluster key, or none, or another cluster name"),
-        ((), (ENDED, 32), "ended the handshake: it has a cluster key and this process has none"),
+        ((), (ENDED, 32), "ended the handshake: it has a key and this process has none"),
     ],
 )
 async def test_peer_with_other_keys_is_dialled_a_few_times_then_reported_and_left_alone(
@@ -185,7 +185,7 @@ async def test_mismatch_seen_once_is_reported_though_the_peer_hangs_up_first_lat
         await dialled.calls(calls)
         dialled.connection._dial_again()
     mismatched, ended = dialled.said
-    assert "has no cluster key" in mismatched
+    assert "uses plain connections" in mismatched
     assert "ended the handshake" in ended
 
 

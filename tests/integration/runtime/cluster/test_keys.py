@@ -61,8 +61,8 @@ async def test_processes_with_one_key_call_each_other(cluster: Cluster, lines: l
     ("there", "here", "said_there", "said_here"),
     [
         (KEY, OTHER_KEY, "it has another cluster key", "has another cluster key"),
-        (KEY, None, "it has no cluster key", "has a cluster key"),
-        (None, KEY, "it has a cluster key", "cluster key"),
+        (KEY, None, "it uses plain connections", "has a key"),
+        (None, KEY, "it has a key", "key"),
     ],
     ids=["another key", "none", "one where there is none"],
 )
@@ -74,8 +74,8 @@ async def test_process_with_a_wrong_or_missing_key_starts_but_is_refused_and_log
     said_there: str,
     said_here: str,
 ) -> None:
-    host = await cluster.host(Echo, cluster_key=there)
-    stranger = await cluster.host(cluster_key=here, discovery_timeout_s=0.2, join_timeout_s=1.0)
+    host = await cluster.host(Echo, cluster_key=there, insecure_lan=True)
+    stranger = await cluster.host(cluster_key=here, insecure_lan=True, discovery_timeout_s=0.2, join_timeout_s=1.0)
     with pytest.raises(UndeliverableException):
         await within(stranger.send_message(Text("hi"), agent("echo")))
     if None in (there, here):
