@@ -9,7 +9,7 @@ from tests.support.clusters import eventually, joined_peers, node_of, within
 from tests.support.forwarders import new_lab
 from tests.support.mistakes import messages_named
 from tests.support.ports import free_port
-from tests.support.tallies import Increment
+from tests.support.tallies import Increment, Tally
 from tests.support.timeouts import NEVER_S
 from zmqagents import ConfigError
 from zmqagents.keys import make_key
@@ -46,6 +46,18 @@ async def test_outdated_process_that_starts_second_gets_no_call(cluster, start, 
     with pytest.raises(UndeliverableException, match=REFUSAL):
         await within(runtime.send_message(Increment(1), TALLY))
     assert runtime.peers() == []
+
+
+async def test_call_of_an_outdated_process_fails_without_a_flood_of_refusals(cluster, start, caplog):
+    runtime = await cluster.host(cluster_key=KEY, discovery="mdns")  # so it dials, and its HELLO has its types
+    await Tally.register(runtime, "upgraded", Tally)
+    old, _ = await start(LAST, discovery="mdns", join_timeout_s=0.5, discovery_timeout_s=1)
+    await old.log(REFUSAL)
+    await old.tell("call", agent="upgraded/ann")
+    assert "upgraded" in (await old.report("called"))["error"]
+    assert await within(runtime.send_message(Increment(1), AgentId("upgraded", "ann"))) == 1
+    assert 0 < old.stderr.count(REFUSAL) < 20
+    assert 0 < len(messages_named(caplog, "peer-incompatible")) < 20
 
 
 @pytest.mark.parametrize("version", OUTDATED)
