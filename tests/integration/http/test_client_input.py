@@ -93,7 +93,10 @@ async def test_client_cannot_mark_its_own_turn_as_trusted(served):
 
 async def test_turn_that_does_not_say_who_has_sent_it_is_not_trusted(worker):
     await host(worker, support(), name="support")
-    answer = await within(worker.send_message(ConversationTurn({"data": DATA}), AgentId("support", "c")))
+    turn = ConversationTurn({"data": DATA})
+    with pytest.raises(ValueError, match="doesn't say whether an HTTP client has sent it"):
+        await within(worker.send_message(turn, AgentId("support", "c")))
+    answer = await within(worker.send_message(turn, AgentId("support", user_key("ann", "c"))))
     assert answer.read().text == f"None None {json.dumps(DATA)}"
 
 
