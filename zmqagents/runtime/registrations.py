@@ -20,7 +20,9 @@ from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.factories import Factory
 from zmqagents.runtime.activations.placement import hosted_type
+from zmqagents.runtime.cluster.duplicate_hosts import claim_of
 from zmqagents.runtime.cluster.presence import record_is_full
+from zmqagents.runtime.cluster.process import claiming
 from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.events.subscriptions import Subscriptions, size_of
 from zmqagents.runtime.identities import agent_key
@@ -56,13 +58,14 @@ class Registrations:
         if hosted.release is not None:
             size_bytes += _size_of(hosted.release.messages)
         self._require_capacity(size_bytes, f"agent type {agent_type!r}")
-        if expected_class is not None:
-            payloads.add_handler_class(expected_class)
-        else:
-            payloads.add_factory(factory)
-        limits = TypeLimits(config, agent_type, expected_class)
         keyed = Policy(hosted.policy).keyed
-        self._catalog.add_factory(agent_type, factory, expected_class, keyed=keyed)
+        with self._lifecycle.claiming_type(agent_type, expected_class):
+            if expected_class is not None:
+                payloads.add_handler_class(expected_class)
+            else:
+                payloads.add_factory(factory)
+            limits = TypeLimits(config, agent_type, expected_class)
+            self._catalog.add_factory(agent_type, factory, expected_class, keyed=keyed)
         if expected_class is not None:
             warn_if_not_persisted(config, agent_type, expected_class, is_keyed=keyed)
         if limits.concurrency.movable:
@@ -87,10 +90,12 @@ class Registrations:
         has_capacity = self._has_capacity(size_bytes)
         if not has_capacity and running is not None and not running.record.is_reached_unannounced(key):
             raise record_is_full(f"the instance {key!r:.100}")
-        self._registry.payloads.add_handler_class(agent.__class__)
-        limits = TypeLimits(config, identity.type, agent.__class__)
-        is_first_of_type = not self._catalog.factories.hosts(identity.type)
-        await self._catalog.add_instance(agent, identity)
+        claim = claim_of(identity.type, agent.__class__, key)
+        with claiming(self._lifecycle, claim):
+            self._registry.payloads.add_handler_class(agent.__class__)
+            limits = TypeLimits(config, identity.type, agent.__class__)
+            is_first_of_type = not self._catalog.factories.hosts(identity.type)
+            await self._catalog.add_instance(agent, identity)
         if is_first_of_type:
             warn_if_not_persisted(config, identity.type, agent.__class__, is_keyed=True)
         if limits:
@@ -100,6 +105,7 @@ class Registrations:
             self._lifecycle.record_changed(size_bytes)
         elif running is not None:
             running.record.leave_out(key)
+        await self._lifecycle.types_changed(claim)
 
     # -- subscriptions -----------------------------------------------------------------------------------------
 

@@ -237,7 +237,10 @@ class CrashRun(AgentCluster):
             "seeds": [self._ports[0].endpoint] if self._runtimes else [],  # the client, and no dead worker
             **self._subject.settings,
         }
-        return self.runtime(state=store, **settings)
+        runtime = self.runtime(state=store, **settings)
+        # Each stands for a process, also if the settings give all of them one instance id.
+        runtime._registry.given_name = f"crash-test-{len(self._runtimes)}"  # noqa: SLF001
+        return runtime
 
     async def _supervise(self) -> None:
         __tracebackhide__ = True

@@ -130,10 +130,10 @@ class Account(RoutedAgent):
 async def two_workers(url):
     options = {"cluster": uuid.uuid4().hex, "discovery": "none", "listen": "loopback", "state": url}
     port = free_port()
-    first = ZmqAgentRuntime(**options, port=port)
+    first = ZmqAgentRuntime(**options, instance_id="first", port=port)
     await Account.register(first, "account", lambda: Account("Adds."))
     async with first:
-        second = ZmqAgentRuntime(**options, seeds=[f"tcp://127.0.0.1:{port}"])
+        second = ZmqAgentRuntime(**options, instance_id="second", seeds=[f"tcp://127.0.0.1:{port}"])
         await Account.register(second, "account", lambda: Account("Adds."))
         async with second:
             for runtime in (first, second):

@@ -57,10 +57,10 @@ class Factories:
         """
         if self.hosts(agent_type):
             raise ValueError(f"Agent with type {AgentType(agent_type)} already exists.")
+        if not keyed:  # first, or another thread's runtime could take the type for a keyed one
+            self.stateless.add(agent_type)
         self._factories[agent_type] = factory
         self.classes[agent_type] = expected_class
-        if not keyed:
-            self.stateless.add(agent_type)
 
     def remove(self, agent_type: str) -> None:
         """Unregister the factory of an agent type, which must have no instances."""

@@ -12,7 +12,6 @@ from tests.support.agents import agent
 from tests.support.clusters import Cluster, eventually, joined_peers, within
 from tests.support.internals import lifecycle_of
 from tests.support.messages import Text
-from tests.support.mistakes import SHARED_AGENTS, messages_named
 from zmqagents import ZmqAgentRuntime
 from zmqagents.testing.cluster import _ReservedPort
 
@@ -87,13 +86,3 @@ async def test_runtimes_of_one_notebook_that_host_different_types_or_have_names_
     caller = await cluster.host(instance_id="")
     await eventually(lambda: all(joined_peers(runtime) == 2 for runtime in (*hosts, caller)))
     assert "was not stopped" not in caplog.text
-
-
-async def test_program_may_have_several_runtimes_that_host_one_type(
-    cluster: Cluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    runtimes = [await cell(cluster, "it", instance_id=name) for name in ("", "", "red", "blue")]
-    await eventually(lambda: all(joined_peers(runtime) == 3 for runtime in runtimes))
-    await eventually(lambda: caplog.messages)
-    [warning] = caplog.messages  # none is stopped
-    assert messages_named(caplog, SHARED_AGENTS) == [warning]
