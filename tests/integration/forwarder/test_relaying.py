@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import signal
 from collections.abc import AsyncIterator
 
 import pytest
+import zmq
 
 from tests.support.clusters import eventually, within
 from tests.support.forwarders import Lab, RawNode, new_lab
