@@ -15,8 +15,11 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import Self, Unpack
 
 from zmqagents.config import VARIABLES, RuntimeConfig, Settings
+from zmqagents.errors import ConfigError
+from zmqagents.keys import make_key
 from zmqagents.state.clock import SkippedTime
 from zmqagents.state.urls import url_of
+from zmqagents.user_key import user_key
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -29,11 +32,21 @@ class ReplayWarning(UserWarning):
     """A job of the test has got a warning; see ``JobStatus.warnings``."""
 
 
+def _key_if_needed() -> str | None:
+    """Return a new cluster key if the user key can't be had, as in a build without a writable home."""
+    try:
+        user_key()
+    except ConfigError:
+        return make_key()
+    return None
+
+
 class AgentCluster:
     """An isolated cluster for one test. Without pytest, use ``async with AgentCluster() as cluster``."""
 
     def __init__(self) -> None:
         self.name = f"test-{uuid.uuid4().hex[:16]}"
+        self._key = _key_if_needed()
         self._runtimes: list[ZmqAgentRuntime] = []
         self._ports = [_ReservedPort()]
         self._folder: tempfile.TemporaryDirectory[str] | None = None
@@ -64,6 +77,7 @@ class AgentCluster:
         chosen |= {
             "cluster": self.name,
             "instance_id": f"runtime-{number + 1}",
+            "cluster_key": self._key,
             "discovery": "none",
             "seeds": [port.endpoint for port in self._ports[:number]],
             "port": self._ports[number].number,
@@ -128,6 +142,7 @@ class AgentCluster:
         return {
             **dict.fromkeys((*VARIABLES.values(), "ZMQAGENTS_CLUSTER_KEY_FILE"), ""),
             "ZMQAGENTS_CLUSTER": self.name,
+            "ZMQAGENTS_CLUSTER_KEY": self._key or "",
             "ZMQAGENTS_DISCOVERY": "none",
             "ZMQAGENTS_LISTEN": "loopback",
             "ZMQAGENTS_SEEDS": self._ports[0].endpoint,
