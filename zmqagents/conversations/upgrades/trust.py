@@ -7,7 +7,7 @@ import re
 _USER_PREFIX = re.compile(r"[0-9a-f]{32}\.")
 
 
-def is_sender_unknown(mark: bool | None, conversation: str) -> bool:
+def is_sender_unknown(conversation: str, *, mark: bool | None) -> bool:
     """Return whether a turn with this ``is_trusted`` may be from Python as well as from an HTTP client.
 
     Those releases' servers with a login reached only conversations with a user's prefix.
