@@ -17,7 +17,7 @@ from pathlib import Path
 
 from zmqagents._secret_files import explain, read_text
 from zmqagents.errors import ConfigError
-from zmqagents.keys import check_key, is_self_chosen, make_key
+from zmqagents.keys import check_key, curve_secret, is_self_chosen, make_key
 
 WHO_IS_MISSED = (
     "Without a cluster key, a process meets no process of another user or XDG_STATE_HOME, and none of a release up to"
@@ -73,6 +73,14 @@ def user_key_or_temporary() -> str:
         return user_key()
     except ConfigError:
         return _temporary_keys.setdefault(os.environ.get("XDG_STATE_HOME"), make_key())
+
+
+def user_secret(key: str) -> bytes:
+    """Return the secret CURVE key for a user key.
+
+    It is the same in all of the user's clusters, so that a process with a wrong cluster name is told the right one.
+    """
+    return curve_secret(key, cluster="")
 
 
 def has_temporary_key() -> bool:

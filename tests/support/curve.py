@@ -7,12 +7,12 @@ import zmq
 from zmq.utils import z85
 
 from zmqagents.keys import curve_secret
-from zmqagents.user_key import key_file, user_key
+from zmqagents.user_key import key_file, user_key, user_secret
 
 
 def give_key(socket: zmq.Socket[bytes], cluster: str, key: str | None = None, *, is_server: bool = False) -> None:
     """Make the socket speak CURVE with this cluster key, by default with the user key."""
-    secret = z85.encode(curve_secret(key or user_key(), cluster))
+    secret = z85.encode(curve_secret(key, cluster) if key else user_secret(user_key()))
     socket.curve_secretkey, socket.curve_publickey = secret, zmq.curve_public(secret)
     if is_server:
         socket.curve_server = True

@@ -201,7 +201,7 @@ def test_keys_are_not_shown_by_the_config() -> None:
 
 def test_secret_keys_lists_up_to_two_with_the_listening_key_first() -> None:
     secrets = {key: curve_secret(key, "default") for key in (KEY, OTHER_KEY)}
-    assert make_config({}, {}).curve_secrets() == ()
+    assert make_config({"insecure_lan": True}, {}).curve_secrets() == ()
     assert make_config({"cluster_key": KEY}, {}).curve_secrets() == (secrets[KEY],)
     two = make_config({"cluster_key": OTHER_KEY, "other_cluster_key": KEY}, {})
     assert two.curve_secrets() == (secrets[OTHER_KEY], secrets[KEY])
@@ -230,7 +230,7 @@ def test_keys_come_from_a_file(tmp_path: Path, content: str, keys: tuple[str, st
 def test_key_argument_overrides_all_keys_in_the_environment() -> None:
     environment = {"ZMQAGENTS_CLUSTER_KEY": KEY, "ZMQAGENTS_OTHER_CLUSTER_KEY": OTHER_KEY}
     assert make_config({"cluster_key": OTHER_KEY}, environment).other_cluster_key is None
-    assert make_config({"cluster_key": None}, environment).curve_secrets() == ()
+    assert make_config({"cluster_key": None}, environment).cluster_keys() == ()
 
 
 @pytest.mark.parametrize("content", ["", "\n", f"{KEY} {KEY} {KEY}", "x" * 5_000])
