@@ -41,7 +41,7 @@ async def main() -> None:
         return f"ran {command}"
 
     supervisor = Supervisor()
-    runtime = ZmqAgentRuntime(intervention_handlers=[supervisor], intervene_incoming=True, **SETTINGS)
+    runtime = ZmqAgentRuntime(intervention_handlers=[supervisor], **SETTINGS)
     await ToolAgent.register(runtime, "tools", lambda: ToolAgent("tools", [FunctionTool(run, "runs a command")]))
     await Echo.register(runtime, "echo", Echo)
     await runtime.add_subscription(TypeSubscription("control", "echo"))

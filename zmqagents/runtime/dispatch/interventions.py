@@ -1,28 +1,42 @@
 """Intervention handlers: each may change a message, drop it, or raise (AutoGen's InterventionHandler).
 
-A message passes the sender's handlers, then the receiver's. An event's recipients in one process share one decision,
-unless they receive the event more than a second apart.
+A message passes the sender's handlers, and is marked with the identities of their classes. The receiver shows it to its
+own handlers of other classes, so a handler that every process has sees each message once. A response needs no mark,
+since the record of its host names the same classes. Members trust each other, so neither is protected.
 
-Incoming messages for an agent queue behind a pending decision, but messages from the agent's own process can overtake
-them. The wait counts against a call's deadline, and an expired call does not run.
+The receiver decides once the message has its lock and slot. Until then it may pass the message to another host, which
+would have to decide again: a call is sent anew by its caller, and a job is read from the store. The decision on a job,
+a reminder or an event stays with it for further attempts; see ``Delivery.keep_decision``. With ``intervene_incoming``
+True, the mark is ignored, and the receiver decides on arrival.
+
+An event's recipients in one process share one decision, unless they receive the event more than a second apart.
+
+Incoming messages for an agent queue behind a pending decision, but those that need none can overtake them. The wait
+counts against a call's deadline, and an expired call does not run.
 """
 
 from __future__ import annotations
 
 import asyncio
 import warnings
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeAlias
+from urllib.parse import quote
 from weakref import WeakValueDictionary
 
-from autogen_core import AgentId, DefaultInterventionHandler, DropMessage, InterventionHandler, MessageContext
+from autogen_core import AgentId, DropMessage, InterventionHandler, MessageContext
 from autogen_core.exceptions import MessageDroppedException
 from autogen_core.logging import MessageKind
 from msgspec import Struct, field
 
 from zmqagents._logging import Log
 from zmqagents._tasks import raise_if_interrupted
+from zmqagents.errors import MessageTooLargeError, SerializationError
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.protocol.wire.records import Record
+from zmqagents.runtime.context import seen_in
 from zmqagents.runtime.dispatch.delivery import Delivery
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.telemetry.event_log import EventLog
@@ -31,47 +45,63 @@ from zmqagents.runtime.telemetry.tracing import Telemetry
 DROPPED = object()
 """The result for a message that a handler has dropped."""
 
+INTERVENES = "intervenes:"  # a feature of a member's record, followed by the identity of a handler's class
+
+Handlers: TypeAlias = Sequence[InterventionHandler]
+Interception: TypeAlias = Callable[[], Awaitable[None]]
+"""Replaces a delivery's message with the handlers' result. Raises what ``on_send`` does, or MessageDroppedException."""
+
+
+def name_in(identity: str) -> str:
+    """Return the name of the class in a handler's identity, which a deploy doesn't change."""
+    return identity.rpartition(":")[0]
+
 
 class Interventions:
-    """The intervention handlers, in the order in which they were given."""
+    """The intervention handlers, in the order in which they were given.
+
+    Each hook runs them all, or those in its argument ``only``.
+    """
 
     def __init__(
         self,
-        handlers: Sequence[InterventionHandler] | None,
+        handlers: Handlers | None,
         telemetry: Telemetry,
         log: EventLog,
         *,
+        checksum_of: Callable[[type], str],
         intervene_incoming: bool | None,
     ) -> None:
-        self._handlers = tuple(handlers or ())
+        self.handlers = tuple(handlers or ())
+        self.identities = tuple(f"{quote(cls.__name__)}:{checksum_of(cls)}" for cls in map(type, self.handlers))
+        """The identity of each handler's class, for the mark of the messages that they have seen."""
+        self.features = frozenset(INTERVENES + identity for identity in self.identities)
+        """The features that tell callers which classes see the responses of this process."""
         self._telemetry = telemetry
-        self.incoming = IncomingInterventions(self, log, enabled=intervene_incoming)
+        self.incoming = IncomingInterventions(self, log, setting=intervene_incoming)
 
     def __bool__(self) -> bool:
-        return bool(self._handlers)
+        return bool(self.handlers)
 
-    def implementing(self, method: str) -> InterventionHandler | None:
-        """Return the first handler that overrides this pass-through method of AutoGen's default handler."""
-        default = getattr(DefaultInterventionHandler, method)
-        return next(
-            (handler for handler in self._handlers if getattr(type(handler), method, default) is not default), None
-        )
-
-    async def on_send(self, message: Any, context: MessageContext, recipient: AgentId) -> Any:
+    async def on_send(
+        self, message: Any, context: MessageContext, recipient: AgentId, only: Handlers | None = None
+    ) -> Any:
         """Return the message to send, or DROPPED; raises what a handler raises."""
-        return await self._run("on_send", message, message_context=context, recipient=recipient)
+        return await self._run("on_send", message, only, message_context=context, recipient=recipient)
 
-    async def on_publish(self, message: Any, context: MessageContext) -> Any:
+    async def on_publish(self, message: Any, context: MessageContext, only: Handlers | None = None) -> Any:
         """Return the message to publish, or DROPPED; raises what a handler raises."""
-        return await self._run("on_publish", message, message_context=context)
+        return await self._run("on_publish", message, only, message_context=context)
 
-    async def on_response(self, message: Any, sender: AgentId, recipient: AgentId | None) -> Any:
+    async def on_response(
+        self, message: Any, sender: AgentId, recipient: AgentId | None, only: Handlers | None = None
+    ) -> Any:
         """Return the response to give, or DROPPED; raises what a handler raises."""
-        return await self._run("on_response", message, sender=sender, recipient=recipient)
+        return await self._run("on_response", message, only, sender=sender, recipient=recipient)
 
-    async def _run(self, name: str, message: Any, **arguments: Any) -> Any:
+    async def _run(self, name: str, message: Any, only: Handlers | None, **arguments: Any) -> Any:
         original = message  # each handler sees it, and the last one wins, as in AutoGen's own runtime
-        for handler in self._handlers:
+        for handler in self.handlers if only is None else only:
             with self._telemetry.intercepting(handler):
                 result = await getattr(handler, name)(original, **arguments)
             if result is DropMessage or isinstance(result, DropMessage):
@@ -105,63 +135,78 @@ class _Decision(Struct, weakref=True):
 
 
 class IncomingInterventions:
-    """Shows messages from other processes to the handlers, if ``enabled``; if that is None, it warns once instead.
+    """Shows messages from other processes to the handlers, as the setting ``intervene_incoming`` says.
 
-    The messages for one agent pass one at a time, in order. Those for other agents don't wait for them: an approval may
-    take as long as a person does.
+    The messages for one agent pass one at a time, in order. Those for other agents don't wait for them, except for a
+    slot: an approval may take as long as a person does.
     """
 
-    def __init__(self, interventions: Interventions, log: EventLog, *, enabled: bool | None) -> None:
-        self.enabled = bool(enabled)
+    def __init__(self, interventions: Interventions, log: EventLog, *, setting: bool | None) -> None:
+        self.sees_all = setting is True
+        """Whether the handlers see incoming messages whatever their mark."""
+        self._is_off = setting is False
         self._interventions = interventions
         self._log = log
-        self._has_warned = enabled is not None
         self._order: WeakValueDictionary[AgentKey, asyncio.Lock] = WeakValueDictionary()
         self._decisions: WeakValueDictionary[tuple[object, ...], _Decision] = WeakValueDictionary()
 
-    async def intercept(self, key: AgentKey, delivery: Delivery) -> Any:
-        """Return the message for the agent's handler. Raises what ``on_send`` raises, or MessageDroppedException."""
-        message = delivery.message
-        context = delivery.context
-        if not self.enabled:
-            return self._unseen("on_send" if context.is_rpc else "on_publish", message)
-        if not context.is_rpc:
-            return await self._event(key, message, context, delivery.payload)
-        async with self._order.setdefault(key, asyncio.Lock()):
-            changed = await self._interventions.on_send(message, context, agent_id(key))
-        if changed is DROPPED:
-            self._log.dropped(message, context.sender, agent_id(key), MessageKind.DIRECT)
-            raise MessageDroppedException
-        return changed
+    def interception(self, key: AgentKey, delivery: Delivery) -> Interception | None:
+        """Return what shows an arriving message to the handlers that have yet to see it; None if there are none."""
+        # An event or a job that was serialized may be another process's, even if this one has passed it to itself.
+        may_be_unseen = delivery.is_incoming or (delivery.payload is not None and not self.sees_all)
+        handlers = self._handlers_for(delivery.was_seen_by) if may_be_unseen else ()
+        if not handlers:
+            return None
+        if delivery.context.is_rpc:
+            return partial(self._call, key, delivery, handlers)
+        return partial(self._event, key, delivery, handlers, self._decision_on(key, delivery))
 
-    async def response(self, message: Any, sender: AgentId, recipient: AgentId | None) -> Any:
+    async def response(self, message: Any, sender: AgentId, recipient: AgentId | None, host: Record) -> Any:
         """Return the response for the caller. Raises what ``on_response`` raises, or MessageDroppedException."""
-        if not self.enabled:
-            return self._unseen("on_response", message)
-        changed = await self._interventions.on_response(message, sender, recipient)
+        handlers = self._handlers_for(lambda identity: INTERVENES + identity in host.features)
+        changed = await self._interventions.on_response(message, sender, recipient, handlers)
         if changed is DROPPED:
             self._log.dropped(message, sender, recipient, MessageKind.RESPOND)
             raise MessageDroppedException
         return changed
 
-    async def _event(self, key: AgentKey, message: Any, context: MessageContext, payload: object) -> Any:
-        """Intercept an event once for all its recipients. ``payload`` distinguishes events that share a message id."""
-        identity = context.message_id, context.topic_id, context.sender, type(message)
-        decision = self._decisions.get(identity)
-        if decision is None or key in decision.recipients or decision.payload != payload:
-            decision = self._decisions[identity] = _Decision(payload)
+    def _handlers_for(self, has_seen: Callable[[str], bool]) -> Handlers:
+        if self._is_off:
+            return ()
+        pairs = zip(self._interventions.handlers, self._interventions.identities, strict=True)
+        return [handler for handler, identity in pairs if self.sees_all or not has_seen(identity)]
+
+    async def _call(self, key: AgentKey, delivery: Delivery, handlers: Handlers) -> None:
+        async with self._order.setdefault(key, asyncio.Lock()):
+            changed = await self._interventions.on_send(delivery.message, delivery.context, agent_id(key), handlers)
+        if changed is DROPPED:
+            self._log.dropped(delivery.message, delivery.context.sender, agent_id(key), MessageKind.DIRECT)
+            raise MessageDroppedException
+        self._accept(delivery, changed)
+
+    def _decision_on(self, key: AgentKey, delivery: Delivery) -> _Decision:
+        """Return the decision that an event's recipients share. The payload distinguishes events with one id."""
+        context = delivery.context
+        identity = context.message_id, context.topic_id, context.sender, type(delivery.message)
+        mark = tuple(seen_in(delivery.carrier))
+        decision = self._decisions.get((*identity, mark))
+        if decision is None or key in decision.recipients or decision.payload != delivery.payload:
+            decision = self._decisions[(*identity, mark)] = _Decision(delivery.payload)
         decision.recipients.add(key)
+        return decision
+
+    async def _event(self, key: AgentKey, delivery: Delivery, handlers: Handlers, decision: _Decision) -> None:
         async with self._order.setdefault(key, asyncio.Lock()), decision.lock:
             if decision.message is _UNDECIDED:
-                decision.message = await self._decide(message, context)
+                decision.message = await self._decide(delivery.message, delivery.context, handlers)
                 asyncio.get_running_loop().call_later(SHARED_S, lambda: decision)  # keeps it in ``_decisions``
         if decision.message is DROPPED:
             raise MessageDroppedException
-        return decision.message
+        self._accept(delivery, decision.message)
 
-    async def _decide(self, message: Any, context: MessageContext) -> Any:
+    async def _decide(self, message: Any, context: MessageContext, handlers: Handlers) -> Any:
         try:
-            changed = await self._interventions.on_publish(message, context)
+            changed = await self._interventions.on_publish(message, context, handlers)
         except BaseException as error:
             raise_if_interrupted(error)
             logger.exception("intervention-failed", "an incoming event was dropped: an intervention handler raised")
@@ -170,16 +215,10 @@ class IncomingInterventions:
             self._log.dropped(message, context.sender, context.topic_id, MessageKind.PUBLISH)
         return changed
 
-    def _unseen(self, method: str, message: Any) -> Any:
-        if not self._has_warned and (handler := self._interventions.implementing(method)) is not None:
-            self._has_warned = True
-            logger.warning(
-                "intervention-bypassed",
-                "%s.%s did not see a %s from another process: by default, intervention handlers see only what this"
-                " process sends. Set intervene_incoming=True to pass them incoming messages too, or"
-                " intervene_incoming=False to silence this warning",
-                type(handler).__name__,
-                method,
-                type(message).__name__,
-            )
-        return message
+    def _accept(self, delivery: Delivery, message: Any) -> None:
+        delivery.message = message
+        delivery.is_incoming = False
+        if not self.sees_all:
+            # A result that can't be stored gets no mark, so the next attempt shows the original to the handlers again.
+            with suppress(SerializationError, MessageTooLargeError):
+                delivery.keep_decision(self._interventions.identities)

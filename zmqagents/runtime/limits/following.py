@@ -21,7 +21,6 @@ class SentMessage(Protocol):
 
     resender: NodeId
     hops: int
-    is_intercepted: bool
 
     @property
     def is_stored(self) -> bool:
@@ -47,9 +46,8 @@ class Obstacle(Enum):
     MIXED = "Their queues mix calls, events and jobs, which could overtake each other: send them all as jobs"
     OWN_CALLS = "Calls from this process could lose their order: use submit(), or call from another process"
     MAX_QUEUED = "Another host could refuse their calls: remove max_queued, or use submit()"
-    INTERCEPTED = "The intervention handlers of another host would see their messages again: use submit()"
     TRANSIENT = ""
-    """A message has started, has lost its caller, or has moved too often."""
+    """A message has started, has lost its caller, has been intercepted, or has moved too often."""
 
 
 class Follower(NamedTuple):
@@ -67,8 +65,6 @@ class Follower(NamedTuple):
             return None
         if self.may_be_refused:
             return Obstacle.MAX_QUEUED
-        if message.is_intercepted:
-            return Obstacle.INTERCEPTED
         if self.kind is MessageKind.EVENTS:
             has_to_stay = message.hops >= FREE_HOPS  # its remaining hops are for hosts that stop
         elif self.kind is MessageKind.CALLS:

@@ -19,6 +19,8 @@ pytestmark = pytest.mark.integration
 
 TOPIC = TopicId("numbers", "default")
 
+intervening = pytest.mark.parametrize("setting", [None, True])
+
 
 class Tenfold(DefaultInterventionHandler):
     """Multiplies numbers once it may go on; drops 0, and raises for negative ones."""
@@ -69,8 +71,9 @@ async def test_tool_host_in_another_process_asks_for_approval_and_terminates(clu
     assert (await host.report("stopped"))["ran"] == ["ls"]
 
 
-async def test_incoming_call_is_changed_or_dropped_and_a_local_one_is_seen_once(cluster):
-    host, caller = await guarded(cluster, handler := Tenfold(), intervene_incoming=True)
+@intervening
+async def test_incoming_call_is_changed_or_dropped_and_a_local_one_is_seen_once(cluster, setting):
+    host, caller = await guarded(cluster, handler := Tenfold(), intervene_incoming=setting)
     assert await caller.send_message(Number(1), agent("counter")) == Number(10)
     with pytest.raises(MessageDroppedException):
         await caller.send_message(Number(0), agent("counter"))
@@ -78,8 +81,9 @@ async def test_incoming_call_is_changed_or_dropped_and_a_local_one_is_seen_once(
     assert handler.seen == [1, 0, 2]
 
 
-async def test_incoming_event_is_seen_once_for_all_its_recipients(cluster):
-    host, caller = await guarded(cluster, handler := Tenfold(), intervene_incoming=True)
+@intervening
+async def test_incoming_event_is_seen_once_for_all_its_recipients(cluster, setting):
+    host, caller = await guarded(cluster, handler := Tenfold(), intervene_incoming=setting)
     for value in (1, 0, -1, 2, 2):
         await caller.publish_message(Number(value), TOPIC)
     await within(caller.stop_when_idle())
@@ -87,8 +91,9 @@ async def test_incoming_event_is_seen_once_for_all_its_recipients(cluster):
     assert await host.save_state() == {"counter/default": {"total": 50}, "other/default": {"total": 50}}
 
 
-async def test_slow_decision_is_not_overtaken_at_its_agent(cluster):
-    _, caller = await guarded(cluster, handler := Tenfold(), intervene_incoming=True)
+@intervening
+async def test_slow_decision_is_not_overtaken_at_its_agent(cluster, setting):
+    _, caller = await guarded(cluster, handler := Tenfold(), intervene_incoming=setting)
     handler.go_on.clear()
     calls = asyncio.gather(*(caller.send_message(Number(value), agent("counter")) for value in (1, 2)))
     await eventually(lambda: handler.seen)
@@ -98,8 +103,9 @@ async def test_slow_decision_is_not_overtaken_at_its_agent(cluster):
 
 
 @pytest.mark.parametrize("is_local", [False, True])
-async def test_call_that_is_approved_after_its_deadline_does_not_run(cluster, is_local):
-    host, caller = await guarded(cluster, handler := Tenfold(), intervene_incoming=True)
+@intervening
+async def test_call_that_is_approved_after_its_deadline_does_not_run(cluster, is_local, setting):
+    host, caller = await guarded(cluster, handler := Tenfold(), intervene_incoming=setting)
     caller = host if is_local else caller
     handler.go_on.clear()
     with pytest.raises(CallTimeoutError):
@@ -115,19 +121,15 @@ async def test_incoming_response_is_changed(cluster):
             return Text("redacted")
 
     await cluster.host(Echo)
-    caller = await cluster.host(intervention_handlers=[Redacting()], intervene_incoming=True)
+    caller = await cluster.host(intervention_handlers=[Redacting()])
     assert await caller.send_message(Text("secret"), agent("echo")) == Text("redacted")
 
 
-@pytest.mark.parametrize(("setting", "warnings"), [(None, 1), (False, 0)])
-async def test_messages_that_bypass_handlers_are_logged_once_while_the_setting_is_unset(
-    cluster, caplog, setting, warnings
-):
-    _, caller = await guarded(cluster, handler := Tenfold(), intervene_incoming=setting)
+async def test_incoming_messages_pass_no_handler_if_the_setting_is_false(cluster):
+    _, caller = await guarded(cluster, handler := Tenfold(), intervene_incoming=False)
     await caller.publish_message(Number(1), TOPIC)
     assert await caller.send_message(Number(1), agent("counter")) == Number(2)
     assert handler.seen == []
-    assert caplog.text.count("intervene_incoming=True") == warnings
 
 
 async def test_setting_that_is_not_a_boolean_is_refused(cluster):

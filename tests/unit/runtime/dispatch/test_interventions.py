@@ -31,7 +31,8 @@ class Handler(DefaultInterventionHandler):
 
 
 def chain(*handlers: Handler) -> Interventions:
-    return Interventions(handlers, Telemetry(None), EventLog(PayloadRegistry()), intervene_incoming=None)
+    log = EventLog(PayloadRegistry())
+    return Interventions(handlers, Telemetry(None), log, checksum_of=repr, intervene_incoming=None)
 
 
 async def sent(*handlers: Handler) -> Any:
@@ -39,7 +40,7 @@ async def sent(*handlers: Handler) -> Any:
 
 
 def test_chain_is_true_only_if_there_is_a_handler() -> None:
-    assert not Interventions(None, Telemetry(None), EventLog(PayloadRegistry()), intervene_incoming=None)
+    assert not chain()
     assert chain(Handler("x"))
 
 
