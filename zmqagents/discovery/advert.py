@@ -35,6 +35,7 @@ TXT_VERSION = b"1"
 MAX_CLUSTER_BYTES = 200  # a TXT string holds 255 bytes, including its key (RFC 6763 section 6.1)
 MAX_INSTANCE_BYTES = 64  # enough to tell processes apart in a list
 MAX_ENDPOINTS = 16  # IPv4 and IPv6 of eight interfaces
+MAX_FOLDER_IDS = 8
 MAX_TXT_BYTES = 1300  # what fits into an Ethernet frame: RFC 6763 section 6.2
 MAX_NAMED = 3  # other clusters named in a hint
 MAX_PEERS = 4096  # nodes that are remembered, some 10 MB at worst; the oldest is dropped first
@@ -50,6 +51,7 @@ class TxtRecord(Struct, frozen=True):
     cluster: str
     node_id: bytes
     endpoints: tuple[tuple[IPAddress, int], ...]
+    folder_ids: frozenset[str] = frozenset()
 
 
 def write_txt(own: Advertisement) -> dict[str, bytes]:
@@ -65,6 +67,8 @@ def write_txt(own: Advertisement) -> dict[str, bytes]:
         "node": own.node_id.hex().encode(),
         "instance": own.instance_id.encode("utf-8", "replace")[:MAX_INSTANCE_BYTES].decode("utf-8", "ignore").encode(),
     }
+    if own.folder_ids:
+        txt["folder"] = ",".join(own.folder_ids[:MAX_FOLDER_IDS]).encode()
     for number, (address, port) in enumerate(dialable(own.endpoints)):
         plain = str(address).partition("%")[0]  # a zone has a meaning on this host only
         txt[f"e{number}"] = str(Endpoint(plain, port)).removeprefix("tcp://").encode()
@@ -106,7 +110,8 @@ def read_txt(text: bytes) -> TxtRecord | None:
     if not is_node_id(node_id) or len(node) != 2 * NODE_ID_BYTES:
         raise MalformedRecordError("no node id")
     texts = [keys[key] for number in range(MAX_ENDPOINTS) if (key := f"e{number}".encode()) in keys]
-    return TxtRecord(name, node_id, tuple(_read_endpoint(endpoint) for endpoint in texts))
+    folder_ids = frozenset(keys.get(b"folder", b"").decode("latin-1").split(",")) - {""}
+    return TxtRecord(name, node_id, tuple(_read_endpoint(endpoint) for endpoint in texts), folder_ids)
 
 
 class PeerFilter:
@@ -134,7 +139,7 @@ class PeerFilter:
         self._loopback_only = loopback_only
         self._known: dict[str, DiscoveredPeer] = {}
         self.others: dict[str, str] = {}
-        """Other clusters, by the name of the instance."""
+        """Other clusters, by the name of the instance. The own cluster's name stands for another folder."""
 
     def peer_of(
         self, name: str, text: bytes, *, addresses: Sequence[str] = (), port: int | None = None
@@ -150,7 +155,7 @@ class PeerFilter:
             return None
         if record is None or record.node_id == self.own.node_id:
             return None
-        if record.cluster != self.own.cluster:
+        if record.cluster != self.own.cluster or self._is_in_other_folder(record):
             if len(self.others) < MAX_PEERS:
                 self.others[name.lower()] = record.cluster
             return None
@@ -170,6 +175,10 @@ class PeerFilter:
             del self._known[next(iter(self._known))]
         self._known[key] = peer
         return peer
+
+    def _is_in_other_folder(self, record: TxtRecord) -> bool:
+        # A node without a folder has another key, and the failed handshake explains that better.
+        return bool(record.folder_ids and self.own.folder_ids) and record.folder_ids.isdisjoint(self.own.folder_ids)
 
     def forget(self, name: str) -> None:
         """Forget an instance that is gone. If it appears again, it counts as new."""
@@ -228,10 +237,12 @@ def clusters_seen(own: str, others: Iterable[str]) -> list[str]:
         cluster, count = cluster_and_count
         return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(own, cluster, strict=False))), count
 
+    def place(cluster: str) -> str:
+        return "the unnamed cluster of another folder" if cluster == own else f"cluster {cluster!r:.80}"
+
     counts = sorted(Counter(others).items(), key=similarity, reverse=True)[:MAX_NAMED]
     return [
-        f"{count} process{'es were' if count > 1 else ' was'} found in cluster {cluster!r:.80}"
-        for cluster, count in counts
+        f"{count} process{'es were' if count > 1 else ' was'} found in {place(cluster)}" for cluster, count in counts
     ]
 
 

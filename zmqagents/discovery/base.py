@@ -27,6 +27,8 @@ class Advertisement:
     """A label for people; it need not be unique."""
     endpoints: tuple[str, ...]
     """``tcp://host:port`` of the data sockets; if empty, the node discovers others without advertising."""
+    folder_ids: tuple[str, ...] = ()
+    """The ids of the unnamed cluster's folder. Nodes that advertise only other ones are not reported."""
 
 
 @dataclass(frozen=True, slots=True)

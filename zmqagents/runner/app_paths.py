@@ -15,6 +15,7 @@ from pathlib import Path
 
 from zmqagents.config import VARIABLES
 from zmqagents.errors import ConfigError
+from zmqagents.folder import Folder, is_same, working_directory
 from zmqagents.state import urls
 
 
@@ -23,11 +24,11 @@ class AppPaths:
 
     def __init__(self, app_dir: Path) -> None:
         resolved = Path.cwd()
-        spellings = (app_dir, Path(os.environ.get("PWD", "")))
-        self._directory = next(
-            (path for path in spellings if path.is_absolute() and _is_same(path, resolved)), resolved
-        )
+        self._directory = app_dir if app_dir.is_absolute() and is_same(app_dir, resolved) else working_directory()
         self.app_dir = self._directory / app_dir
+        # A service may run in /, or in its user's home, beside other projects.
+        self._project = app_dir if app_dir.is_absolute() else self._directory
+        self._links = Folder.at(self._project).paths[1:]
         self._python = Path(sys.executable)
         if self._directory != resolved:
             _pin_state_file()
@@ -39,20 +40,19 @@ class AppPaths:
         """The interpreter for a new worker."""
         return str(self._python) if self._python.exists() else sys.executable
 
+    @property
+    def folder(self) -> Folder:
+        """The folder of a new worker: an absolute ``--app-dir``, or else the working directory."""
+        return Folder(tuple(dict.fromkeys((*Folder.at(self._project).paths, *self._links))))
+
     def enter(self) -> None:
         """Change to the present app version, which new workers inherit. Raises ConfigError if the link is broken."""
-        if _is_same(self._directory, Path()):
+        if is_same(self._directory, Path()):
             return
         try:
             os.chdir(self._directory)
         except OSError as error:
             raise ConfigError(f"can't enter {self._directory}: {error.strerror}") from None
-
-
-def _is_same(path: Path, other: Path) -> bool:
-    with suppress(OSError):
-        return path.samefile(other)
-    return False
 
 
 def _pin_state_file() -> None:

@@ -46,6 +46,8 @@ class Launch(msgspec.Struct, frozen=True):
 
     application: AppSpec
     settings: dict[str, Any]
+    folder: tuple[str, ...]
+    """The paths of the project's ``Folder``."""
     preload: tuple[str, ...] | None = None
     """The modules that a worker of ``zmqagents dev`` imports while it waits for ``START``."""
 

@@ -163,7 +163,7 @@ class Supervisor:
         siblings = [worker.report.endpoint for worker in self.workers if worker.report.endpoint]
         try:
             self._paths.enter()
-            launch = Launch(self._application, self.slots.settings(slot, siblings), preload)
+            launch = Launch(self._application, self.slots.settings(slot, siblings), self._paths.folder.paths, preload)
         except ConfigError as error:
             logger.error("worker-start-failed", "worker %d failed to start: %s", slot + 1, error)  # noqa: TRY400 - the message suffices
             raise StartError from error

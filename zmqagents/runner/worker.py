@@ -21,6 +21,7 @@ from zmqagents._platform.memory import freeze_imports, has_default_collector
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError, StoreError
+from zmqagents.folder import Folder, assign
 from zmqagents.runner.control import HEARTBEAT_S, AppSpec, Inventory, Launch, Report
 from zmqagents.runner.event_loop import WorkerLoop
 from zmqagents.runner.footprint import FootprintRecorder
@@ -50,6 +51,7 @@ async def serve(
     recorder: FootprintRecorder | None = None,
 ) -> None:
     """Create the runtime, set it up, and run it until the runner, a signal or the application stops it."""
+    assign(Folder(launch.folder))
     runtime = factory(**launch.settings)
     if inspect.isawaitable(runtime):
         runtime = await runtime

@@ -18,6 +18,7 @@ from zmqagents.runtime.administration.backup import (
     pending_reminders,
 )
 from zmqagents.runtime.administration.messages import MessageFilter, Moment, forget_user
+from zmqagents.runtime.default_store import refusal_for_commands
 from zmqagents.runtime.durable.hosts.heartbeats import announce_stop_of
 
 __all__ = [
@@ -38,4 +39,5 @@ __all__ = [
     "parse_document",
     "pending_reminders",
     "redo_from",
+    "refusal_for_commands",
 ]

@@ -1,0 +1,346 @@
+"""The default store of the unnamed cluster, which belongs to the first folder that uses it.
+
+A process uses the store once it hosts a persisted type or stores work. Its folder then becomes the *owner*, or else it
+is refused. A store of an earlier release has data but no owner, so asking for a type that has data there counts too.
+
+Every other process is a *visitor*, such as a caller or a stateless worker. It sees none of the store's data. But it has
+records to share with the processes of its folder: heartbeats, subscriptions and rate limits. Their keys and queues get
+a prefix for that folder, which hides them from all others. If the folder becomes the owner, they lose the prefix.
+
+A folder has several paths, and a new one with each deploy. So the store maps each path that it has seen to a *project*,
+which is named by the id of its first path.
+
+*Rejected:* a store for each folder, since a deploy into a new folder would silently start empty.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+from zmqagents.config import RuntimeConfig
+from zmqagents.errors import ConfigError
+from zmqagents.folder import UNNAMED, Folder, is_same
+from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in
+from zmqagents.runtime.schema import (
+    ANNOUNCEMENT,
+    BACKFILL,
+    HEARTBEAT,
+    MESSAGE,
+    RATE,
+    REMINDER_ROWS,
+    SUBSCRIPTIONS,
+    TOTAL,
+    USAGE,
+    USAGE_SCAN,
+)
+from zmqagents.state.engine import FullError, RejectedError
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.opening import describe_store, open_store
+from zmqagents.state.reads import (
+    ALL,
+    INTERNAL,
+    CountQueues,
+    GetOutcomes,
+    GetRecords,
+    ListQueue,
+    ListRecords,
+    ListRows,
+    QueueCount,
+    QueueCursor,
+    Read,
+)
+from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
+from zmqagents.state.sqlite import SqliteStore
+from zmqagents.state.store import Row
+from zmqagents.state.upgrades import EARLIER_STARTS
+from zmqagents.state.urls import DefaultUrl, url_of
+
+_Keyed = TypeVar("_Keyed", StoredRecord, QueueCursor)
+
+_OWNER = f"{INTERNAL}folder"  # the key and queue of a _Place
+_PATHS = f"{INTERNAL}path/"  # the queue of the other _Places; with a path's id, the key
+_VISITORS = f"{INTERNAL}visitor/"  # and a project, a slash and a record's own key or queue
+
+_BOOKKEEPING = (INTERNAL, *(kind.prefix for kind in (HEARTBEAT, SUBSCRIPTIONS, ANNOUNCEMENT, RATE, USAGE, USAGE_SCAN)))
+"""The records that a visitor may write."""
+_INHERITED = (SUBSCRIPTIONS.prefix, ANNOUNCEMENT.prefix, *EARLIER_STARTS)
+"""Those that a new visitor copies from a store without an owner, since they may be from its own earlier release."""
+_DERIVED = (BACKFILL.prefix, TOTAL.prefix, USAGE_SCAN.prefix)
+"""Those that describe the data that a visitor has seen, and so don't hold for the whole store."""
+
+
+def store_for(config: RuntimeConfig, folder: Folder | None) -> GroupCommit | None:
+    """Create a runtime's store, if it has one. Raises what ``open_store`` does."""
+    if folder is not None and isinstance(config.state, DefaultUrl):
+        return DefaultStore(config.state, folder)
+    return None if config.state is None else open_store(config.state)
+
+
+class DefaultStore(GroupCommit):
+    """The default store, as one folder sees it."""
+
+    def __init__(self, url: DefaultUrl, folder: Folder) -> None:
+        self._view = _FolderView(url.file, folder)
+        super().__init__(self._view, describe_store(url))
+
+    async def host_persisted(self, agent_type: str, *, is_started: bool) -> None:
+        """Take the store for a persisted type, now or at the start. Raises ConfigError if it is another's."""
+        if not is_started:
+            self._view.persisted_type = agent_type
+        elif not self._view.is_owner and not await self._call_unbatched(self._view.take):
+            raise ConfigError(f"state={self.name!r}: {self._view.refusal_of(agent_type)}")
+
+    def expect_work(self, start: str) -> None:
+        """Take the store if it has no owner, but has jobs, reminders or events for agents whose ids begin like this."""
+        self._view.expect(ListRecords(MESSAGE.of_agents(start), "", 1), ListRows(REMINDER_ROWS + start, "", 1))
+
+    def expect_data(self, start: str) -> None:
+        """Do what ``expect_work`` does, also for states."""
+        self.expect_work(start)
+        self._view.expect(ListRows(start, "", 1))
+
+
+async def refusal_for_commands(store: GroupCommit, folder: Folder) -> str | None:
+    """Return why a command in this folder may not use the default store; None if it may. This writes nothing."""
+    [record] = await store.get_records([_OWNER])
+    if record is None:
+        return None
+    owner = _Place.of(record)
+    places = [_Place.of(record) for record in await store.queued_records(_PATHS, (-1, ""), ALL)]
+    if owner.project in _projects_of(folder, places, owner):
+        return None
+    return (
+        f"the default store belongs to the unnamed cluster in {owner.path}. Run the command there, name your cluster"
+        f" with --cluster, or pass --state {store.name}"
+    )
+
+
+class _Place(NamedTuple):
+    """A path that the store has seen, and its project."""
+
+    project: str
+    path: str
+
+    @classmethod
+    def of(cls, record: StoredRecord) -> _Place:
+        project, _, path = os.fsdecode(record.header).partition(" ")
+        return cls(project, path)
+
+    def insertion(self, key: str, queue: str) -> Write:
+        return Write(key, ABSENT, StoredRecord(key, 1, queue, 0, os.fsencode(f"{self.project} {self.path}"), b""))
+
+
+def _projects_of(folder: Folder, places: Sequence[_Place], owner: _Place | None) -> set[str]:
+    """Return the folder's projects. It has two if it was used apart from the link that leads to it now."""
+    projects = {place.project for place in places if place.path in folder.paths}
+    if owner is not None and owner.project not in projects:
+        # A process without PWD doesn't know the link in which it was started, but the store may.
+        paths = (place.path for place in places if place.project == owner.project)
+        if any(is_same(Path(path), Path(folder.paths[0])) for path in paths):
+            projects.add(owner.project)
+    return projects
+
+
+class _FolderView(SqliteStore):
+    """The whole file for its owner, and only their own records for visitors."""
+
+    def __init__(self, file: Path, folder: Folder) -> None:
+        super().__init__(file)
+        self._folder = folder
+        self.persisted_type: str | None = None
+        """A persisted type that was registered before the start."""
+        self.is_owner = False
+        self._holder = ""
+        """A description of whose the store is, if it is somebody else's."""
+        self._project = ""
+        self._projects: set[str] = set()
+        self._expected: set[Read] = set()
+        self._identity_suffix: str | None = None
+
+    async def open(self) -> str:
+        """Open the file, and find out whose it is. Raises ConfigError if a persisted type can't have it."""
+        identity = await super().open()
+        if not self._project:
+            await self._enter()
+        await self._update()
+        if self.persisted_type is not None and not await self.take():
+            raise ConfigError(self.refusal_of(self.persisted_type))
+        # A seed may join this process to the owner's, which must not leave their stored work to it.
+        if self._identity_suffix is None:
+            self._identity_suffix = f"-{self._project}" if self._holder else ""
+        return identity + self._identity_suffix
+
+    def expect(self, *reads: Read) -> None:
+        """Take the store with the next request, if it has no owner and one of these reads finds anything."""
+        if not self.is_owner and not self._holder:
+            self._expected.update(reads)
+
+    async def take(self) -> bool:
+        """Make the folder the owner unless the store has one, and return whether it is the owner."""
+        await self._update()
+        if not self.is_owner and not self._holder:
+            await self._insert_owner()
+        return self.is_owner
+
+    def refusal_of(self, agent_type: str) -> str:
+        """Return why a persisted type can't be hosted."""
+        return f"agent type {agent_type!r} is persisted, but {self._refusal}"
+
+    @property
+    def _refusal(self) -> str:
+        return (
+            f"this default store belongs to {self._holder}. Give the project in {self._folder.paths[0]} a store of its"
+            ' own by naming its cluster: set ZMQAGENTS_CLUSTER=NAME, or pass cluster="NAME". If it is the same project,'
+            f" as after a move, keep its data with ZMQAGENTS_STATE={url_of(self._path)}"
+        )
+
+    # -- whose it is -------------------------------------------------------------------------------------------
+
+    async def _enter(self) -> None:
+        """Find the folder's project, and record those of its paths that are new."""
+        is_recorded = False
+        while not is_recorded:  # another process may have recorded one of them first
+            [record], records = await super()._read([GetRecords([_OWNER]), ListQueue(QueueCursor(_PATHS), ALL)])
+            owner = None if record is None else _Place.of(record)
+            places = [_Place.of(record) for record in records]
+            projects = _projects_of(self._folder, places, owner)
+            project = min(projects, default=self._folder.ids[0])
+            if owner is not None and owner.project in projects:
+                project = owner.project
+            known = {place.path for place in places}
+            writes = [
+                _Place(project, path).insertion(_PATHS + path_id, _PATHS)
+                for path, path_id in zip(self._folder.paths, self._folder.ids, strict=True)
+                if path not in known
+            ]
+            if owner is None and not projects:
+                for page in await super()._read([ListRecords(prefix, "", ALL) for prefix in _INHERITED]):
+                    writes += [_Prefix(project).write(Write(record.key, None, record)) for record in page]
+            try:
+                is_recorded = not writes or all(await super()._transact([Transaction(writes)]))
+            except FullError:  # a full store must not prevent a start
+                break
+        self._project = project
+        self._projects = projects | {project}
+
+    async def _update(self) -> None:
+        """Read whose the store is. A visitor does so with each request, since its folder may have taken it."""
+        if self.is_owner:
+            return
+        [[record, claim]] = await super()._read([GetRecords([_OWNER, CLAIM_KEY])])
+        expected, self._expected = self._expected, set()
+        if (cluster := owner_in([claim])) not in (None, UNNAMED):
+            self._holder = f"cluster {cluster!r}"
+        elif record is None:
+            self._holder = ""
+            if expected and any(await super()._read(list(expected))):
+                await self._insert_owner()
+        elif (owner := _Place.of(record)).project in self._projects:
+            await self._adopt_records()
+            self.is_owner = True
+        else:
+            self._holder = f"the unnamed cluster in {owner.path}"
+
+    async def _insert_owner(self) -> None:
+        place = _Place(self._project, self._folder.paths[-1])
+        await super()._transact([Transaction([place.insertion(_OWNER, _OWNER)])])  # another folder may be first
+        await self._update()
+
+    async def _adopt_records(self) -> None:
+        """Move the records that the folder has written as a visitor to their own keys."""
+        prefix = _Prefix(self._project)
+        [records] = await super()._read([ListRecords(prefix.text, "", ALL)])
+        moves = []
+        for record in records:
+            own = prefix.strip(record)
+            copies = [] if own.key.startswith(_DERIVED) else [Write(own.key, None, own)]
+            moves.append(Transaction([Write(record.key, record.version, None), *copies]))
+        if moves:
+            await super()._transact(moves)
+
+    # -- requests ----------------------------------------------------------------------------------------------
+
+    async def _is_visitor(self, *, stores_data: bool) -> bool:
+        """Return whether a request is a visitor's. Raises RejectedError if it would store data in another's store."""
+        await self._update()
+        if stores_data and not await self.take():
+            raise RejectedError(self._refusal)
+        return not self.is_owner
+
+    async def _read(self, reads: Sequence[Read]) -> list[Any]:
+        if not self.is_owner:
+            prefix = _Prefix(self._project)
+            results = await super()._read([prefix.read(read) for read in reads])
+            if await self._is_visitor(stores_data=False):  # afterwards, since an adoption may have moved the records
+                return [[prefix.strip_item(item) for item in result] for result in results]
+        return await super()._read(reads)
+
+    async def _transact(self, transactions: Sequence[Transaction]) -> list[bool]:
+        if not self.is_owner and await self._is_visitor(stores_data=any(map(_stores_data, transactions))):
+            prefix = _Prefix(self._project)
+            transactions = [Transaction([prefix.write(write) for write in writes]) for writes, _ in transactions]
+        return await super()._transact(transactions)
+
+    async def _claim(self, keys: Sequence[str]) -> list[Row]:
+        # An activation holds its row. Any other claim precedes a deletion, and a visitor has no row to delete.
+        if not self.is_owner and await self._is_visitor(stores_data=not self._held.isdisjoint(keys)):
+            return [Row(key, 1, None) for key in keys]
+        return await super()._claim(keys)
+
+    async def forget(self, keys: Sequence[str]) -> None:
+        """Delete rows with their outcomes and chunks. A visitor has none."""
+        if not await self._is_visitor(stores_data=False):
+            await super().forget(keys)
+
+    async def purge_outcomes(self, limit: int) -> int:
+        """Delete up to ``limit`` expired outcomes, and return how many. A visitor has none."""
+        return await super().purge_outcomes(limit) if self.is_owner else 0
+
+
+def _stores_data(transaction: Transaction) -> bool:
+    writes, changes = transaction
+    has_state = any(change.value or change.outcomes for change in changes)
+    return has_state or any(write.record is not None and not write.key.startswith(_BOOKKEEPING) for write in writes)
+
+
+class _Prefix:
+    """Translates a visitor's keys and queues to the stored ones, and back."""
+
+    def __init__(self, project: str) -> None:
+        self.text = f"{_VISITORS}{project}/"
+
+    def write(self, write: Write) -> Write:
+        key, expected, record = write
+        if record is not None:
+            record = record._replace(key=self.text + key, queue=self.text + record.queue)
+        return Write(self.text + key, expected, record)
+
+    def read(self, read: Read) -> Read:
+        match read:
+            case GetRecords(keys):
+                return GetRecords([self.text + key for key in keys])
+            case GetOutcomes(asked):
+                return GetOutcomes([(self.text + key, message_id) for key, message_id in asked])
+            case ListRecords() | ListRows():
+                return read._replace(prefix=self.text + read.prefix, after=read.after and self.text + read.after)
+            case ListQueue(cursor, limit):
+                return ListQueue(self._cursor(cursor), limit)
+            case CountQueues(cursors):
+                return read._replace(cursors=[self._cursor(cursor) for cursor in cursors])
+
+    def _cursor(self, cursor: QueueCursor) -> QueueCursor:
+        return QueueCursor(self.text + cursor.queue, cursor.due_ms, self.text + cursor.key)
+
+    def strip(self, stored: _Keyed) -> _Keyed:
+        return stored._replace(key=stored.key.removeprefix(self.text), queue=stored.queue.removeprefix(self.text))
+
+    def strip_item(self, item: object) -> object:
+        """Translate one item of a read's result."""
+        if isinstance(item, StoredRecord):
+            return self.strip(item)
+        if isinstance(item, QueueCount) and item.rest is not None:
+            return item._replace(rest=self.strip(item.rest))
+        return item
