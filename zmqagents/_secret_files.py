@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 from zmqagents._input import decode_text
 from zmqagents._secrets import masked
 
 MAX_BYTES = 65 << 20  # far more than a file of tokens has; a device or pipe may never end
+
+_RULER = re.compile(r"[\W_]+|([\W_])\1{3}.*")
 
 
 class FileTooLargeError(ValueError):
@@ -27,6 +30,30 @@ def read_bytes(path: str | os.PathLike[str], max_bytes: int = MAX_BYTES) -> byte
 def read_text(path: str | os.PathLike[str], max_bytes: int = MAX_BYTES) -> str:
     """Read a file as ``read_bytes`` does, and decode it. Raises ValueError if it is not UTF-8."""
     return decode_text(read_bytes(path, max_bytes))
+
+
+def credential_lines(content: bytes) -> tuple[dict[int, str], dict[int, str]]:
+    """Return the lines of a token or key file that are neither blank nor comments, and why others can't be decoded.
+
+    Both are by line number. Only CR and LF end a line: ``str.splitlines`` would also end a comment at a form feed or
+    U+2028, and make a line of its rest.
+    """
+    lines: dict[int, str] = {}
+    problems: dict[int, str] = {}
+    for number, encoded in enumerate(content.splitlines(), 1):
+        try:
+            line = decode_text(encoded).replace("\ufeff", " ").strip()  # each concatenated file may have that mark
+        except ValueError as error:
+            problems[number] = str(error)
+            continue
+        if line and not line.startswith("#"):
+            lines[number] = line
+    return lines, problems
+
+
+def is_ruler(word: str) -> bool:
+    """Return whether a word is a row of punctuation, or starts with one, as ``====keys====`` does."""
+    return _RULER.fullmatch(word) is not None
 
 
 def read_password(path: str) -> str:

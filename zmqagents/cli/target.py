@@ -29,13 +29,13 @@ class Target:
     key_file: KeyFile = None
 
     def keys(self) -> dict[str, str]:
-        """Return the unvalidated keys by setting, from the key file or the environment.
+        """Return the keys by setting, from the key file or the environment.
 
-        Raises ConfigError for an invalid file.
+        Raises ConfigError for an invalid file. Keys in variables are not validated.
         """
         if self.key_file is not None:
-            return keys_from_file(self.key_file, "--key-file")
-        return keys_from_environment(os.environ)
+            return keys_from_file(self.key_file, "--key-file", for_member=True)
+        return keys_from_environment(os.environ, for_member=True)
 
     def settings(self) -> Settings:
         """Return the settings from the options. Raises ConfigError for an invalid key file."""

@@ -1,167 +1,86 @@
-"""Parses the lines of a token file, as people write them. No error or warning quotes any of them."""
+"""Parses the lines of a token file: ``USER TOKEN`` or ``USER TOKEN groups=ONE,OTHER``, and nothing else.
+
+No problem quotes any part of a line, since a misplaced token may be any of its words.
+"""
 
 from __future__ import annotations
 
 import re
-from collections import Counter
-from itertools import product
-from typing import NamedTuple
+from collections import defaultdict
+from collections.abc import Mapping
 
-from zmqagents._input import is_quoted
-from zmqagents._logging import Log
-from zmqagents.errors import ConfigError
+from zmqagents._input import QUOTES, is_quoted
+from zmqagents._secret_files import is_ruler
 from zmqagents.runtime.api.users import User
-
-logger = Log()
 
 MIN_TOKEN_CHARS = 16  # too many combinations to guess
 
-_BOM = "\ufeff"  # concatenated files have one on later lines
-_TOKEN = re.compile(f"[!-~]{{{MIN_TOKEN_CHARS},}}")
-_QUOTED = r"""(?:"[^"]+"|'[^']+')"""
-_LINE_FORMS = (
-    re.compile(rf"(?P<user>{_QUOTED}|[\w.@+-]+)\s*(?P<separator>[:,;=|])\s*(?P<token>\S+)"),
-    re.compile(rf"""(?:(?P<user>{_QUOTED}|[^\s"']\S*)\s+)?(?P<separator>)(?P<token>\S+)"""),
-)
-_WITH_GROUPS = re.compile(r"(?P<credential>.*\S)\s+groups=(?P<groups>[^\s,\"']+(?:,[^\s,\"']+)*)\s*")
-_EMAIL = re.compile(r"[\w.+-]+@[\w.-]+")
-_CLASS_CHANGE = re.compile(r"\d(?=[A-Za-z])|[A-Za-z](?=\d)|[a-z](?=[A-Z])")
-_MIN_CLASS_CHANGES = 4  # a random token has about one per two characters, and a name has few
-_DEFAULT_USER = "default"
-_SWAPPED = (
-    "%s, line %d: the columns look swapped, so anyone who knows the user's name may have its token. Write USER TOKEN"
-)
+_USER_START = re.compile(r"[+@]?\w")  # not another language's comment, or a bullet; but a phone number or a handle
+_PRINTABLE_ASCII = re.compile("[!-~]+")
+_GROUPS = re.compile(r"""groups=([^,"']+(?:,[^,"']+)*)""")
+_GROUPS_START = re.compile("groups?=", re.IGNORECASE)
+_EMAIL = re.compile(r"(?=.*\.)\W?[\w.+'%:-]+@[\w.-]+\W{0,2}")
 
 
-class _Credential(NamedTuple):
-    """One reading of a line of a token file."""
-
-    user: str
-    token: str
-    separator: str = ""
-    """What stands between the two, if it is not whitespace."""
-
-
-def credential_lines(text: str) -> dict[int, str]:
-    """Return the lines that are neither blank nor comments, by their numbers."""
-    numbered = enumerate(text.splitlines(), 1)
-    return {number: line for number, line in numbered if line.lstrip(_BOM).strip()[:1] not in ("", "#")}
-
-
-def users_by_token(text: str, label: str) -> dict[str, User | str]:
-    """Return the literal reading of each line, and its intended one where that is unambiguous. Raises ConfigError.
-
-    A literal reading always wins: clients may have used it, and the user's id is part of the keys of stored agents.
-    """
-    lines = credential_lines(text)
-    groups: dict[int, list[str]] = {}
+def users_by_token(lines: Mapping[int, str]) -> tuple[dict[str, User | str], dict[int, str]]:
+    """Return the users of the valid lines by their tokens, and the problem of each other line by its number."""
+    users: dict[str, User | str] = {}
+    problems: dict[int, str] = {}
+    numbers_by_token: defaultdict[str, list[int]] = defaultdict(list)
     for number, line in lines.items():
-        lines[number], groups[number] = _split_groups(line, f"{label}, line {number}")
-        if _looks_swapped(lines[number]):
-            logger.warning("token-line-swapped", _SWAPPED, label, number)
-    literal = {number: found for number, line in lines.items() if (found := _literal_reading(line))}
-    intended = {number: found for number, line in lines.items() if (found := _intended_reading(line))}
-    users: dict[str, str] = {}
-    line_of: dict[str, int] = {}
-    for number in lines:
-        credential = literal.get(number) or intended.get(number)
-        if credential is None or credential.token in users:
-            raise ConfigError(
-                f"{label}, line {number}: write USER TOKEN, with a unique token of {MIN_TOKEN_CHARS} or more ASCII"
-                " characters, such as what `openssl rand -hex 16` prints"
-            )
-        users[credential.token] = credential.user
-        line_of[credential.token] = number
-    claims = Counter(token for token, _ in {(reading.token, reading.user) for reading in intended.values()})
-    for number, credential in intended.items():
-        if claims[credential.token] == 1:  # a token that two users share must not give one the other's agents
-            users.setdefault(credential.token, credential.user)
-            line_of.setdefault(credential.token, number)
-        if problem := _problem(credential, users.get(credential.token), claims[credential.token]):
-            logger.warning(
-                "token-line-malformed",
-                "%s, line %d: %s. Write USER TOKEN, separated by a space",
-                label,
-                number,
-                problem,
-            )
-    return {token: User(user, names) if (names := groups[line_of[token]]) else user for token, user in users.items()}
+        try:
+            token, user = _parse(line)
+        except ValueError as error:
+            problems[number] = str(error)
+        else:
+            users[token] = user
+            numbers_by_token[token].append(number)
+    for token, (first, *repeats) in numbers_by_token.items():
+        if repeats:  # neither line counts, or a copied token could give its holder another user's agents
+            del users[token]
+            problems[first] = f"line {repeats[0]} has the same token"
+            problems.update(dict.fromkeys(repeats, f"line {first} has the same token"))
+    return users, problems
 
 
-def _split_groups(line: str, label: str) -> tuple[str, list[str]]:
-    """Split a line into its credential and its groups.
-
-    A line that is a valid credential as a whole has none.
-    """
-    match = _WITH_GROUPS.fullmatch(line)
-    if match is None:
-        return line, []
-    if _literal_reading(line) or _intended_reading(line):
-        logger.warning(
-            "token-line-malformed",
-            "%s: the field that starts with groups= is read as the token. Write USER TOKEN groups=NAME",
-            label,
-        )
-        return line, []
-    return match["credential"], match["groups"].split(",")
-
-
-def _literal_reading(line: str) -> _Credential | None:
-    """Read the line as one or two words, with whatever quotes and punctuation they have."""
-    *user, token = line.split()
-    if len(user) > 1 or not _TOKEN.fullmatch(token):
-        return None
-    return _Credential(user[0] if user else _DEFAULT_USER, token)
+def _parse(line: str) -> tuple[str, User | str]:
+    """Return a line's token and user. Raises ValueError with the cause."""
+    user, *rest = line.split()
+    _check_user(user)
+    if not rest:
+        raise ValueError("it has only one word, but needs a user and a token, with a space between them")
+    if any(word.startswith("#") for word in rest):
+        raise ValueError("a word starts with #, but a comment needs a line of its own")
+    token, *options = rest
+    _check_token(token)
+    if not options:
+        return token, user
+    groups = _GROUPS.fullmatch(options[0])
+    if groups is None or len(options) > 1:
+        raise ValueError("only groups=ONE,OTHER may follow the token, without spaces, quotes or empty names")
+    return token, User(user, groups[1].split(","))
 
 
-def _intended_reading(line: str) -> _Credential | None:
-    """Read the line without quotes, and split at another separator if it has one."""
-    for form, text in product(_LINE_FORMS, _readings(line.lstrip(_BOM).strip())):
-        if match := form.fullmatch(text):
-            user, separator, token = match.groups(_DEFAULT_USER)
-            if separator in (",", ";"):
-                token = token.rstrip(separator)  # a spreadsheet's empty columns
-            token = _strip_quotes(token)
-            is_reversed = separator and _EMAIL.fullmatch(token)  # TOKEN,USER must not make a known address a token
-            if _TOKEN.fullmatch(token) and not is_reversed:
-                return _Credential(_strip_quotes(user), token, separator)
-    return None
+def _check_user(user: str) -> None:
+    if user.startswith(QUOTES):
+        raise ValueError("the user starts with a quote")
+    if not _USER_START.match(user):
+        raise ValueError("the user doesn't start with a letter, a digit or _; only # starts a comment")
+    if user.endswith((":", ",", ";")):
+        raise ValueError("the user ends with a colon, comma or semicolon, but only a space may follow it")
 
 
-def _readings(line: str) -> list[str]:
-    """Return the line, and then what is inside any quotes around it."""
-    return [line, line[1:-1], line[1:-1].strip()] if is_quoted(line) else [line]
-
-
-def _strip_quotes(text: str) -> str:
-    text = text.lstrip(_BOM).strip()
-    return text[1:-1].strip() if is_quoted(text) else text
-
-
-def _problem(intended: _Credential, actual_user: str | None, claims: int) -> str:
-    """Return what to warn of; "" if nothing. It quotes no user, which may be the first part of a token."""
-    if claims > 1:
-        return "another user has the same token, so the line is read literally, with any quotes and punctuation"
-    if actual_user != intended.user:
-        return "the quotes or punctuation around the user count as part of its name, which selects its agents"
-    if intended.separator:
-        return f"the text before {intended.separator!r} is read as the user, and the rest as the token"
-    return ""
-
-
-def _looks_swapped(line: str) -> bool:
-    """Return whether the line seems to be TOKEN USER.
-
-    That only gets a warning: ids may be random, and tokens may be words.
-    """
-    match = next(filter(None, (form.fullmatch(line.strip()) for form in _LINE_FORMS)), None)
-    if match is None or match["user"] is None:
-        return False
-    user, token = _strip_quotes(match["user"]), _strip_quotes(match["token"])
-    if _EMAIL.fullmatch(user) or not _TOKEN.fullmatch(user):
-        return False
-    return bool(_EMAIL.fullmatch(token)) or (_looks_random(user) and not _looks_random(token))
-
-
-def _looks_random(word: str) -> bool:
-    return len(_CLASS_CHANGE.findall(word)) >= _MIN_CLASS_CHANGES
+def _check_token(token: str) -> None:
+    """Raise ValueError unless the word can be a secret. Others end up in its place if it is missing or misplaced."""
+    if _GROUPS_START.match(token):
+        raise ValueError("the token is missing before the groups")
+    if _EMAIL.fullmatch(token):
+        raise ValueError("the second word is an e-mail address, not a token")
+    if is_quoted(token):
+        raise ValueError("the token is in quotes")
+    if len(token) < MIN_TOKEN_CHARS:
+        raise ValueError(f"the second word, the token, has fewer than {MIN_TOKEN_CHARS} characters")
+    if not _PRINTABLE_ASCII.fullmatch(token):
+        raise ValueError("the token has a character that is not printable ASCII")
+    if is_ruler(token):
+        raise ValueError("the second word is a row of punctuation, not a token")

@@ -1,4 +1,4 @@
-"""Token files as people write them: a line's literal reading always counts, and its intended one too."""
+"""A line of a token file is blank, a comment or the documented form. Any other is refused, with its cause."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from starlette.requests import Request
 from zmqagents import ConfigError, User
 from zmqagents.http import TokenFile
 
-TOKEN = "s3cret-0123456789"
+TOKEN, OTHER = "s3cret-0123456789", "s3cret-9876543210"
+ADDRESS = "ann.lee@example.com"
 
 
 @pytest.fixture
@@ -25,11 +26,58 @@ def load(tmp_path_factory):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
-@pytest.mark.parametrize("line", ["änn {}", "änn\t{} ", 'änn "{}"', "'änn' '{}'", '"änn {}" '])
-async def test_encoding_quotes_and_blanks_are_no_part_of_a_token(load, caplog, line, encoding):
-    user_of = load(f"# users\r\n\r\n{line.format(TOKEN)}\r\n\ufeff# from another file\r\n", encoding)
-    assert await user_of(TOKEN) == "änn"
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("line", ["änn {}", "  änn\t{} ", "änn\xa0{}\xa0"])
+async def test_encoding_line_ends_and_blanks_change_nothing(load, caplog, line, end, encoding):
+    lines = ["# users", "", line.format(TOKEN), "\ufeff  #from another file", f"\ufeffbob {OTHER} groups=b,a"]
+    user_of = load(end.join(lines), encoding)
+    assert (await user_of(TOKEN), await user_of(OTHER)) == ("änn", User("bob", {"a", "b"}))
     assert not caplog.records
+
+
+@pytest.mark.parametrize("user", [ADDRESS, "shop:ann", "_cron", "+4917012345678", "@ann", "6f1c2a9e-77b1-4c0d", "YQ=="])
+@pytest.mark.parametrize("token", [f"+/{TOKEN}==", f"id:{TOKEN}", f"p@{TOKEN}", f"'!{TOKEN}#"])
+async def test_punctuation_within_a_user_or_token_is_part_of_it(load, user, token):
+    user_of = load(f"{user} {token}\n")
+    assert (await user_of(token), await user_of(TOKEN)) == (user, None)
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        (TOKEN, "only one word"),
+        (ADDRESS, "only one word"),
+        (f"ann:{TOKEN}", "only one word"),
+        (f"ann,{TOKEN} groups=managers", "token is missing"),
+        (f"{ADDRESS}  groups=managers,finance", "token is missing"),
+        (f"{ADDRESS}  Group=managers,finance", "token is missing"),
+        (f"{TOKEN} {ADDRESS}", "e-mail address"),
+        (f"ann <{ADDRESS}>", "e-mail address"),
+        (f"{TOKEN} ann", "fewer than 16 characters"),
+        (f"ann {TOKEN}é", "not printable ASCII"),
+        (f'ann "{TOKEN}"', "token is in quotes"),
+        (f'"ann {TOKEN}"', "user starts with a quote"),
+        (f"ann: {TOKEN}", "user ends with a colon"),
+        (f"// {TOKEN}", "only # starts a comment"),
+        (f"ann #{TOKEN}", "a comment needs a line of its own"),
+        (f"ann {TOKEN} # Ann", "a comment needs a line of its own"),
+        ("ann ********************", "row of punctuation"),
+        (f"ann {TOKEN} managers", "only groups="),
+        (f"ann {TOKEN} groups=", "only groups="),
+        (f"ann {TOKEN} groups=a, b", "only groups="),
+        (f"ann {OTHER}", "line 1 has the same token"),
+    ],
+)
+def test_invalid_line_is_refused_with_its_number_and_cause_but_not_its_text(load, line, cause):
+    with pytest.raises(ConfigError, match=f"the token file .*file, .*line 4: [^;]*;?[^;]*{cause}") as caught:
+        load(f"bob {OTHER}\n\n# a comment\n{line}\n")
+    assert "s3cret" not in str(caught.value)
+    assert "ann.lee" not in str(caught.value)
+
+
+def test_error_lists_the_first_invalid_lines_and_counts_the_rest(load):
+    with pytest.raises(ConfigError, match=r"line 1: .* fewer .*; line 2, line 3, line 4, line 5: .*; and 96 more\."):
+        load("ann short\n" + "ann\n" * 100)
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
@@ -38,66 +86,6 @@ def test_file_in_utf_16_is_refused(load, encoding):
         load(f"ann {TOKEN}\r\n", encoding)
 
 
-@pytest.mark.parametrize("line", ["ann:{}", "ann,{}", "ann;{};;", "ann={}", "ann|{}", '"ann","{}"', '"ann:{}"'])
-async def test_line_with_another_separator_has_both_readings_and_a_warning(load, caplog, line):
-    user_of = load(f"\n{line.format(TOKEN)}\n")
-    assert await user_of(TOKEN) == "ann"
-    assert await user_of(line.format(TOKEN)) == "default"
-    [warning] = caplog.messages
-    assert "line 2: the text before" in warning
-    assert "ann" not in warning
-    assert TOKEN not in warning
-
-
-@pytest.mark.parametrize(
-    ("line", "user"), [("ann = {}", "ann"), ("jürgen:{}", "jürgen"), ('"Ann Lee" {}', "Ann Lee"), ("'{}'", "default")]
-)
-async def test_line_gets_its_intended_user(load, line, user):
-    assert await load(line.format(TOKEN))(TOKEN) == user
-
-
-@pytest.mark.parametrize("user", ["ann:", "ann,", '"ann"', "\ufeffann"])
-async def test_user_with_punctuation_keeps_the_name_under_which_its_agents_are_stored(load, caplog, user):
-    assert await load(f"\n{user} {TOKEN}")(TOKEN) == user
-    assert "count as part of its name" in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("line", "user"), [(f"{TOKEN}==", "default"), (f"ann id:{TOKEN}", "ann"), (f"shop:ann id={TOKEN}", "shop:ann")]
-)
-async def test_separator_within_a_user_or_token_is_left_alone(load, caplog, line, user):
-    user_of = load(line)
-    assert await user_of(line.split()[-1]) == user
-    assert await user_of(TOKEN) is None
-    assert not caplog.records
-
-
-async def test_token_with_real_quotes_still_authenticates(load):
-    assert await load(f'ann "{TOKEN}"')(f'"{TOKEN}"') == "ann"
-
-
-@pytest.mark.parametrize(("second", "user"), [("bob:{}", None), ("bob {}", "bob")])
-async def test_shared_token_gets_no_intended_reading(load, caplog, second, user):
-    user_of = load(f"ann:{TOKEN}\n{second.format(TOKEN)}")
-    assert await user_of(TOKEN) == user
-    assert "line 1: another user has the same token" in caplog.text
-
-
-async def test_address_after_a_token_does_not_become_a_token(load):
-    assert await load(f"{TOKEN},ann.lee@example.com")("ann.lee@example.com") is None
-
-
 def test_error_for_another_encoding_says_how_to_save_the_file(load):
-    with pytest.raises(ConfigError, match="save the file as UTF-8"):
-        load(f"änn {TOKEN}", "cp1252")
-
-
-@pytest.mark.parametrize("line", ["ann {} groups=a,b", '"ann" "{}"\tgroups=b,a ', "ann:{} groups=a,b"])
-async def test_line_names_groups(load, line):
-    user_of = load(f"{line.format(TOKEN)}\nbob {TOKEN}b\n")
-    assert (await user_of(TOKEN), await user_of(f"{TOKEN}b")) == (User("ann", {"a", "b"}), "bob")
-
-
-async def test_token_that_looks_like_groups_keeps_its_meaning(load, caplog):
-    assert await load("ann groups=managers,finance")("groups=managers,finance") == "ann"
-    assert "read as the token" in caplog.text
+    with pytest.raises(ConfigError, match="line 2: it is not UTF-8 text: save the file as UTF-8"):
+        load(f"bob {OTHER}\nänn {TOKEN}", "cp1252")
