@@ -1,9 +1,9 @@
 -- Moves a PostgreSQL store from the schema public to the schema zmqagents.
 --
--- 1. Stop all processes.
--- 2. Create the role and the schema, as in docs/state-stores.md#postgresql.
--- 3. Run this file as the tables' owner.
--- 4. Change the URL of every process before you start it. With the former role, it creates an empty store, and warns.
+-- Stop all processes, and run this file as the tables' owner. The URL stays, unless it sets a search_path.
+-- Any other role that uses the store also needs: GRANT USAGE ON SCHEMA zmqagents TO that_role;
+
+CREATE SCHEMA IF NOT EXISTS zmqagents;
 
 DO $$
 DECLARE item text;
@@ -15,6 +15,5 @@ BEGIN
         WHERE pronamespace = 'public'::regnamespace AND starts_with(proname, 'zmqagents_')
     LOOP
         EXECUTE format('ALTER %s SET SCHEMA zmqagents', item);
-        EXECUTE format('ALTER %s OWNER TO zmqagents', replace(item, 'public.', 'zmqagents.'));
     END LOOP;
 END $$;

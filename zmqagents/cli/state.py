@@ -181,19 +181,21 @@ def claim(
     owner: Annotated[
         str | None, typer.Argument(metavar="[CLUSTER]", help="The owner. Default: print it.", show_default=False)
     ] = None,
-    release: Annotated[bool, typer.Option("--release", help="Let any cluster use the store again.")] = False,
+    release: Annotated[
+        bool, typer.Option("--release", help="Let any cluster start, until one has claimed it.")
+    ] = False,
     url: StoreUrl = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """Record which cluster owns the store, or move that claim.
+    """Print which cluster owns the store, or move that claim.
 
-    Processes of other clusters then refuse to start. Within ten seconds, running ones leave jobs, reminders and stored
-    events alone.
+    The first named cluster claims a store by itself. Processes of other clusters refuse to start. Within ten seconds of
+    a move, running ones leave jobs, reminders and stored events alone.
 
-    To rename a cluster, or for a blue-green deploy, drop the claim with --release, start the new cluster, and claim the
-    store for it.
+    To rename a cluster, claim the store for the new name. For a blue-green deploy, drop the claim with --release, start
+    the new cluster, and claim the store for it.
     """
     from zmqagents.cli import state_actions
     from zmqagents.cli.store import StoreTarget

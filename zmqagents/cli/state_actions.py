@@ -24,6 +24,7 @@ from zmqagents.runtime.api.administration import Operator, agents_of, pending_re
 from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.jobs import time_of
 from zmqagents.runtime.api.records import DurableMessage
+from zmqagents.state import file_of
 from zmqagents.state.store import read_value
 
 
@@ -119,7 +120,9 @@ async def claim_store(target: StoreTarget, cluster: str | None, *, release: bool
     """Make, move, release or print the claim. Raises ConfigError for an invalid name."""
     if cluster is not None:
         make_config({"cluster": cluster}, {})
-    async with target.opened() as (store, name):
+    # A server can be claimed before its first use. A missing file is more likely a misspelt one.
+    is_new = cluster is not None and file_of(target.url()) is None
+    async with target.opened(new=is_new) as (store, name):
         earlier, owner, live = await Operator(store, name).claim(cluster, release=release)
         if release and owner is not None:
             raise CommandError(f"{name} is claimed by cluster {earlier!r}, not by {cluster!r}; nothing was released")

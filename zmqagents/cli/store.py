@@ -39,7 +39,7 @@ class StoreTarget:
 
     @asynccontextmanager
     async def opened(self, *, new: bool = False, read_only: bool = False) -> AsyncIterator[tuple[GroupCommit, str]]:
-        """Yield the store, and its name without credentials. An SQLite file must exist already, unless ``new``.
+        """Yield the store, and its name without credentials. Only with ``new`` is a file or table created.
 
         Raises ConfigError, or MissingStoreError.
         """
@@ -47,6 +47,7 @@ class StoreTarget:
         store = open_store(url)
         if store.engine is not None:
             store.engine.is_read_only = read_only
+            store.engine.may_create = new
         file = file_of(url)
         if file is not None and not new and not file.exists():
             raise MissingStoreError(

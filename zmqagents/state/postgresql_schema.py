@@ -20,6 +20,31 @@ SESSION_BUSY = "ZA002"
 _REFUSED = "ZA003"
 NOW_US = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
 TABLES = ("zmqagents_agents", "zmqagents_outcomes", "zmqagents_records", "zmqagents_sessions")
+SCHEMA = "zmqagents"
+LOCK = 0x7A6D71  # "zmq": held while the schema or its grants are changed
+API_ROLES = "'anon', 'authenticated'"  # of Supabase's public REST API
+
+# Default privileges can grant them each new object. Only its owner can revoke that, and two at once would conflict.
+REVOKE_API_ROLES = f"""
+DO $$
+DECLARE command text;
+BEGIN
+    PERFORM pg_advisory_xact_lock({LOCK});
+    FOR command IN
+        SELECT DISTINCT format('REVOKE ALL ON %s FROM %I CASCADE', name, rolname)
+        FROM (
+            SELECT 'TABLE ' || oid::regclass, relowner, relacl FROM pg_class
+            WHERE relname = ANY (ARRAY{["zmqagents_data", *TABLES]}) AND pg_table_is_visible(oid)
+            UNION ALL SELECT 'FUNCTION ' || oid::regprocedure, proowner, proacl FROM pg_proc
+            WHERE starts_with(proname, 'zmqagents_') AND pg_function_is_visible(oid)
+            UNION ALL SELECT 'SCHEMA ' || nspname, nspowner, nspacl FROM pg_namespace
+            WHERE nspname = '{SCHEMA}' AND nspname = current_schema
+        ) AS object (name, owner, acl), aclexplode(acl) JOIN pg_roles ON pg_roles.oid = grantee
+        WHERE rolname IN ({API_ROLES}) AND pg_has_role(owner, 'USAGE')
+    LOOP
+        EXECUTE command;
+    END LOOP;
+END $$"""
 
 LAYOUTS = (
     """

@@ -79,10 +79,10 @@ class RedisStore(ServerEngine):
                 logger.warning(name, "%s stores agents' states, but %s", self._name, risk)
         return identity
 
-    async def register(self, cluster: str) -> list[str]:
-        """Check the user's permissions, and return the other clusters that use the store."""
+    async def register(self, cluster: str | None) -> None:
+        """Check the user's permissions, and record the start."""
         await self._run(scripts.PROBE, [], [f"{TAG}:probe"])
-        return await super().register(cluster)
+        await super().register(cluster)
 
     # -- rows --------------------------------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ The former are in the internal queue, where ``GroupCommit.index_invalidations`` 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from zmqagents.state.reads import INTERNAL
@@ -23,6 +24,11 @@ UNLINKED_QUEUE = "@starts"
 EARLIER_STARTS = (UNINDEXED_STARTS, _UNLINKED_STARTS)
 CLUSTER_RETENTION_MS = 30 * 86_400_000  # after its last start; then a cluster counts as gone, or renamed
 _DATED = 2  # the version of a start's record whose header has the time from which all jobs have positions
+
+
+def is_test_cluster(name: str) -> bool:
+    """Return whether ``zmqagents.testing`` may have chosen the name. Up to 0.13.0, it has recorded its starts too."""
+    return re.fullmatch(r"test-[0-9a-f]{16}", name) is not None
 
 
 def upgraded_starts(starts: Iterable[StoredRecord], cluster: str, now_ms: int) -> tuple[int, list[Write]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import uuid
 from contextlib import asynccontextmanager
 
 from tests.support.agents import Counter, agent
@@ -21,13 +20,13 @@ async def opened(url):
 
 
 @asynccontextmanager
-async def hosting(url):
-    """Gives a function that adds to a persisted counter, and returns the total."""
+async def hosting(url, cluster="shop", **settings):
+    """Gives a function that adds to a persisted counter, and returns the total. The runtime meets no other."""
 
     async def add(amount, key="a", **options):
         return (await runtime.send_message(Number(amount), agent("counter", key), **options)).value
 
-    runtime = ZmqAgentRuntime(cluster=uuid.uuid4().hex, discovery="none", state=url)
+    runtime = ZmqAgentRuntime(cluster=cluster, discovery="none", state=url, **settings)
     await Counter.register(runtime, "counter", Counter)
     async with runtime:
         yield add

@@ -319,7 +319,7 @@ async def test_connection_that_outlives_its_tables_reads_nothing_from_half_a_dum
     async with opened(postgresql.url) as store:
         await (await claimed(store))(b"old")
         await postgresql.back_up()
-        sql(postgresql.url, "DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        sql(postgresql.url, "DROP SCHEMA zmqagents CASCADE")
         await postgresql.load("--section=pre-data")
         with pytest.raises(StoreError, match="while a dump is being loaded"):
             await store.rows("", "", 1)

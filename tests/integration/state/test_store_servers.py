@@ -101,7 +101,8 @@ async def test_tables_in_a_later_schema_of_the_search_path_give_a_warning(databa
     schema = '"Bob\'s{stage}"'
     sql(url, f"CREATE SCHEMA {schema}")
     staging = f"{url}&options={quote(f'-csearch_path={schema}')}"
-    for one, total in ((url, 1), (f"{staging},public", 2), (staging, 1), (f"{staging},public", 2)):
+    public = f"{url}&options=-csearch_path%3Dpublic"
+    for one, total in ((public, 1), (f"{staging},public", 2), (staging, 1), (f"{staging},public", 2)):
         async with hosting(one) as add:
             assert await add(1) == total
     assert caplog.text.count("uses the tables in the schema public, although its search_path begins with") == 1
@@ -112,15 +113,16 @@ async def test_error_for_a_restricted_role_gives_the_sql_that_makes_it_work(data
     url = admin.replace("postgres@", f"{name}@")
     for restriction in (
         f"CREATE ROLE {name} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC",
-        "DROP TABLE zmqagents_records, zmqagents_sessions",  # as in a store of release 0.1.0
-        f"REVOKE UPDATE ON zmqagents_agents FROM {name}",
-        f"REVOKE ALL ON zmqagents_data FROM {name}",
+        "DROP TABLE zmqagents.zmqagents_records, zmqagents.zmqagents_sessions",  # as in a store of release 0.1.0
+        f"REVOKE UPDATE ON zmqagents.zmqagents_agents FROM {name}",
+        f"REVOKE ALL ON zmqagents.zmqagents_data FROM {name}",
+        f"REVOKE ALL ON SCHEMA zmqagents FROM {name}",
     ):
         sql(admin, restriction)
         sql(admin, (await refusal(url)).partition("run:\n")[2])
         async with hosting(url) as add:
             total = await add(1)
-    assert total == 4
+    assert total == 5
 
 
 async def test_restricted_role_works_on_the_schema_of_release_0_3_0(database):
@@ -128,7 +130,7 @@ async def test_restricted_role_works_on_the_schema_of_release_0_3_0(database):
     url = admin.replace("postgres@", f"{name}@")
     sql(admin, f"CREATE ROLE {name} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC")
     sql(admin, (await refusal(url)).partition("run:\n")[2])
-    sql(admin, "DROP FUNCTION zmqagents_commit")
+    sql(admin, "DROP FUNCTION zmqagents.zmqagents_commit")
     async with hosting(url) as add:
         assert [await add(1) for _ in range(2)] == [1, 2]
 
@@ -178,14 +180,6 @@ async def test_eviction_policy_gets_a_warning(policy, caplog):
     with running(RedisServer("--maxmemory-policy", policy)) as server:
         await values(server.url)
     assert ("set maxmemory-policy" in caplog.text) == (policy != "noeviction")
-
-
-async def test_second_cluster_on_a_store_gets_a_warning(tmp_path, caplog):
-    for cluster in ("shop", "shop", "staging"):
-        assert not caplog.records
-        async with opened(f"sqlite://{tmp_path}/shop.db") as store:
-            await store.start(cluster)
-    assert "the cluster 'staging' and also by 'shop'" in caplog.text
 
 
 async def test_key_or_message_id_that_postgresql_cannot_index_fails_alone(postgresql_server):

@@ -38,6 +38,7 @@ class IsolatedRuntime(ZmqAgentRuntime):
         settings: dict[str, Any] = {name: getattr(RuntimeConfig(), name) for name in VARIABLES}
         settings |= {"cluster": f"check-{environment.current.token_hex(16)}", "discovery": "none", "state": store}
         settings["drain_timeout_s"] = 0
+        store.is_visit = True
         super().__init__(tracer_provider=NoOpTracerProvider(), **settings)
         self._sender = _NoMessages(self._lifecycle, self._registry)
         self._registry.wire_durable = _wire_without_requests

@@ -1,9 +1,8 @@
-"""Two clusters that are live on one store."""
+"""Two clusters that are live on one store. Those of ``zmqagents.testing`` claim nothing by themselves."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TypeSubscription, rpc
@@ -106,7 +105,7 @@ async def test_running_cluster_leaves_stored_work_alone_also_while_the_owner_is_
     assert set(ran_in) == {"production"}
     assert "has stopped running jobs, reminders and stored events" in caplog.text
     stats = await staging.stats()
-    assert (list(stats.yields_to), stats.shares_with) == (["mailer"], {})
+    assert list(stats.yields_to) == ["mailer"]
     assert check_shared_store(ClusterSurvey((), (), (stats,))).status.value == "fail"
     assert check_shared_store(ClusterSurvey((), (), (await production.stats(),))).status.value == "ok"
 
@@ -144,16 +143,6 @@ async def test_owner_continues_the_jobs_that_were_running_and_in_line_when_it_cl
     assert ran_in == ["staging", "production", "production"]
 
 
-async def test_clusters_on_an_unclaimed_store_both_work_and_report_it(start, caplog):
-    with caplog.at_level(logging.ERROR):
-        runtimes = await start("production"), await start("staging")
-        await eventually(lambda: caplog.text.count("zmqagents state claim") == 2)
-    for number, runtime in enumerate(runtimes):
-        await within((await runtime.submit("invoice", mailer(number))).result())
-        finding = check_shared_store(ClusterSurvey((), (), (await runtime.stats(),)))
-        assert (finding.status.value, "state claim" in repr(finding)) == ("fail", True)
-
-
 async def test_running_cluster_refuses_to_change_stored_work(start, claim):
     production = await start("production")
     job = await production.submit("invoice", mailer(), in_s=3_600, job_id="job")
@@ -180,7 +169,6 @@ async def test_clusters_with_different_types_share_a_store(start):
     other = await start("staging", "printer")
     jobs = [await production.submit("a", mailer()), await other.submit("b", AgentId("printer", "0"))]
     assert [await within(job.result()) for job in jobs] == ["production", "staging"]
-    assert not (await other.stats()).shares_with
 
 
 async def test_housekeeping_of_another_cluster_gives_up_no_stored_event(start, data):

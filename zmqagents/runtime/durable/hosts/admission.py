@@ -1,0 +1,111 @@
+"""Decides at its start whether a runtime may use its store, and claims the store for the first named cluster.
+
+A claim settles that. Without one, the store's records of starts and its heartbeats show which clusters use it:
+
+==========================================  ============================================================
+The unclaimed store has                     A cluster that starts
+==========================================  ============================================================
+No other cluster                            Claims it, unless it is unnamed, or only visits the store
+The unnamed cluster, which has stopped      Claims it: that is how a project gets its name
+Other clusters, and not this one            Is refused
+Other clusters, and this one                Starts without a claim. Either may be production
+Been released by an operator                Starts, and claims it unless another cluster is running
+==========================================  ============================================================
+
+Commands, tests and ``zmqagents dev`` only *visit* a store. They are refused like others, but leave no record that could
+keep another cluster out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+
+from zmqagents._logging import Log
+from zmqagents.config import RuntimeConfig
+from zmqagents.errors import ConfigError, StoreError
+from zmqagents.runtime.durable.hosts.heartbeats import heartbeats_in, read_heartbeat_records
+from zmqagents.runtime.durable.hosts.ownership import (
+    CLAIM_KEY,
+    RELEASE_KEY,
+    claim_command,
+    claim_if_unclaimed,
+    owner_in,
+    refusal,
+)
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import StoredRecord
+from zmqagents.state.upgrades import CLUSTER_RETENTION_MS, is_test_cluster
+
+logger = Log()
+
+_UNNAMED = RuntimeConfig().cluster
+
+
+async def admit(store: GroupCommit, config: RuntimeConfig) -> None:
+    """Raise ConfigError if the store is another cluster's, and claim it if it is nobody's.
+
+    Call this before a runtime's first write. Also raises StoreError.
+    """
+    cluster = config.cluster
+    if config.guest:
+        store.is_visit = True
+    owner = owner_in(await store.get_records([CLAIM_KEY]))
+    if owner is None:
+        owner = await _admit_to_unclaimed(store, cluster)
+    if owner not in (None, cluster):
+        raise ConfigError(refusal(f"claimed by cluster {owner!r}", cluster))
+
+
+async def _admit_to_unclaimed(store: GroupCommit, cluster: str) -> str | None:
+    """Return the store's owner, which may be ``cluster`` by then, or None if it stays unclaimed."""
+    # A process claims before it records its start. So in this order, its start is never seen without its claim.
+    starts_ms = await store.starts_ms()
+    records = await read_heartbeat_records(store)
+    if (owner := owner_in(records)) is not None:
+        return owner
+
+    now_ms = store.now_ms()
+    running = {heartbeat.cluster for record, heartbeat in heartbeats_in(records) if record.due_ms >= now_ms}
+    is_released = any(record.key == RELEASE_KEY for record in records)
+    users = set() if is_released else _recent_users(store, starts_ms, records)
+    others = users - {cluster}
+    if cluster not in users | running:
+        _refuse_newcomer(cluster, others if _UNNAMED in running else others - {_UNNAMED})
+    elif others:
+        logger.warning(
+            "store-claim-needed",
+            "%s can't be claimed for cluster %r, since %s has used it too. Until you name its owner with %s, they"
+            " share their agents' states and jobs",
+            *(store.name, cluster, _listed(others), claim_command("CLUSTER")),
+        )
+        return None
+
+    if store.is_visit or cluster == _UNNAMED or running - {cluster}:
+        return None
+    with suppress(StoreError):  # a full store must not prevent a start, and the start reports any other failure
+        await claim_if_unclaimed(store, cluster)
+    return owner_in(await store.get_records([CLAIM_KEY]))  # another cluster may have been first
+
+
+def _recent_users(store: GroupCommit, starts_ms: dict[str, int], records: list[StoredRecord]) -> set[str]:
+    """Return the clusters that have used the store within ``CLUSTER_RETENTION_MS`` of its latest use."""
+    used_ms = dict(starts_ms)
+    for _, heartbeat in heartbeats_in(records):
+        # A custom store has no records of starts. In any other, a heartbeat without one may have been imported.
+        is_user = heartbeat.cluster in starts_ms or store.engine is None
+        if is_user and not heartbeat.is_visit:
+            used_ms[heartbeat.cluster] = max(heartbeat.written_ms, used_ms.get(heartbeat.cluster, 0))
+    since_ms = max(used_ms.values(), default=0) - CLUSTER_RETENTION_MS
+    recent = {name for name, at_ms in used_ms.items() if at_ms > since_ms}
+    return {name for name in recent if not (store.is_visit and is_test_cluster(name))}
+
+
+def _refuse_newcomer(cluster: str, users: Collection[str]) -> None:
+    if users:
+        raise ConfigError(refusal(f"used by {_listed(users)}", cluster))
+
+
+def _listed(clusters: Collection[str]) -> str:
+    names = ["the unnamed cluster" if name == _UNNAMED else f"cluster {name!r}" for name in sorted(clusters)]
+    return " and ".join(names[:5])
