@@ -105,7 +105,7 @@ namespace ZmqAgents.Links
         public void GiveUp(long callId) => _large.GiveUp(callId);
 
         /// <summary>The messages to send now: data that the window admits, and ACK or PING if due.</summary>
-        public List<List<ArraySegment<byte>>> Transmit(double now)
+        public List<List<ArraySegment<byte>>> Transmit(double now, bool padsData = false)
         {
             var messages = new List<List<ArraySegment<byte>>>();
             if (!IsUp)
@@ -119,7 +119,12 @@ namespace ZmqAgents.Links
             }
             for (var batch = TakeBatch(); batch != null; batch = TakeBatch())
             {
-                messages.Add(batch.Encode());
+                var parts = batch.Encode();
+                if (padsData)
+                {
+                    parts[0] = Wire.Envelope.Pad(parts[0]);
+                }
+                messages.Add(parts);
             }
             if (messages.Count > 0)
             {

@@ -310,7 +310,7 @@ namespace ZmqAgents.Nodes
                     dial.Failures++;
                     if (wait > 1)
                     {
-                        string why = Rejections.OfMember(connection.Rejection, _node.Settings.Keys.Length > 0);
+                        string why = Rejections.OfMember(connection.Rejection, _node.Settings.Keys);
                         string text = $"{connection.Endpoint} {why}. It is dialled again in {wait} s";
                         _node.Report("key " + connection.Endpoint, text);
                     }

@@ -267,15 +267,14 @@ namespace ZmqAgents.Nodes
         {
             var connection = forwarder.Connection;
             var attempts = forwarder.Attempts;
-            int keys = _node.Settings.Keys.Length;
-            int triesPerRound = Math.Max(keys, 1);
+            int triesPerRound = Math.Max(_node.Settings.Keys.Length, 1);
             attempts.Key = (attempts.Key + 1) % triesPerRound;
             attempts.Failures++;
             if (attempts.Failures % triesPerRound != 0)
             {
                 return 0; // during a rotation, the forwarder may listen with the other key
             }
-            string why = Rejections.OfForwarder(connection.Rejection, hasKey: keys > 0, isSealed: connection.IsSealed);
+            string why = Rejections.OfForwarder(connection.Rejection, _node.Settings.Keys, connection.IsSealed);
             _node.Report("key " + connection.Endpoint, $"the forwarder {connection.Endpoint} {why}");
             int earlierRounds = attempts.Failures / triesPerRound - 1;
             return Math.Min(LookEvery * Math.Pow(2, earlierRounds), RetryMost);

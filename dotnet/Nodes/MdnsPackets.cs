@@ -14,6 +14,9 @@ namespace ZmqAgents.Nodes
     {
         public NodeId Id;
         public List<IPEndPoint> Endpoints;
+
+        /// <summary>The ids of its <see cref="Folder"/>; none if it belongs to no folder.</summary>
+        public string[] Folders;
     }
 
     /// <summary>
@@ -51,11 +54,16 @@ namespace ZmqAgents.Nodes
         }
 
         /// <summary>The response to a query: its id and question, a PTR record, and the node's TXT record.</summary>
-        public static byte[] Response(byte[] query, NodeId node, string cluster, IEnumerable<string> endpoints)
+        public static byte[] Response(
+            byte[] query, NodeId node, string cluster, IEnumerable<string> endpoints, Folder folder)
         {
             string id = string.Concat(node.ToBytes().Select(one => one.ToString("x2")));
             var texts = new[] { "txtvers=1", "cluster=" + cluster, "node=" + id }
                 .Concat(endpoints.Take(MaxEndpoints).Select((one, i) => $"e{i}={one.Replace("tcp://", "")}"));
+            if (folder != null)
+            {
+                texts = texts.Concat(new[] { "folder=" + string.Join(",", folder.Ids) });
+            }
             byte[] head = { query[0], query[1], 0x84, 0, 0, 1, 0, 2, 0, 0, 0, 0 };  // an authoritative response
             byte[] service = { 0xc0, Head };  // a pointer to the question's name
             byte[] instance = Counted(id).Concat(service).ToArray();
@@ -110,6 +118,7 @@ namespace ZmqAgents.Nodes
                 Id = new NodeId(id.ToArray(), 0),
                 Endpoints = Enumerable.Range(0, MaxEndpoints).Select(i => EndpointOf(valueOf("e" + i)))
                     .Where(endpoint => endpoint != null).ToList(),
+                Folders = valueOf("folder") == "" ? new string[0] : valueOf("folder").Split(','),
             };
             return advert.Id.IsNode ? advert : null;
         }

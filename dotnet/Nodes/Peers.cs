@@ -206,7 +206,7 @@ namespace ZmqAgents.Nodes
                 peer.Link.Send(new EventDone { Numbers = numbers.ToArray() }, Windows.FrameBytes);
             }
             peer.Done.Clear();
-            foreach (var message in peer.Link.Transmit(_node.Now))
+            foreach (var message in peer.Link.Transmit(_node.Now, padsData: _node.Settings.HasClusterKey))
             {
                 if (!Put(peer, peer.Path, message))
                 {

@@ -19,6 +19,14 @@ namespace ZmqAgents.Transport
         private const string NeedsSealed =
             "forwarder with a key from `zmqagents keygen --forwarder` needs sealed:// in brokerUrl";
 
+        // A failed handshake seldom tells these causes apart.
+        private const string LacksUserKey = "lacks this user's key. It may be another user's, or of release 0.13.0 or "
+            + "older, or have a cluster key, ZMQAGENTS_INSECURE_LAN or another cluster name. Run both as one user, "
+            + "with the same XDG_STATE_HOME, and restart old processes with this release";
+
+        private const string HasKey = "has a key, or is another program, and this process has ZMQAGENTS_INSECURE_LAN "
+            + "and no key; set that variable in all processes or none";
+
         /// <summary>Classifies a monitor's event of a failed handshake.</summary>
         public static Rejection Of(int code, int value)
         {
@@ -28,24 +36,27 @@ namespace ZmqAgents.Transport
         }
 
         /// <summary>Describes a process that has dialled this one.</summary>
-        public static string OfClient(Rejection rejection, bool hasKey)
+        public static string OfClient(Rejection rejection, ClusterKey[] keys)
         {
-            const string Same = "; give both the same cluster key (ZMQAGENTS_CLUSTER_KEY) and cluster";
-            if (rejection == Rejection.OneWithoutKey)
+            const string Same = "give both the same cluster key (ZMQAGENTS_CLUSTER_KEY) and cluster";
+            if (keys.Length == 0)
             {
-                return hasKey ? "has no cluster key, and this process has one" + Same
-                    : "has a cluster key, and this process has none" + Same;
+                return $"{HasKey}, or {Same}";
             }
-            return hasKey ? "has another cluster key, or none, or is another program" + Same
-                : "has a cluster key and this process has none, or is another program" + Same;
+            if (keys[0].IsUserKey)
+            {
+                return $"{LacksUserKey}, or {Same}";
+            }
+            return rejection == Rejection.OneWithoutKey ? "has no cluster key, and this process has one; " + Same
+                : "has another cluster key, or none, or is another program; " + Same;
         }
 
         /// <summary>Describes what was dialled as a member. A seed may be a forwarder by mistake.</summary>
-        public static string OfMember(Rejection rejection, bool hasKey) =>
-            OfClient(rejection, hasKey) + ", unless it is a forwarder: a " + NeedsSealed;
+        public static string OfMember(Rejection rejection, ClusterKey[] keys) =>
+            OfClient(rejection, keys) + ", unless it is a forwarder: a " + NeedsSealed;
 
         /// <summary>Describes what was dialled as a forwarder.</summary>
-        public static string OfForwarder(Rejection rejection, bool hasKey, bool isSealed)
+        public static string OfForwarder(Rejection rejection, ClusterKey[] keys, bool isSealed)
         {
             if (isSealed)
             {
@@ -53,10 +64,10 @@ namespace ZmqAgents.Transport
                     + "forwarder at sealed:// needs the output of `zmqagents keygen --forwarder` and the members' "
                     + "--cluster, never the cluster key";
             }
-            if (!hasKey)
+            if (keys.Length == 0 || keys[0].IsUserKey)
             {
-                return "has a key and this process has none, or is another program; set this process's "
-                    + "ZMQAGENTS_CLUSTER_KEY_FILE. A " + NeedsSealed;
+                string cause = keys.Length == 0 ? HasKey : LacksUserKey;
+                return $"{cause}, or set this process's ZMQAGENTS_CLUSTER_KEY_FILE. A {NeedsSealed}";
             }
             return rejection == Rejection.OneWithoutKey ? "has no key, and this process has one. A " + NeedsSealed
                 : "has another key, or none, or another cluster name, or is another program. A " + NeedsSealed;

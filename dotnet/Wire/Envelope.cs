@@ -44,6 +44,29 @@ namespace ZmqAgents.Wire
             return parts;
         }
 
+        /// <summary>
+        /// Adds an element of zeros to a short header, so that encryption hides the length of a streamed token (SPEC.md
+        /// section 11). Receivers skip it.
+        /// </summary>
+        public static ArraySegment<byte> Pad(ArraySegment<byte> header)
+        {
+            const int LeastBytes = 512, StepBytes = 256, MostBytes = 8192;
+            const byte FixArray = 0x90, Bin16 = 0xc5, Bin16HeadBytes = 3;
+            int used = header.Count + Bin16HeadBytes;
+            if (used > MostBytes)
+            {
+                return header;
+            }
+            var padded = new byte[Math.Max(LeastBytes, (used + StepBytes - 1) / StepBytes * StepBytes)];
+            Buffer.BlockCopy(header.Array, header.Offset, padded, 0, header.Count);
+            int zeros = padded.Length - used;
+            padded[0] = FixArray | (Fields + 1);
+            padded[header.Count] = Bin16;
+            padded[header.Count + 1] = (byte)(zeros >> 8);
+            padded[header.Count + 2] = (byte)zeros;
+            return new ArraySegment<byte>(padded);
+        }
+
         /// <summary>Throws <see cref="ProtocolException"/> for invalid input.</summary>
         public static Envelope Decode(IList<ArraySegment<byte>> parts, long largestPayload = DefaultLargestPayload)
         {

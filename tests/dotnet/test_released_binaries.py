@@ -18,8 +18,11 @@ from tests.support.clusters import endpoint_of, within
 from tests.support.processes import ROOT
 from tests.support.requirements import require_tool
 from tools.lib.dotnet import BUILD_S
+from zmqagents.keys import make_key
 
 pytestmark = MARKS
+
+KEY = make_key()  # the previous release has no user key
 
 
 @dataclass
@@ -76,12 +79,17 @@ def commands(request, tmp_path_factory):
 
 @pytest.fixture
 async def python(cluster):
-    return await cluster.host(Map)
+    return await cluster.host(Map, cluster_key=KEY)
 
 
 @pytest.fixture
 async def start(cluster, python, commands):
-    environment = {"ZMQAGENTS_CLUSTER": cluster.name, "ZMQAGENTS_SEEDS": endpoint_of(python)}
+    environment = {
+        "ZMQAGENTS_CLUSTER": cluster.name,
+        "ZMQAGENTS_CLUSTER_KEY": KEY,
+        "ZMQAGENTS_LISTEN": "loopback",
+        "ZMQAGENTS_SEEDS": endpoint_of(python),
+    }
     async with contextlib.AsyncExitStack() as stack:
         starts = {library: await stack.enter_async_context(actors(command)) for library, command in commands.items()}
         yield lambda library: starts[library](environment=environment)

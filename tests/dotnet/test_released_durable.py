@@ -12,6 +12,7 @@ from tests.dotnet.ledgers import PROJECT, built_ledgers, new_site
 from tests.dotnet.programs import MARKS, previous_csharp, shared
 from tests.support.processes import ROOT
 from tests.support.timeouts import DEADLINE_S
+from zmqagents.keys import make_key
 
 pytestmark = [*MARKS, pytest.mark.slow]
 
@@ -31,6 +32,7 @@ def commands(tmp_path_factory):
 @pytest.fixture
 async def site(tmp_path_factory, tmp_path):
     async with new_site(tmp_path_factory, tmp_path) as made:
+        made.network["cluster_key"] = make_key()  # the previous release has no user key
         await made.start_caller(state=None)  # so that only the sidecars write to the store
         yield made
 

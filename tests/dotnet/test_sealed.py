@@ -105,6 +105,28 @@ async def test_calls_and_events_cross_a_forwarder_that_can_read_none(cluster, la
     assert "refused" not in actor.stderr
 
 
+async def test_forwarder_sees_one_size_for_all_short_responses(cluster, lab, start_actor, monkeypatch):
+    key = make_key()
+    forwarder = await sealed_forwarder(lab, cluster, key)
+    url = url_of(forwarder)
+    await start_actor(cluster=cluster.name, broker_url=url, cluster_key=key, listen="none", type="sharp")
+    [sharp] = forwarder.relay.attached
+    python = await cluster.host(cluster_key=key, **behind_nat(url))
+    await python.wait_for_agents("sharp", timeout_s=DEADLINE_S)
+    sizes = []
+    receive = forwarder.relay.receive
+
+    def measuring(sender, parts, now_s):
+        if sender == sharp:
+            sizes.append(sum(map(len, parts)))
+        receive(sender, parts, now_s)
+
+    monkeypatch.setattr(forwarder.relay, "receive", measuring)
+    for length in range(1, 21):
+        await within(python.send_message(Text("x" * length), agent("sharp")))
+    assert max(map(sizes.count, sizes)) >= 20
+
+
 async def test_member_uses_a_sealed_and_a_plain_forwarder_at_once(cluster, lab, start_actor):
     key = make_key()
     sealed = url_of(await sealed_forwarder(lab, cluster, key))

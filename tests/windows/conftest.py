@@ -7,6 +7,7 @@ from subprocess import PIPE
 import pytest
 
 from tests.integration.conftest import cluster  # noqa: F401 - a fixture
+from tests.support.curve import state_home
 from tests.windows.wine import running_wine, windows_python
 
 
@@ -25,6 +26,7 @@ def python_exe(wine):
 async def windows(python_exe, tmp_path):
     """``await windows(*arguments, **variables)`` starts python.exe in ``tmp_path``. It is killed after the test."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("ZMQAGENTS_", "XDG_"))}
+    inherited["XDG_STATE_HOME"] = f"Z:{state_home(tmp_path / 'state')}"
     started = []
 
     async def start(*arguments, **variables):

@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import stat
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from tests.support.agents import Echo, Text
 from tests.support.clusters import within
 from tests.windows.wine import windows_dotnet
 from zmqagents.keys import make_key
+from zmqagents.user_key import key_file
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]  # the first test may have to install .NET
 
@@ -50,6 +52,16 @@ async def test_encrypted_calls_go_both_ways_with_the_library_that_the_variable_n
     assert await actor.ask("call", agent="echo/a", content="x", times=2 << 20) == 2 << 20
     await actor.tell("stop")
     assert await actor.exit_code() == 0
+
+
+async def test_windows_creates_a_user_key_that_python_can_use(cluster, start_actor, libraries, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    environment = {"WINEPATH": f"Z:{libraries}", "XDG_STATE_HOME": f"Z:{tmp_path}/state"}
+    actor = await start_actor(cluster=cluster.name, type="sharp", environment=environment)
+    assert not key_file().stat().st_mode & stat.S_IRWXO  # an ordinary file has these rights
+    key_file().chmod(0o600)  # Wine gives a user's rights to the group too
+    python = await cluster.host(seeds=[actor.endpoint])
+    assert await within(python.send_message(Text("hi"), SHARP)) == Text("hi")
 
 
 async def test_library_is_found_on_the_path_and_beside_the_program(cluster, start_actor, libraries, tmp_path):

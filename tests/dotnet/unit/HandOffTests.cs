@@ -2,6 +2,7 @@ using System;
 using System.Collections.Generic;
 using System.Linq;
 using System.Threading.Tasks;
+using ZmqAgents.Wire;
 using static ZmqAgents.Tests.Internals;
 
 namespace ZmqAgents.Tests
@@ -104,6 +105,33 @@ namespace ZmqAgents.Tests
 
                 await Task.WhenAll(slow, stop);
                 Expect.Equal(1L, await Add(next, "busy", 0));
+            }
+        }
+
+        public static async Task LeavingHostDoesNotClaimAnAgentFromItsAdopter()
+        {
+            using (var lab = new Lab())
+            {
+                var load = new Gate();
+                var old = await lab.Host(() => new Sum());
+                var next = await lab.Host(() => new Sum { OnLoad = agent => load.Pass() });
+                await Add(next, "x", 5);
+                var stop = old.StopAsync(Deadline);
+                await load.Reached;
+
+                var told = Private<Dictionary<string, NodeId>>(NodeOf(old).Traffic.Claims, "_told");
+                bool hasClaimed = true;
+                await Until(old, node =>
+                {
+                    told.Clear(); // as if the adopter had only just become the agent's home
+                    node.Traffic.Claims.MembersChanged();
+                    hasClaimed = told.ContainsKey("a/x");
+                    return true;
+                });
+                load.Open();
+                await stop;
+
+                Expect.Equal(false, hasClaimed);
             }
         }
 

@@ -85,7 +85,7 @@ namespace ZmqAgents.Tests
             Expect.Equal(true, queries > 100 && adverts > 100, "the damage must leave some packets readable:");
         }
 
-        private static byte[] Response() => MdnsPackets.Response(MdnsPackets.Query(), Id, "café", Endpoints);
+        private static byte[] Response() => MdnsPackets.Response(MdnsPackets.Query(), Id, "café", Endpoints, null);
 
         private static IEnumerable<byte[]> Truncations(byte[] packet) =>
             Enumerable.Range(0, packet.Length).Select(size => packet.Take(size).ToArray());

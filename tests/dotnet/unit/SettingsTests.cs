@@ -1,4 +1,5 @@
 using System;
+using System.Collections.Generic;
 using System.IO;
 using System.Linq;
 using System.Text;
@@ -33,12 +34,34 @@ namespace ZmqAgents.Tests
             Expect.Equal("shop #1", new RuntimeSettings { Cluster = "shop #1" }.Read().Cluster);
         }
 
-        public static void KeyFileMayHaveAByteOrderMarkAndCrlf()
+        public static void KeyFileMayHaveCommentsAByteOrderMarkAndAnyLineEnds()
         {
-            foreach (var encoding in new[] { Encoding.UTF8, Encoding.Unicode })
+            string text = $"{new string('#', 40)}\r\n  #ours\r {Sealer.OldKey}\t\r\n\n#{Sealer.NewKey}";
+            Expect.Equal(Sealer.OldKey, ReadKeyFile(text, Encoding.UTF8).Keys.Single().Text);
+        }
+
+        public static void RefusalOfAKeyFileNamesTheLineAndTheCause()
+        {
+            string key = Sealer.OldKey;
+            var causes = new Dictionary<string, string>
             {
-                Expect.Equal(Sealer.OldKey, ReadKeyFile($"# ours\r\n{Sealer.OldKey}\r\n", encoding).Keys.Single().Text);
+                [$"{key} {Sealer.NewKey}"] = "line 1 has several words",
+                [$"\r\n{key} # ours"] = "line 2 has several words",
+                [$"{key}\u2028{key}"] = "line 1 has several words",
+                [$"# ours\n\"{key}\""] = "line 2 has a quoted key: remove the quotes",
+                [$"{key}\n-----"] = "line 2 is not a key",
+                [$"\r{key}x"] = "line 2 begins like a key",
+                [$"{key}\n{key}\n{key}"] = "line 3 has a third key",
+                [$"# {key}"] = "has no key",
+                [key + new string('\n', 4096)] = "has over 4096 bytes",
+            };
+            foreach (var cause in causes)
+            {
+                Expect.Contains(cause.Value, Refusal(() => ReadKeyFile(cause.Key, Encoding.UTF8)));
             }
+            Expect.Contains("line 1 is not UTF-8", Refusal(() => ReadKeyFile(key, Encoding.Unicode)));
+            var latin = Encoding.GetEncoding("iso-8859-1");
+            Expect.Contains("line 2 is not UTF-8", Refusal(() => ReadKeyFile(key + "\n# clé", latin)));
         }
 
         public static void ConcatenatedKeyFilesMayEachHaveAByteOrderMark()
@@ -47,9 +70,6 @@ namespace ZmqAgents.Tests
             var marked = ReadKeyFile(plain.Replace("#", "\uFEFF#"), Encoding.UTF8);
             Expect.Equal(2, marked.Keys.Count());
         }
-
-        public static void QuotedKeyInAFileIsRefused() =>
-            Expect.Contains("remove the quotes", Refusal(() => ReadKeyFile($"\"{Sealer.OldKey}\"\n", Encoding.UTF8)));
 
         private static NodeSettings ReadKeyFile(string text, Encoding encoding)
         {
@@ -65,7 +85,7 @@ namespace ZmqAgents.Tests
             }
         }
 
-        private static NodeSettings ReadWith(string variable, string value)
+        internal static NodeSettings ReadWith(string variable, string value)
         {
             Environment.SetEnvironmentVariable(variable, value);
             try

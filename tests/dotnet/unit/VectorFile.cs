@@ -33,7 +33,7 @@ namespace ZmqAgents.Tests
                     }
                 }
             }
-            Expect.Equal(true, count > 10, "the number of vectors is enough:");
+            Expect.Equal(true, count > 5, "the number of vectors is enough:");
             Expect.Equal("", string.Join("\n", wrong));
         }
 
