@@ -8,14 +8,17 @@ from dataclasses import dataclass
 
 from zmqagents.admin.inspection import NoStoreError
 from zmqagents.cli.session import CommandError
-from zmqagents.config import make_config
+from zmqagents.config import RuntimeConfig, make_config
 from zmqagents.errors import ConfigError
+from zmqagents.folder import folder_of
+from zmqagents.runtime.api.administration import refusal_for_commands
 from zmqagents.state import default_url, describe_store, file_of, open_store
 from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.urls import DefaultUrl
 
 
 class MissingStoreError(CommandError, NoStoreError):
-    """The SQLite file does not exist."""
+    """The SQLite file does not exist, or is the default store of another folder."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +32,7 @@ class StoreTarget:
         """Return the store's URL. Raises ConfigError."""
         if self.state:
             return self.state
-        config = make_config({} if self.cluster is None else {"cluster": self.cluster})
+        config = self._config()
         if config.state:
             return str(config.state)
         try:
@@ -54,6 +57,16 @@ class StoreTarget:
                 f"{file} does not exist: no state has been persisted there; --state names another store"
             )
         try:
+            if isinstance(url, DefaultUrl):
+                await self._require_own_folder(store)
             yield store, describe_store(url)
         finally:
             await store.close()
+
+    def _config(self) -> RuntimeConfig:
+        return make_config({} if self.cluster is None else {"cluster": self.cluster})
+
+    async def _require_own_folder(self, store: GroupCommit) -> None:
+        folder = folder_of(self._config())
+        if folder is not None and (refusal := await refusal_for_commands(store, folder)):
+            raise MissingStoreError(refusal)
