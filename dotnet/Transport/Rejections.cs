@@ -21,8 +21,8 @@ namespace ZmqAgents.Transport
 
         // A failed handshake seldom tells these causes apart.
         private const string LacksUserKey = "lacks this user's key. It may be another user's, or of release 0.13.0 or "
-            + "older, or have a cluster key, ZMQAGENTS_INSECURE_LAN or another cluster name. Run both as one user, "
-            + "with the same XDG_STATE_HOME, and restart old processes with this release";
+            + "older, or have a cluster key or ZMQAGENTS_INSECURE_LAN. Run both as one user, with the same "
+            + "XDG_STATE_HOME, and restart old processes with this release";
 
         private const string HasKey = "has a key, or is another program, and this process has ZMQAGENTS_INSECURE_LAN "
             + "and no key; set that variable in all processes or none";
