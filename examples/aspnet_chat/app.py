@@ -1,4 +1,7 @@
-"""Hosts a Pydantic AI agent whose tool calls the C# agent. Run it with: zmqagents run examples.aspnet_chat.app:setup"""
+"""Hosts a Pydantic AI agent whose tool calls the C# agent.
+
+Run it with: zmqagents run examples.aspnet_chat.app:setup --cluster tea-shop
+"""
 
 import asyncio
 import json

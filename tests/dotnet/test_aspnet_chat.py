@@ -1,6 +1,7 @@
 """examples/aspnet_chat, with the commands of the examples' guide, in a browser."""
 
 import contextlib
+import json
 import os
 import re
 import signal
@@ -23,18 +24,20 @@ pytestmark = [*MARKS, pytest.mark.slow]
 SECTION = (ROOT / "examples/README.md").read_text(encoding="utf-8").partition("## Chat through ASP.NET Core")[2]
 _, WORKER, SERVICE = re.search(r"```sh\n(.*?)```", SECTION, re.DOTALL)[1].splitlines()
 ANSWER = re.search(r"```text\n(.*)", SECTION)[1]
+CLUSTER = json.loads((ROOT / "examples/aspnet_chat/appsettings.json").read_bytes())["ZmqAgents"]["Cluster"]
 
 
 @pytest.fixture
 def start(tmp_path, tmp_path_factory):
     """Starts a command, and returns a function that searches its output."""
     built(ROOT / "examples/aspnet_chat/AspnetChat.csproj", shared(tmp_path_factory))
+    name = new_name()
     own = {
         "ASPNETCORE_URLS": "http://127.0.0.1:0",
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "PYDANTIC_AI_NO_VERSION_CHECK": "1",
         "OPENAI_MODEL": "",
-        "ZMQAGENTS_CLUSTER": new_name(),
+        "ZmqAgents__Cluster": name,
         "ZMQAGENTS_STATE": f"sqlite:///{tmp_path}/state.db",
     }
     environment = clean_environment() | dotnet.settings(shared(tmp_path_factory)) | own
@@ -44,7 +47,7 @@ def start(tmp_path, tmp_path_factory):
         log = tmp_path / f"{len(started)}.log"
         with log.open("w") as file:
             options = {"cwd": ROOT, "env": environment, "stdout": file, "stderr": file, "start_new_session": True}
-            started.append(subprocess.Popen(command.split(), **options))
+            started.append(subprocess.Popen(command.replace(CLUSTER, name).split(), **options))
         return lambda pattern: re.findall(pattern, log.read_text())
 
     yield start_command
