@@ -164,7 +164,7 @@ async def test_doctor_fails_for_a_key_file_without_a_key_and_does_not_show_it(tm
         run("doctor", "--key-file", str(file)), run("doctor", "--json", ZMQAGENTS_CLUSTER_KEY_FILE=str(file))
     )
     assert plain.status == document.status == 1
-    assert "fail  key: cluster_key is not a key made by `zmqagents keygen`" in plain.stdout
+    assert ", line 1 is not a key made by `zmqagents keygen`" in " ".join(plain.stdout.split())
     assert "zmqagents keygen" in plain.stdout
     assert findings_of(document)["key"]["status"] == document.document["status"] == "fail"
     assert "not-a-long-secret" not in plain.stdout + plain.stderr + document.stdout + document.stderr
