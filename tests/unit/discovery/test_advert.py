@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import dataclasses
 import logging
 from collections.abc import Mapping
 
@@ -214,3 +215,11 @@ def test_endpoint_that_is_a_name_is_left_out() -> None:
 def test_what_cannot_be_advertised_is_a_config_error(own: Advertisement) -> None:
     with pytest.raises(ConfigError):
         write_txt(own)
+
+
+@pytest.mark.parametrize(("folder", "is_peer"), [(b"b,c", True), (b"", True), (b"c", False), (b"\xff,", False)])
+def test_unnamed_cluster_needs_a_folder_id_in_common(folder: bytes, is_peer: bool) -> None:
+    own = dataclasses.replace(OWN, folder_ids=("a", "b"))
+    assert write_txt(own)["folder"] == b"a,b"
+    by = PeerFilter(own, host_addresses=(), networks=(), loopback_only=True, zone=None)
+    assert (by.peer_of("x", packed({**write_txt(PEER), "folder": folder})) is not None) == is_peer
