@@ -27,7 +27,7 @@ from zmqagents.runner.event_loop import WorkerLoop
 from zmqagents.runner.footprint import FootprintRecorder
 from zmqagents.runner.loading import enter_setup
 from zmqagents.runner.tracebacks import fold_logged_tracebacks
-from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 
 logger = Log()
 
@@ -57,6 +57,8 @@ async def serve(
         runtime = await runtime
     if not isinstance(runtime, ZmqAgentRuntime) or runtime.config.instance_id != launch.settings["instance_id"]:
         raise ConfigError(f"{launch.application.factory} must return create_distributed_runtime(**settings, ...)")
+    if recorder is not None:  # a worker of `dev`
+        internals_of(runtime).leave_store_unclaimed()
     worker = _Worker(runtime, send=send, application=launch.application, loop=loop)
     async with AsyncExitStack() as stack:
         stack.enter_context(loop.reporting_crash(worker.note_crash))  # a set-up that starts the runtime gets jobs too
