@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
+import sys
 
 import pytest
 from autogen_core import DefaultInterventionHandler, DropMessage, FunctionCall, TopicId, TypeSubscription
@@ -123,6 +125,78 @@ async def test_incoming_response_is_changed(cluster):
     await cluster.host(Echo)
     caller = await cluster.host(intervention_handlers=[Redacting()])
     assert await caller.send_message(Text("secret"), agent("echo")) == Text("redacted")
+
+
+class Counting(DefaultInterventionHandler):
+    def __init__(self):
+        self.seen = []
+
+    async def on_send(self, message, **_):
+        self.seen.append("send")
+        return message
+
+    async def on_response(self, message, **_):
+        self.seen.append("response")
+        return message
+
+
+class Subclass(Counting):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("cls", "setting", "at_caller", "at_host"),
+    [
+        (Counting, None, ["send"], ["response"]),
+        (Subclass, None, ["send", "response"], ["send", "response"]),
+        (Counting, True, ["send", "response"], ["send", "response"]),
+        (Subclass, False, ["send"], ["response"]),
+    ],
+)
+@pytest.mark.parametrize("is_streamed", [False, True])
+async def test_only_the_same_class_stands_in_for_a_handler(cluster, cls, setting, at_caller, at_host, is_streamed):
+    await cluster.host(Echo, intervention_handlers=[of_host := Counting()], intervene_incoming=setting)
+    caller = await cluster.host(intervention_handlers=[of_caller := cls()], intervene_incoming=setting)
+    if is_streamed:
+        async with caller.stream(Text("hi"), agent("echo")) as parts:
+            await parts.answer()
+    else:
+        await caller.send_message(Text("hi"), agent("echo"))
+    assert (of_caller.seen, of_host.seen) == (at_caller, at_host)
+
+
+SCRIPT = """
+import multiprocessing
+from zmqagents.runtime.durable.introspection import checksum_of_class
+
+BLOCKED = {blocked!r}
+
+class Guard:
+    async def on_send(self, message, **_):
+        return None if message == BLOCKED else message
+
+def show():
+    print(Guard.__module__, checksum_of_class(Guard), flush=True)
+
+if __name__ == "__main__":
+    import main
+    show()
+    main.show()
+    if BLOCKED == "reboot":
+        multiprocessing.get_context("spawn").Process(target=show).start()
+"""
+
+
+@pytest.mark.slow
+def test_class_is_the_same_however_its_file_is_run_and_differs_from_another_programs(tmp_path):
+    def run(blocked):
+        (tmp_path / "main.py").write_text(SCRIPT.format(blocked=blocked))
+        command = [sys.executable, "-B", "main.py"]
+        output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
+        return dict(map(str.split, output.splitlines()))
+
+    one, other = run("reboot"), run("delete")
+    assert one["__main__"] == one["main"] == one["__mp_main__"] != other["__main__"]
 
 
 async def test_incoming_messages_pass_no_handler_if_the_setting_is_false(cluster):
