@@ -151,7 +151,7 @@ class PersistentProcess(Process):
                     may_retry=lambda: self.node.record.phase is not LEAVING,
                     must_migrate=lambda _: False,
                 ),
-                interventions=Interventions(None, telemetry, log, checksum_of=repr, intervene_incoming=False),
+                interventions=Interventions(None, telemetry, log, intervene_incoming=False),
                 payloads=payloads,
                 counts=Counts(),
                 log=log,

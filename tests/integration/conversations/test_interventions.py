@@ -29,7 +29,7 @@ class Noting(DefaultInterventionHandler):
 
 
 async def respond(turn):
-    return str(await ask("Sure?", approvers="managers"))
+    return str(await ask("Sure?", kind="approval", approvers="managers"))
 
 
 @pytest.mark.parametrize("ending", ["expiry", "decision"])
@@ -47,9 +47,11 @@ async def test_deadlines_decisions_and_reports_pass_no_handler(ending):
         await client.start()
         await within(client.wait_for_agents("plain"))
         [request] = (await as_job(Conversation(client, "plain", "c1"), "Pay", user=ANN)).requests
+        assert isinstance(handler.seen[-1], ConversationTurn)
+        handler.seen.clear()
         if ending == "expiry":
             await cluster.advance(DAY_S + 600)
         else:
             await internals_of(client).decide(request.approval_id, BOB, True, JobOptions.of(in_s=0))
         await eventually(lambda: len(ended) == 2)
-    assert list(map(type, handler.seen)) == [ConversationTurn]
+    assert handler.seen == []

@@ -24,7 +24,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 from urllib.parse import quote
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from autogen_core import AgentId, DropMessage, InterventionHandler, MessageContext
 from autogen_core.exceptions import MessageDroppedException
@@ -32,6 +32,7 @@ from autogen_core.logging import MessageKind
 from msgspec import Struct, field
 
 from zmqagents._logging import Log
+from zmqagents._platform import environment
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents.errors import MessageTooLargeError, SerializationError
 from zmqagents.protocol.wire.ids import AgentKey
@@ -39,6 +40,8 @@ from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.context import seen_in
 from zmqagents.runtime.dispatch.delivery import Delivery
 from zmqagents.runtime.identities import agent_id
+from zmqagents.runtime.serialization.exceptions import qualified_names
+from zmqagents.runtime.serialization.names import is_current
 from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
@@ -52,9 +55,24 @@ Interception: TypeAlias = Callable[[], Awaitable[None]]
 """Replaces a delivery's message with the handlers' result. Raises what ``on_send`` does, or MessageDroppedException."""
 
 
+_tokens: WeakKeyDictionary[type, str] = WeakKeyDictionary()
+
+
+def identity_of_class(cls: type) -> str:
+    """Return the name under which a handler's class is imported, which is the same in every process of a program.
+
+    A class that can't be imported, such as a function's or a notebook's, may share its name with a different one. It
+    gets a random suffix, since a guard that is skipped is worse than one that runs twice.
+    """
+    name = qualified_names(cls)[-1]
+    if is_current(cls) and not name.startswith(("__main__.", "__mp_main__.", "<stdin>.")):
+        return quote(name)
+    return f"{quote(name)}:{_tokens.setdefault(cls, environment.current.token_hex(8))}"
+
+
 def name_in(identity: str) -> str:
-    """Return the name of the class in a handler's identity, which a deploy doesn't change."""
-    return identity.rpartition(":")[0]
+    """Return the identity of a handler's class without any random suffix."""
+    return identity.partition(":")[0]
 
 
 class Interventions:
@@ -69,11 +87,10 @@ class Interventions:
         telemetry: Telemetry,
         log: EventLog,
         *,
-        checksum_of: Callable[[type], str],
         intervene_incoming: bool | None,
     ) -> None:
         self.handlers = tuple(handlers or ())
-        self.identities = tuple(f"{quote(cls.__name__)}:{checksum_of(cls)}" for cls in map(type, self.handlers))
+        self.identities = tuple(identity_of_class(type(handler)) for handler in self.handlers)
         """The identity of each handler's class, for the mark of the messages that they have seen."""
         self.features = frozenset(INTERVENES + identity for identity in self.identities)
         """The features that tell callers which classes see the responses of this process."""

@@ -1,4 +1,4 @@
-"""Inspects stack frames, source code, closures and asyncio's private fields for the rest of the runtime.
+"""Inspects stack frames, source code, closures and asyncio's private fields for the rest of ``durable/``.
 
 A new Python version can silently change these internals, so no other module in ``durable/`` may use them. A ruff rule
 and ``test_introspection.py`` enforce this restriction. That test file also checks what each function here returns.
@@ -10,20 +10,16 @@ from __future__ import annotations
 
 import ast
 import asyncio
-import hashlib
 import linecache
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context
 from functools import lru_cache
-from pathlib import PurePath
 from traceback import walk_tb
 from types import CodeType, CoroutineType, FrameType, FunctionType
 from typing import Any, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
-
-from zmqagents._platform import environment
 
 Stack: TypeAlias = tuple[tuple[CodeType, int], ...]
 """The application's frames in a call stack, as (code object, line number) pairs, innermost first."""
@@ -131,27 +127,6 @@ def _loops_in(file: str, function: str, first_line: int) -> list[range] | None:
             # A deploy may have replaced the file since its import. A code object starts at its first decorator.
             is_found |= first_line == (node.decorator_list[0] if node.decorator_list else node).lineno
     return [lines for lines in loops if lines.start >= first_line] if is_found else None
-
-
-_checksums: WeakKeyDictionary[type, str] = WeakKeyDictionary()
-
-
-def checksum_of_class(cls: type) -> str:
-    """Return a text that is equal in two processes only if the same source file has defined the class in both.
-
-    The full name of its module would not do: one file may be ``__main__`` here and imported there, and two services may
-    each have an ``/app/main.py``. A class without a source file, as in a notebook, equals no class of another process.
-    """
-    if cls not in _checksums:
-        # The methods tell apart two classes of a name in one file, and those whose module is wrong, as under ``exec``.
-        members = (member for name, member in vars(cls).items() if not name.startswith("__"))
-        methods = [member.__code__ for member in members if isinstance(member, FunctionType)]
-        module = getattr(sys.modules.get(cls.__module__), "__dict__", {})
-        files = [module.get("__file__") or "", *(code.co_filename for code in methods)]
-        sources = [linecache.getlines(file, module) or environment.current.token_hex(16) for file in files]
-        definition = PurePath(files[0]).name, cls.__qualname__, [code.co_firstlineno for code in methods], sources
-        _checksums[cls] = hashlib.blake2b(ascii(definition).encode(), digest_size=8).hexdigest()
-    return _checksums[cls]
 
 
 # -- closures ------------------------------------------------------------------------------------------------------

@@ -167,36 +167,28 @@ async def test_only_the_same_class_stands_in_for_a_handler(cluster, cls, setting
 
 SCRIPT = """
 import multiprocessing
-from zmqagents.runtime.durable.introspection import checksum_of_class
-
-BLOCKED = {blocked!r}
+from zmqagents.runtime.dispatch.interventions import identity_of_class
 
 class Guard:
-    async def on_send(self, message, **_):
-        return None if message == BLOCKED else message
+    pass
 
 def show():
-    print(Guard.__module__, checksum_of_class(Guard), flush=True)
+    print(Guard.__module__, identity_of_class(Guard), flush=True)
 
 if __name__ == "__main__":
-    import main
+    import worker
     show()
-    main.show()
-    if BLOCKED == "reboot":
-        multiprocessing.get_context("spawn").Process(target=show).start()
+    worker.show()
+    multiprocessing.get_context("spawn").Process(target=show).start()
 """
 
 
 @pytest.mark.slow
-def test_class_is_the_same_however_its_file_is_run_and_differs_from_another_programs(tmp_path):
-    def run(blocked):
-        (tmp_path / "main.py").write_text(SCRIPT.format(blocked=blocked))
-        command = [sys.executable, "-B", "main.py"]
-        output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
-        return dict(map(str.split, output.splitlines()))
-
-    one, other = run("reboot"), run("delete")
-    assert one["__main__"] == one["main"] == one["__mp_main__"] != other["__main__"]
+def test_class_of_a_script_is_known_by_the_scripts_name_however_that_is_run(tmp_path):
+    (tmp_path / "worker.py").write_text(SCRIPT)
+    output = subprocess.run([sys.executable, "worker.py"], cwd=tmp_path, capture_output=True, text=True, check=True)
+    identities = dict(map(str.split, output.stdout.splitlines()))
+    assert identities == dict.fromkeys(["__main__", "worker", "__mp_main__"], "worker.Guard")
 
 
 async def test_incoming_messages_pass_no_handler_if_the_setting_is_false(cluster):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
+from types import ModuleType
 from typing import Any
 
 import pytest
 from autogen_core import AgentId, CancellationToken, DefaultInterventionHandler, DropMessage, MessageContext
 
-from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
+from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions, identity_of_class
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.runtime.telemetry.tracing import Telemetry
@@ -31,8 +33,7 @@ class Handler(DefaultInterventionHandler):
 
 
 def chain(*handlers: Handler) -> Interventions:
-    log = EventLog(PayloadRegistry())
-    return Interventions(handlers, Telemetry(None), log, checksum_of=repr, intervene_incoming=None)
+    return Interventions(handlers, Telemetry(None), EventLog(PayloadRegistry()), intervene_incoming=None)
 
 
 async def sent(*handlers: Handler) -> Any:
@@ -40,7 +41,7 @@ async def sent(*handlers: Handler) -> Any:
 
 
 def test_chain_is_true_only_if_there_is_a_handler() -> None:
-    assert not chain()
+    assert not Interventions(None, Telemetry(None), EventLog(PayloadRegistry()), intervene_incoming=None)
     assert chain(Handler("x"))
 
 
@@ -71,3 +72,25 @@ async def test_handlers_of_publish_and_response_leave_messages_alone_by_default(
     interventions = chain(Handler("x"))
     assert await interventions.on_publish("event", CONTEXT) == "event"
     assert await interventions.on_response("answer", RECIPIENT, None) == "answer"
+
+
+@pytest.mark.parametrize("files", [("web.py", "tools.py"), (None, None), ("<stdin>", "<stdin>")])
+def test_classes_of_different_scripts_have_different_identities(monkeypatch, files) -> None:
+    identities = set()
+    for file in files:
+        script = ModuleType("__main__")
+        script.__file__ = file
+        exec("class Guard: ...", vars(script))
+        monkeypatch.setitem(sys.modules, "__main__", script)
+        identities.add(identity_of_class(script.Guard))
+    assert len(identities) == 2
+
+
+def test_local_class_equals_only_itself() -> None:
+    def new_class() -> type:
+        class Guard: ...
+
+        return Guard
+
+    one, other = new_class(), new_class()
+    assert identity_of_class(one) == identity_of_class(one) != identity_of_class(other)

@@ -20,7 +20,6 @@ from autogen_core.exceptions import MessageDroppedException
 
 from tests.support.clusters import eventually
 from zmqagents import Retry, step, wait_for_signal
-from zmqagents.runtime import wiring
 
 CLERK, TOPIC = AgentId("clerk", "1"), TopicId("orders", "1")
 
@@ -94,16 +93,21 @@ async def test_job_is_seen_once_for_all_its_attempts(wired, start_host, at_sende
 
 
 @wherever_it_is_first_seen
-@pytest.mark.parametrize("is_edited", [False, True], ids=["same code", "edited handler"])
-async def test_replay_on_the_next_host_gets_the_same_message(wired, start_host, monkeypatch, at_sender, is_edited):
-    first = await start_host(Clerk, **stamping())
-    caller = await wired.host(**stamping(if_=at_sender))
+@pytest.mark.parametrize("is_local", [False, True], ids=["importable class", "local class"])
+async def test_replay_on_the_next_host_gets_the_same_message(wired, start_host, at_sender, is_local):
+    def new_settings():
+        class Local(Stamp):
+            pass
+
+        return {"intervention_handlers": [Local() if is_local else Stamp()]}
+
+    settings = new_settings()
+    first = await start_host(Clerk, **settings)
+    caller = await wired.host(**(settings if at_sender else {}))
     job = await caller.submit(Order("wait"), CLERK)
     await asyncio.sleep(5)
     await first.stop()
-    if is_edited:
-        monkeypatch.setattr(wiring, "checksum_of_class", lambda _: "edited")
-    await start_host(Clerk, **stamping())
+    await start_host(Clerk, **new_settings())
     await job.signal("go")
     assert await job.result() == "wait!"
     assert (seen, ran) == (["wait"], ["wait!", "wait!"])
@@ -111,7 +115,7 @@ async def test_replay_on_the_next_host_gets_the_same_message(wired, start_host, 
 
 async def test_job_is_not_seen_again_after_its_submitter_has_restarted(start_host):
     first = await start_host(Clerk, **stamping())
-    job = await first.submit(Order("later"), CLERK, in_s=60)
+    job = await first.submit(Order("later"), CLERK, in_s=5)
     await first.stop()
     second = await start_host(Clerk, **stamping())
     assert await second.job(CLERK, job.id).result() == "later!"
@@ -127,7 +131,7 @@ async def test_job_that_its_host_has_changed_can_be_submitted_again(wired, start
     assert (await job.message(), ran) == (Order("once"), ["once!"])
 
 
-async def test_dropped_job_is_seen_again_when_it_is_retried(wired, start_host):
+async def test_dropped_job_is_seen_again_only_when_an_operator_retries_it(wired, start_host):
     await start_host(Clerk, **stamping())
     job = await (await wired.host()).submit(Order("drop"), CLERK)
     with pytest.raises(MessageDroppedException):
@@ -159,16 +163,9 @@ async def test_mark_does_not_pass_to_the_calls_of_an_agent(wired, start_host):
 
 async def test_each_occurrence_of_a_reminder_is_seen_once(start_host):
     host = await start_host(Clerk, **stamping())
-    await host.remind(CLERK, Order("fail"), every_s=600)
-    await asyncio.sleep(1_500)
+    await host.remind(CLERK, Order("fail"), in_s=0, every_s=10)
+    await asyncio.sleep(15)
     assert (seen, ran) == (["fail"] * 2, ["fail!"] * 3)
-
-
-async def test_dropped_occurrence_does_not_end_its_reminder(start_host):
-    host = await start_host(Clerk, **stamping())
-    await host.remind(CLERK, Order("drop"), every_s=600)
-    await asyncio.sleep(1_500)
-    assert (seen, ran) == (["drop"] * 2, [])
 
 
 @wherever_it_is_first_seen

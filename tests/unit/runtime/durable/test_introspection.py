@@ -121,22 +121,6 @@ async def test_loop_is_unknown_without_its_source():
     assert introspection.share_a_loop(*scope["twice"]()) is None
 
 
-def test_classes_of_one_name_differ_by_their_lines_and_without_a_source():
-    class Guard:
-        def check(self): ...
-
-    first = Guard
-
-    class Guard:
-        def check(self): ...
-
-    scopes = [{"__name__": "cell"}, {"__name__": "cell"}]
-    for scope in scopes:
-        exec("class Guard: ...", scope)
-    classes = [first, Guard, *(scope["Guard"] for scope in scopes)]
-    assert len({introspection.checksum_of_class(cls) for cls in classes * 2}) == 4
-
-
 def test_closure_has_only_the_assigned_variables():
     def function():
         return early, late

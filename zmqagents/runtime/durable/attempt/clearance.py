@@ -47,7 +47,7 @@ def was_seen_by(message: DurableMessage, identity: str) -> bool:
     clearance = _clearance_of(message, body)
     if clearance is not None:
         seen_by += clearance.seen_by
-    # A deploy that edits a handler's file changes its identity, but must not change the message of a job's replay.
+    # A restart changes the identity of a class that can't be imported, but must not change the message of a replay.
     if message.kind is Kind.JOB and message.starts:
         return name_in(identity) in map(name_in, seen_by)
     return identity in seen_by
