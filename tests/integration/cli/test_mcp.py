@@ -18,10 +18,12 @@ from autogen_core.models import UserMessage
 from autogen_ext.tools.mcp import McpWorkbench, StdioServerParams
 from mcp import ClientSession, McpError, StdioServerParameters, stdio_client, types
 
+from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.support.agents import Counter, Patient
 from tests.support.cache import mcp_2
 from tests.support.clusters import Cluster, endpoint_of, eventually, instance_of, within
 from tests.support.messages import Number, Text
+from zmqagents import conversations
 
 pytestmark = pytest.mark.integration
 
@@ -239,3 +241,25 @@ async def test_call_is_cancelled_and_server_leaves_the_cluster_however_the_clien
         assert await within(server.wait()) == status
     await within(patient.token_cancelled.wait())
     await eventually(lambda: not host.peers())
+
+
+async def test_each_client_has_its_own_conversation_unless_it_names_one(cluster, env):
+    async def identify():
+        return conversations.current_turn().conversation
+
+    async def key_of(client, **arguments):
+        return text_of(await client.call_tool("clerk-str", {"message": "Hello", **arguments}))
+
+    runtime = await cluster.host(Translator)
+    await conversations.host(
+        runtime, PlainAgent(lambda turn: turn.step("tool", identify)), name="clerk", adapter=PlainAdapter
+    )
+    async with client_of(runtime, env=env) as ann, client_of(runtime, env=env) as bob:
+        own = await key_of(ann)
+        assert len({own, await key_of(bob), "default"}) == 3
+        assert [await key_of(ann, agent_key=key) for key in (None, "", "default")] == [own, own, "default"]
+        assert await key_of(bob, agent_key=own) == own
+        assert text_of(await ann.call_tool("translator-str", {"message": "I am"})) == "I am default"
+        tools = (await ann.list_tools()).tools
+        assert tools == (await bob.list_tools()).tools
+    assert "default" not in tools[0].inputSchema["properties"]["agent_key"]

@@ -1,5 +1,8 @@
 """``zmqagents mcp``: the cluster's agents as Model Context Protocol tools, over standard input and output.
 
+A process serves one client, and so has one conversation with each hosted agent, unless a call names another. A client
+that reconnects starts a new process. Nothing that it sends identifies its user, so it gets a new conversation.
+
 Event handlers and Protobuf messages are not exposed. A tool's name has at most 64 characters, and gets a digest as a
 suffix if it is taken. Protocol revision 2026-07-28 needs SDK 2, with which ``autogen_ext.tools.mcp`` can't be imported.
 """

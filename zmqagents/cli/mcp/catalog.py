@@ -7,6 +7,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from time import monotonic
 from typing import Any
+from uuid import uuid4
 
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import printable
@@ -28,13 +29,15 @@ class UnknownToolError(LookupError):
 
 
 class ToolCatalog:
-    """Lists and calls tools. Results are in the protocol's JSON form."""
+    """Lists and calls tools for one client. Results are in the protocol's JSON form."""
 
     def __init__(self, runtime: ZmqAgentRuntime, agents: Sequence[str], *, timeout_s: float, wait_s: float) -> None:
         self._runtime = runtime
         self._only = set(agents)
         self._timeout_s = timeout_s
         self._wait_s = wait_s
+        self._conversation = f"mcp-{uuid4().hex}"
+        """The key of the client's own conversation with each hosted agent."""
         self._tools: dict[str, Tool] = {}
         self._names: dict[tuple[str, str], str] = {}
         """The tools' names by agent type and message.
@@ -62,7 +65,7 @@ class ToolCatalog:
         if tool is None:
             raise UnknownToolError(f"unknown tool {name!r}; available: {', '.join(self._tools) or 'none'}")
         try:
-            agent, message = tool.call(arguments or {})
+            agent, message = tool.call(arguments or {}, self._conversation)
             sent = json_message(tool.type_name, json.dumps(message))
             return result_of(await self._runtime.send_message(sent, parse_agent(agent), timeout_s=self._timeout_s))
         except BaseException as error:  # noqa: BLE001 - a handler may raise anything, and the model has to know

@@ -13,9 +13,18 @@ from typing import Any
 
 from jsonschema import Draft202012Validator, ValidationError
 
+from zmqagents.conversations.turn import CONVERSATION_KEYWORD
+
 KEY = "agent_key"
 MAX_NAME_CHARS = 64  # what all clients accept
 _KEY_SCHEMA = {"type": "string", "description": "Selects the agent instance; each key has its own state."}
+_CONVERSATION_SCHEMA = {  # without a default, since a proxy may cache the list of tools for all its clients
+    "type": "string",
+    "description": (
+        "Leave it out to continue this client's own conversation. Pass a name only if the user gives you one: all"
+        " clients that pass the same name share that conversation."
+    ),
+}
 
 
 def tool_name(agent_type: str, type_name: str, taken: Container[str]) -> str:
@@ -33,7 +42,7 @@ class Tool:
 
     name: str
     agent: str
-    """The ``type/key`` of the agent that is called unless the caller gives a key."""
+    """The ``type/key`` of the agent that is called unless the caller gives a key, or this is a conversation."""
     type_name: str
     description: str
     schema: dict[str, Any]
@@ -41,11 +50,16 @@ class Tool:
     """Whether the arguments are the message's fields, and not the message itself, under the name ``message``."""
     has_key: bool
     """Whether the agent's key is an argument, as the message has no field of that name."""
+    is_conversation: bool
+    """Whether this is a hosted agent, whose key names a conversation."""
 
     @classmethod
     def of(cls, name: str, agent: str, type_name: str, description: str, schema: dict[str, Any]) -> Tool:
         """Return the tool for a message with this schema."""
         key = agent.partition("/")[2]
+        schema = dict(schema)
+        is_conversation = schema.pop(CONVERSATION_KEYWORD, False) is True
+        key_schema = _CONVERSATION_SCHEMA if is_conversation else {**_KEY_SCHEMA, "default": key}
         is_object = "properties" in schema
         arguments = dict(schema)
         if not is_object:
@@ -57,13 +71,14 @@ class Tool:
             agent=agent,
             type_name=type_name,
             description="\n".join(filter(None, (description, schema.get("description")))),
-            schema={**arguments, "type": "object", "properties": {KEY: {**_KEY_SCHEMA, "default": key}, **own}},
+            schema={**arguments, "type": "object", "properties": {KEY: key_schema, **own}},
             is_object=is_object,
             has_key=KEY not in own,
+            is_conversation=is_conversation,
         )
 
-    def call(self, arguments: dict[str, Any]) -> tuple[str, Any]:
-        """Return the agent and the message for these arguments. Raises ValueError if they violate the schema."""
+    def call(self, arguments: dict[str, Any], own_conversation: str) -> tuple[str, Any]:
+        """Return the agent and the message for a client's arguments. Raises ValueError if they violate the schema."""
         agent_type, _, key = self.agent.partition("/")
         given: Any = copy.deepcopy(arguments)
         if self.has_key and type(given.get(KEY)) is int:
@@ -76,7 +91,9 @@ class Tool:
         if violations := self._violations(given):
             problems = "; ".join(f"{error.json_path}: {error.message:.200}" for error in violations[:5])
             raise ValueError(f"invalid arguments: {problems}")
-        if self.has_key:
+        if self.is_conversation:  # models also write "" for an argument that they mean to omit
+            key = given.pop(KEY, "") or own_conversation
+        elif self.has_key:
             key = given.pop(KEY, key)
         return f"{agent_type}/{key}", given if self.is_object else given.get("message")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from autogen_core import AgentRuntime, MessageContext, RoutedAgent
 from autogen_core.exceptions import CantHandleException
@@ -12,6 +12,7 @@ from zmqagents.conversations.hosting.options import HostOptions
 from zmqagents.conversations.hosting.stopping import StoppedTurns
 from zmqagents.conversations.messages import REFUSAL_TEXT
 from zmqagents.conversations.persisted_fields import PersistedFields
+from zmqagents.conversations.turn import CONVERSATION_KEYWORD
 from zmqagents.errors import JobFinishedError
 from zmqagents.runtime.api.agents import running_handler
 from zmqagents.runtime.api.client import ZmqAgentRuntime
@@ -62,6 +63,8 @@ class TurnOutcome(NamedTuple):
 
 class HostedAgent(RoutedAgent):
     """Refuses calls that are not turns. A RoutedAgent would respond with None, and a job would seem to succeed."""
+
+    __zmqagents_schema__: ClassVar = {CONVERSATION_KEYWORD: True}
 
     async def on_unhandled_message(self, message: Any, ctx: MessageContext) -> None:
         """Raise CantHandleException for a call or job."""
