@@ -63,7 +63,7 @@ class Shop:
         joining = "--cluster", self.cluster.name, "--discovery", "none", "--seed", self.cluster.endpoints()[0]
         metrics = f"127.0.0.1:{free_port()}"
         options = "--agent=clerk", "--bind=127.0.0.1:0", f"--metrics={metrics}", f"--state={self.redis.url}"
-        async with command("serve", *joining, *options) as server:
+        async with command("serve", "--no-login", *joining, *options) as server:
             url = (await within(server.stdout.readline())).decode().strip()
             self.prometheus.watch(f"http://{metrics}/metrics")
             async with httpx.AsyncClient(base_url=url, timeout=DEADLINE_S, trust_env=False) as client:

@@ -232,7 +232,7 @@ async def test_page_has_the_gained_messages_at_the_end_of_the_run_and_after_a_re
         runtime = await cluster.host(state=f"sqlite:///{tmp_path}/state.db")
         for pattern in patterns:
             await host(runtime, pattern.build(Probe()), name=str(pattern))
-        async with running(create_app(runtime, conversations=list(map(str, patterns)))) as url:
+        async with running(create_app(runtime, conversations=list(map(str, patterns)), no_login=True)) as url:
             for pattern in patterns:
                 address = {"url": f"{url}/ag-ui/{pattern}"}
                 page = await client.ask("run", **address, open="ann")

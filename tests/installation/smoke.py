@@ -99,7 +99,7 @@ async def check_dashboard(_):
 
 async def check_http(_):
     process = await asyncio.create_subprocess_exec(
-        "zmqagents", "serve", "--agent=cart", "--bind=127.0.0.1:0", stdout=PIPE
+        "zmqagents", "serve", "--agent=cart", "--no-login", "--bind=127.0.0.1:0", stdout=PIPE
     )
     url = (await process.stdout.readline()).decode().strip()
     while "/calls/Add" not in await asyncio.to_thread(fetch, f"{url}/openapi.json"):  # noqa: ASYNC110

@@ -178,7 +178,7 @@ def test_mangled_key_is_not_mistaken_for_a_self_chosen_one(typed):
 
 def test_pem_file_may_have_a_byte_order_mark_but_not_be_utf_16(tmp_path):
     path = tmp_path / "pem"
-    settings = GatewaySettings(cert=str(path), tls_key=str(path))
+    settings = GatewaySettings(cert=str(path), tls_key=str(path), no_login=True)
     path.write_text("-----BEGIN CERTIFICATE-----", encoding="utf-8-sig")
     assert settings.certificate()[1] == b"-----BEGIN CERTIFICATE-----"
     path.write_text("-----BEGIN CERTIFICATE-----", encoding="utf-16")

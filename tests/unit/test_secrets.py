@@ -106,7 +106,7 @@ def test_gateway_hides_a_secret(secret):
     with nothing_leaks():
         GatewaySettings(bind=secret)
     with nothing_leaks():
-        GatewaySettings(cert=secret, tls_key=secret).certificate()
+        GatewaySettings(cert=secret, tls_key=secret, no_login=True).certificate()
 
 
 def test_log_records_hide_keys_and_passwords(caplog):

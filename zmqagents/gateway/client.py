@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from functools import cache
+from typing import TypeAlias
 
-from autogen_core import AgentId, Subscription
+from autogen_core import AgentId, TypePrefixSubscription, TypeSubscription
 
 from zmqagents._text import check_text
+from zmqagents.gateway.access import SubscriptionWithoutUsers
 from zmqagents.gateway.worker import GrpcWorker, WorkerAgent
 from zmqagents.runtime.api.agents import placement
 
 MAX_REGISTERED = 10_000  # types, and subscriptions; a record of the cluster holds 40,000
+
+WorkerSubscription: TypeAlias = TypeSubscription | TypePrefixSubscription
 
 
 class GatewayClient:
@@ -21,7 +25,7 @@ class GatewayClient:
         self.identity = identity
         self.disconnected_s = now_s
         self.types: dict[str, None] = {}
-        self.subscriptions: dict[str, Subscription] = {}
+        self.subscriptions: dict[str, WorkerSubscription] = {}
         self.worker: GrpcWorker | None = None
         """The connected worker, or None while it is disconnected."""
         self.turn = asyncio.Lock()
@@ -36,7 +40,7 @@ class GatewayClient:
             await _host(worker, agent_type)
         for subscription in self.subscriptions.values():
             if self._first_equal(subscription) is subscription:
-                await worker.runtime.add_subscription(subscription)
+                await self._announce(worker, subscription)
 
     async def add_type(self, agent_type: str) -> None:
         """Host the type. Idempotent, for reconnections. Raises ValueError if the name is invalid."""
@@ -49,14 +53,14 @@ class GatewayClient:
                 await _host(self.worker, agent_type)
             self.types[agent_type] = None
 
-    async def add_subscription(self, subscription: Subscription) -> None:
+    async def add_subscription(self, subscription: WorkerSubscription) -> None:
         """Subscribe. Idempotent, also with another id. Raises ValueError if it is invalid."""
         async with self.changing:
             if subscription.id in self.subscriptions:
                 return
             _check_count(len(self.subscriptions), "subscriptions")
             if self.worker is not None and self._first_equal(subscription) is None:
-                await self.worker.runtime.add_subscription(subscription)
+                await self._announce(self.worker, subscription)
             self.subscriptions[subscription.id] = subscription
 
     async def remove_subscription(self, identity: str) -> None:
@@ -71,9 +75,17 @@ class GatewayClient:
                 await self.worker.runtime.remove_subscription(identity)
                 equal = self._first_equal(subscription)
                 if equal is not None:
-                    await self.worker.runtime.add_subscription(equal)
+                    await self._announce(self.worker, equal)
 
-    def _first_equal(self, subscription: Subscription) -> Subscription | None:
+    async def _announce(self, worker: GrpcWorker, subscription: WorkerSubscription) -> None:
+        """Add the subscription to the worker's member. Without a login, it sends no user's events to other hosts."""
+        agent_type = subscription.agent_type
+        if worker.has_login or (agent_type in self.types and not worker.runtime.is_hosted_elsewhere(agent_type)):
+            await worker.runtime.add_subscription(subscription)
+        else:
+            await worker.runtime.add_subscription(SubscriptionWithoutUsers(subscription))
+
+    def _first_equal(self, subscription: WorkerSubscription) -> WorkerSubscription | None:
         """Return the first of equal subscriptions, which is the one announced to the cluster."""
         return next((other for other in self.subscriptions.values() if other == subscription), None)
 

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import grpc
 
-from zmqagents._logging import Log
 from zmqagents._secrets import masked, may_be_secret
 from zmqagents.config import Settings
-from zmqagents.endpoints import is_loopback
 from zmqagents.errors import ConfigError
 from zmqagents.gateway.runtime import OpaqueRuntime
 from zmqagents.gateway.service import ENVELOPE_BYTES, Service
 from zmqagents.gateway.settings import GatewaySettings
-
-logger = Log("zmqagents.gateway")
 
 # A killed worker's connection ends at once. One that was cut off is gone after 15 s at most.
 PING_EVERY_MS = 5_000
@@ -74,11 +70,6 @@ class Gateway:
                 f"--bind {masked(bind)}: can't listen there; is another gateway running?{reason}"
             ) from None
         await self._server.start()
-        host, _ = self._settings.address
-        if self._settings.token is None and not is_loopback(host):
-            logger.warning(
-                "gateway-insecure", "INSECURE: whoever can connect to %s can call every agent; set a token", bind
-            )
         return f"{bind.rpartition(':')[0]}:{port}"
 
     async def stop(self) -> None:

@@ -69,6 +69,11 @@ class OpaqueRuntime(ZmqAgentRuntime):
             )
         return policy.value if isinstance(policy, Policy) else Policy.BY_KEY.value
 
+    def is_hosted_elsewhere(self, agent_type: str) -> bool:
+        """Return whether another process hosts the type. The earlier member of a reconnected worker is no other."""
+        others = (peer for peer in self.peers() if peer.instance_id != self.config.instance_id)
+        return any(agent_type in peer.agent_types for peer in others)
+
     def enter(self, agent: AgentId) -> bool:
         """Admit a direct call if the agent is active here, and return whether it is. If so, ``left`` must follow."""
         joined = self._lifecycle.joined

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from zmqagents._logging import Log
 from zmqagents._tasks import create_task, try_set_result
 from zmqagents.config import Settings
-from zmqagents.gateway.client import GatewayClient
+from zmqagents.gateway.client import GatewayClient, WorkerSubscription
 from zmqagents.gateway.payloads import DOTNET_READS, PYTHON_READS
 from zmqagents.gateway.runtime import OpaqueRuntime
 from zmqagents.gateway.send_queue import SendQueue
@@ -198,6 +198,7 @@ class Service:
             max_message_bytes=largest_bytes,
             answer_timeout_s=self._settings.answer_timeout_s,
             accepts_errors=not is_dotnet,
+            has_login=not self._settings.no_login,
             hosts=self._hosts,
         )
 
@@ -281,7 +282,7 @@ async def _or_refuse(work: Awaitable[None], context: Context) -> None:
         await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
 
 
-def _read_subscription(message: pb2.Subscription) -> Subscription:
+def _read_subscription(message: pb2.Subscription) -> WorkerSubscription:
     exact, by_prefix = message.typeSubscription, message.typePrefixSubscription
     if message.HasField("typeSubscription"):
         return TypeSubscription(exact.topic_type, exact.agent_type, message.id)

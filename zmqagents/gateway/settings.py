@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from zmqagents._input import CONVERT_ADVICE, ENCODING
 from zmqagents._secret_files import explain, read_bytes
-from zmqagents._secrets import masked
+from zmqagents._secrets import masked, quoted
 from zmqagents.config import check_number
 from zmqagents.endpoints import is_loopback, split_bind
 from zmqagents.errors import ConfigError
@@ -32,6 +32,8 @@ class GatewaySettings:
     """Path of the certificate's private key."""
     token: str | None = field(default=None, repr=False)
     """The secret that workers must send."""
+    no_login: bool = False
+    """Whether workers are admitted without a token. They then reach no user's keys."""
     max_message_bytes: int = 4 << 20
     """The largest message that workers read. A gRPC client reads so much unless its program says otherwise."""
     answer_timeout_s: float = 600.0
@@ -47,15 +49,30 @@ class GatewaySettings:
                 f"{TOKEN_VARIABLE}: write {_MIN_TOKEN_CHARS} or more ASCII characters without spaces, such as what"
                 " `openssl rand -hex 16` prints"
             )
-        if not is_loopback(host) and self.cert is None and self.token is None:
-            raise ConfigError(
-                f"--bind {masked(self.bind)}: whoever can connect to a gateway can call every agent, so beyond"
-                f" loopback it needs a token that workers send ({TOKEN_VARIABLE}), TLS (--cert and --tls-key), or"
-                f" better both; or write --bind 127.0.0.1:{port}"
-            )
         check_number("--max-message", self.max_message_bytes, 1 << 10, 1 << 30, "write 1 KiB to 1 GiB", whole=True)
         check_number("--answer-timeout", self.answer_timeout_s, 0.001, math.inf, "write a number of seconds above 0")
         check_number("--max-workers", self.max_workers, 1, 10_000, "write a number from 1 to 10000", whole=True)
+        self._check_login(host, port)
+
+    def _check_login(self, host: str, port: int) -> None:
+        if not isinstance(self.no_login, bool):
+            raise ConfigError(f"no_login={quoted(self.no_login)}: write True or False")
+        if self.token is not None:
+            if self.no_login:
+                raise ConfigError(f"set either a token ({TOKEN_VARIABLE} or --token) or --no-login, not both")
+            return
+        if not is_loopback(host) and self.cert is None:
+            raise ConfigError(
+                f"--bind {masked(self.bind)}: whoever can connect to a gateway can call agents, so beyond loopback it"
+                f" needs a token that workers send ({TOKEN_VARIABLE}), best with TLS (--cert and --tls-key); or write"
+                f" --bind 127.0.0.1:{port} --no-login"
+            )
+        if not self.no_login:  # TLS is no login: it proves only the gateway's identity
+            raise ConfigError(
+                "the gateway has no login, so whoever can connect, such as any user of this machine, could call agents"
+                f" and read events: set {TOKEN_VARIABLE} to a token that workers send, or write --no-login to allow"
+                " that"
+            )
 
     @property
     def address(self) -> tuple[str, int]:

@@ -26,6 +26,7 @@ from zmqagents.errors import (
     RuntimeNotStartedError,
 )
 from zmqagents.gateway import payloads, tracing
+from zmqagents.gateway.access import refuse_users
 from zmqagents.gateway.runtime import OpaquePayload, OpaqueRuntime
 from zmqagents.gateway.send_queue import SendQueue
 
@@ -53,6 +54,7 @@ class WorkerAgent(BaseAgent):
 
     async def on_message_impl(self, message: OpaquePayload, ctx: MessageContext) -> OpaquePayload | None:
         """Forward the message, and return the response to a call."""
+        self._worker.check_access(self.id, ctx.topic_id)
         if ctx.topic_id is None:
             return await self._worker.call(self.id, message, ctx.sender)
         await self._worker.send_event(message, ctx.topic_id, ctx)
@@ -79,6 +81,7 @@ class GrpcWorker:
         max_message_bytes: int,
         answer_timeout_s: float,
         accepts_errors: bool,
+        has_login: bool,
         hosts: Mapping[str, GrpcWorker],
     ) -> None:
         """Connect a worker's queue to its member. ``accepts_errors`` is False if an error would disconnect the worker.
@@ -87,6 +90,7 @@ class GrpcWorker:
         """
         self.name = name
         self.runtime = runtime
+        self.has_login = has_login
         self._send_queue = queue
         self._max_message_bytes = max_message_bytes
         self._answer_timeout_s = answer_timeout_s
@@ -105,6 +109,11 @@ class GrpcWorker:
         """Events that the worker publishes, one after the other, so that they stay in order."""
         self._publishing: asyncio.Task[None] | None = None
         self._late_events = 0
+
+    def check_access(self, *ids: AgentId | TopicId | None) -> None:
+        """Raise PermissionError unless the worker may reach these agents and topics."""
+        if not self.has_login:
+            refuse_users(*ids)
 
     # -- to the worker -----------------------------------------------------------------------------------------
 
@@ -194,6 +203,7 @@ class GrpcWorker:
         try:
             recipient = payloads.agent_id(request.target)
             sender = payloads.agent_id(request.source) if request.source.type else None
+            self.check_access(recipient, sender)
             message = payloads.read_payload(request.payload)
             host = self._hosts.get(recipient.type)
             if host is not None and host.runtime.enter(recipient):  # skips the round trip through the cluster
@@ -237,6 +247,7 @@ class GrpcWorker:
         event = Message.FromString(raw).cloudEvent
         try:
             message, topic, sender = payloads.read_event(event)
+            self.check_access(topic, sender)
             with tracing.continuing(payloads.attributes_of(event)):
                 await self.runtime.publish_message(message, topic, sender=sender, message_id=event.id or None)
         except BaseException as error:  # noqa: BLE001 - the worker can't be notified

@@ -4,6 +4,8 @@ No route checks who owns an agent. Every key that a client sends is prefixed wit
 user's agents have no name in that client's requests.
 
 An ownership check could be missing from one route, and would need a stored owner.
+
+A server without a login adds no prefix, so it refuses every key that has one. Routes get their keys from ``key_for``.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from uuid import UUID
 from zmqagents._logging import Log
 from zmqagents.http.problems import ProblemError
 from zmqagents.runtime.api.client import validation
-from zmqagents.runtime.api.users import User, user_prefix
+from zmqagents.runtime.api.users import User, is_user_key, user_prefix
 
 logger = Log()
 
@@ -59,6 +61,17 @@ def _id_of(user: object) -> str:
             class_name,
         )
     return str(user)
+
+
+def key_for(user_id: str | None, what: str, text: str) -> str:
+    """Return the key that a client reaches under an id of its choice. Raises ProblemError if it can reach none."""
+    check_id(what, text)
+    if user_id is None and is_user_key(text):
+        detail = (
+            f"{what} starts as a user's keys do, with 32 hexadecimal digits and a dot, and this server has no login"
+        )
+        raise ProblemError("forbidden", detail, field=what)
+    return user_key(user_id, text)
 
 
 def check_id(what: str, text: str) -> str:

@@ -15,6 +15,7 @@ from starlette.routing import BaseRoute, Route
 
 from zmqagents._extras import importing_extra
 from zmqagents._logging import protect_loggers
+from zmqagents._secrets import quoted
 from zmqagents.errors import ConfigError
 from zmqagents.http.ag_ui.routes import AgUiRoutes
 from zmqagents.http.agents import TYPE_HEADER, AgentRoutes
@@ -41,6 +42,7 @@ def create_app(
     agents: Collection[str] = (),
     conversations: Collection[str] = (),
     authenticate: Authenticate | None = None,
+    no_login: bool = False,
     allowed_hosts: Collection[str] = (),
     allowed_origins: Collection[str] = (),
     max_body_bytes: int = 4 << 20,
@@ -61,7 +63,9 @@ def create_app(
         conversations: The names, as passed to ``host``, that are served as JSON, to the AI SDK, by AG-UI and, with the
             extra ``a2a``, by A2A.
         authenticate: Takes a Starlette request, and returns a ``User`` or a user's id, or None to refuse it. It may be
-            ``async``. Without it, only clients on this machine are served, and they share all agents.
+            ``async``.
+        no_login: Serve without ``authenticate``. All clients on this machine, and those of a proxy on it, then share
+            the agents and conversations that belong to no user.
         allowed_hosts: Names that the Host header may have besides ``localhost`` and IP addresses. ``*`` may stand for
             a subdomain, or for any name.
         allowed_origins: The origins of other sites' pages that may send requests (CORS).
@@ -79,7 +83,7 @@ def create_app(
         allow_delete_me: Whether ``DELETE /me`` deletes all that is stored for its user. It needs ``authenticate``.
 
     Raises:
-        ConfigError: An argument is invalid.
+        ConfigError: An argument is invalid, or there is neither ``authenticate`` nor ``no_login=True``.
 
     Note:
         Bodies may nest up to 64 levels, and unknown fields are an error. For keep-alives and slow clients, see
@@ -104,7 +108,20 @@ def create_app(
     )
     if not agents and not conversations:
         raise ConfigError("nothing to serve: list at least one agent type or conversation name")
+    _check_login(authenticate, no_login)
     return assemble(runtime, settings)
+
+
+def _check_login(authenticate: Authenticate | None, no_login: object) -> None:
+    if not isinstance(no_login, bool):
+        raise ConfigError(f"no_login={quoted(no_login)}: write True or False")
+    if no_login and authenticate is not None:
+        raise ConfigError("write either authenticate= or no_login=True, not both")
+    if not no_login and authenticate is None:
+        raise ConfigError(
+            "the app has no login, so any user of this machine, and any visitor of a proxy on it, could use its agents"
+            " and read their conversations: pass authenticate= to create_app, or no_login=True to allow that"
+        )
 
 
 def assemble(

@@ -191,7 +191,7 @@ class RequestGuard:
         if authenticate is None:
             client = scope.get("client")
             if client and _is_remote(client[0]):
-                raise ProblemError("forbidden", "without authentication, this server serves only its own machine")
+                raise ProblemError("forbidden", "without a login, this server serves only its own machine")
             return None
         headers_only = Request(scope)
         try:

@@ -32,7 +32,7 @@ from zmqagents.http.problems import ProblemError, lacks_jobs
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.api.client import UNREACHABLE, ZmqAgentRuntime, internals_of
 from zmqagents.runtime.api.jobs import Job
-from zmqagents.runtime.api.users import current_user
+from zmqagents.runtime.api.users import current_user, is_user_key
 
 COUNT_VALID_S = 1.0
 JOB_BYTES_VALID_S = 3_600.0
@@ -145,7 +145,8 @@ class UserQuotas:
         for prefix in prefixes:
             try:
                 async for job in self._runtime.jobs(prefix, state=states, prefix=True):
-                    yield job
+                    if _counts_for(prefix, job.agent.key):
+                        yield job
             except StateError as error:
                 if not lacks_jobs(error):
                     raise
@@ -169,8 +170,18 @@ class UserQuotas:
         for prefix in prefixes:
             if await is_hosted(self._runtime, prefix.type):
                 with suppress(UnsupportedError):  # its hosts have no store
-                    counted = await summaries.stored_bytes(str(prefix), "states", is_exact=is_exact)
+                    counted = None
+                    if prefix.key or not is_exact:  # the index of a whole type includes users, so it is an upper bound
+                        counted = await summaries.stored_bytes(str(prefix), "states", is_exact=is_exact)
                     if counted is None:
-                        counted = sum(summary.size_bytes for summary in await summaries.of(str(prefix)))
+                        found = await summaries.of(str(prefix))
+                        counted = sum(
+                            one.size_bytes for one in found if _counts_for(prefix, one.agent.partition("/")[2])
+                        )
                     size_bytes += counted
         return size_bytes
+
+
+def _counts_for(prefix: AgentId, key: str) -> bool:
+    """Return whether a key under the prefix counts. Without a login the prefix is empty, and users' keys don't."""
+    return bool(prefix.key) or not is_user_key(key)

@@ -13,7 +13,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from zmqagents.conversations import Conversation
-from zmqagents.http.access import USER, check_id, user_key
+from zmqagents.http.access import USER, key_for, user_key
 from zmqagents.http.agents import DEFAULT_PAGE, MAX_PAGE
 from zmqagents.http.bodies import json_response, read_paging
 from zmqagents.http.problems import ProblemError
@@ -64,8 +64,9 @@ class UserRoutes:
         name = self._service.name_of(request)
         limit, after = read_paging(request, DEFAULT_PAGE, MAX_PAGE, LIST_CURSOR_PATTERN)
         key = await Conversation(self._service.runtime, name, "any")._hosted_key()  # noqa: SLF001
-        prefix = key.removesuffix("any") + user_key(request.scope[USER], "")
-        found = await self._latest(prefix, None if after is None else base64.b16decode(after), limit + 1)
+        user_id = request.scope[USER]
+        prefix = key.removesuffix("any") + user_key(user_id, "")
+        found = await self._latest(user_id, prefix, None if after is None else base64.b16decode(after), limit + 1)
         page = found[:limit]
         summaries = await internals_of(self._service.runtime).summaries()
         for listed, labels in zip(page, await summaries.labels([prefix + listed.id for listed in page]), strict=True):
@@ -73,7 +74,9 @@ class UserRoutes:
         cursor = base64.b16encode(page[-1].position).decode() if len(found) > len(page) else None
         return json_response(ConversationPage(page, cursor))
 
-    async def _latest(self, prefix: str, end: bytes | None, count: int) -> list[ListedConversation]:
+    async def _latest(
+        self, user_id: str | None, prefix: str, end: bytes | None, count: int
+    ) -> list[ListedConversation]:
         """Return the conversations whose positions are below ``end``, the latest first: all, or at least ``count``."""
         summaries = await internals_of(self._service.runtime).summaries()
         until = _time_in(end or b"")
@@ -81,8 +84,9 @@ class UserRoutes:
         while True:  # more than once only if some are skipped
             page = await summaries.latest(prefix, until, count)
             for summary in page.items:
-                with suppress(ProblemError):  # a Python caller's conversation, whose id no request can have
-                    conversation_id = check_id("id", summary.agent.removeprefix(prefix))
+                conversation_id = summary.agent.removeprefix(prefix)
+                with suppress(ProblemError):  # this client can't open it: a Python caller's id, or a user's key
+                    key_for(user_id, "id", conversation_id)
                     listed = ListedConversation(conversation_id, summary.title, summary.updated)
                     if listed.updated and (end is None or listed.position < end):
                         found[listed.id] = listed

@@ -31,7 +31,7 @@ async def line_with(process: asyncio.subprocess.Process, pattern: str) -> re.Mat
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
 async def test_gateway_logs_joins_and_departures_and_exits_cleanly_under_load(number: signal.Signals) -> None:
     arguments = ("--bind", "127.0.0.1:0", "--cluster", new_name(), "--listen", "loopback")
-    async with command("gateway", *arguments) as process:
+    async with command("gateway", "--no-login", *arguments) as process:
         address = (await line_with(process, r"can connect to (\S+);"))[1]
         worker = await make_worker(address, Echo)
         await line_with(process, r"grpc-\S+ connected from ipv4:127\.0\.0\.1:\d+")
@@ -55,7 +55,7 @@ async def test_gateway_logs_joins_and_departures_and_exits_cleanly_under_load(nu
 
 async def test_top_shows_the_agents_of_a_worker() -> None:
     arguments = ("--cluster", new_name(), "--listen", "loopback")
-    async with command("gateway", "--bind", "127.0.0.1:0", *arguments) as process:
+    async with command("gateway", "--no-login", "--bind", "127.0.0.1:0", *arguments) as process:
         address = (await line_with(process, r"can connect to (\S+);"))[1]
         worker = await make_worker(address, Echo)
         await within(worker.send_message(Text("hi"), agent("echo")))
@@ -64,16 +64,17 @@ async def test_top_shows_the_agents_of_a_worker() -> None:
         await stop_worker(worker)
 
 
-async def test_gateway_beyond_loopback_without_protection_says_what_to_set() -> None:
-    ended = await run("gateway", "--bind", "0.0.0.0:50051")
+async def test_gateway_without_a_login_says_what_to_set() -> None:
+    ended = await run("gateway", "--bind", "127.0.0.1:0")
     assert ended.status == 2
     assert "ZMQAGENTS_GATEWAY_TOKEN" in ended.stderr
+    assert "--no-login" in ended.stderr
 
 
 async def test_second_gateway_reports_that_the_port_is_in_use() -> None:
     arguments = ("--cluster", new_name(), "--listen", "loopback")
-    async with command("gateway", "--bind", "127.0.0.1:0", *arguments) as process:
+    async with command("gateway", "--no-login", "--bind", "127.0.0.1:0", *arguments) as process:
         address = (await line_with(process, r"can connect to (\S+);"))[1]
-        ended = await run("gateway", "--bind", address, *arguments)
+        ended = await run("gateway", "--no-login", "--bind", address, *arguments)
         assert ended.status == 2
         assert f"--bind {address}: can't listen there; is another gateway running?" in ended.stderr

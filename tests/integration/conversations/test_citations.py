@@ -139,7 +139,7 @@ async def test_own_citations_need_no_option_and_reach_json_clients_without_unsaf
         await shop.chat.send("wrong")
     await shop.chat.send("Hi", turn_id="call")
     await response_to(shop, text="Hi", turn_id="job")
-    transport = httpx.ASGITransport(create_app(there, conversations=["shop"]))
+    transport = httpx.ASGITransport(create_app(there, conversations=["shop"], no_login=True))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         paths = ("/turns/call", "/turns/job", "")
         *turns, chat = [(await client.get(f"/conversations/shop/ann{path}")).json() for path in paths]

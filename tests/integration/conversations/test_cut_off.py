@@ -139,7 +139,7 @@ async def test_http_clients_get_the_flag_only_if_it_is_true(shop, there, reply, 
     await host(there, agent_of(shop), name="shop")
     shop.provider.replies.append(reply)
     message = {"id": "m1", "role": "user", "parts": [{"type": "text", "text": "Hi"}]}
-    transport = httpx.ASGITransport(create_app(there, conversations=["shop"]))
+    transport = httpx.ASGITransport(create_app(there, conversations=["shop"], no_login=True))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         stream = await client.post("/ai-sdk/shop", json={"id": "c", "trigger": "submit-message", "messages": [message]})
         turn, chat = [(await client.get(f"/conversations/shop/c{path}")).json() for path in ("/turns/m1", "")]

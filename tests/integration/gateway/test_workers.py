@@ -38,11 +38,13 @@ from tests.support.messages import Number, Text
 from tests.support.processes import Launch
 from zmqagents import CallTimeoutError, MessageTooLargeError, PeerLost, RemoteCallError, ZmqAgentRuntime
 from zmqagents.driver import Driver
+from zmqagents.http import user_key
 
 pytestmark = pytest.mark.integration
 
 LARGE = "x" * 5_000_000  # over gRPC's limit for what is received, which is 4 MiB
 NEWS = TopicId("news", "eu")
+ANN = user_key("ann", "k")
 
 
 class Named(RoutedAgent):
@@ -245,6 +247,55 @@ async def test_events_of_a_worker_arrive_in_order(cluster: Cluster, gateway: Gat
         await worker.publish_message(Text(str(number)), NEWS)
     await eventually(lambda: len(Listener.heard) == 500)
     assert Listener.heard == [("listener/eu", str(number)) for number in range(500)]
+
+
+# -- users' keys -------------------------------------------------------------------------------------------------------
+
+
+async def test_worker_without_a_login_takes_no_part_in_users_calls(cluster: Cluster, gateway: GatewayOfTest) -> None:
+    process = await cluster.host(Echo)
+    await gateway.start(no_login=True)
+    worker = await gateway.worker(Named)
+    await hosted(process, "named")
+    for recipient, sender in [(agent("echo", ANN), None), (agent("echo"), agent("named", ANN))]:
+        with pytest.raises(Exception, match=r"PermissionError: .* set ZMQAGENTS_GATEWAY_TOKEN"):
+            await within(worker.send_message(Text("hi"), recipient, sender=sender))
+    with pytest.raises(PermissionError, match="ZMQAGENTS_GATEWAY_TOKEN"):
+        await within(process.send_message(Text("secret"), agent("named", ANN)))
+
+
+@pytest.mark.parametrize("classes", [(Reader,), (Reader, Listener)], ids=["another's type", "shared type"])
+async def test_worker_without_a_login_neither_hears_nor_sends_nor_routes_users_events(
+    cluster: Cluster, gateway: GatewayOfTest, classes: tuple[type[RoutedAgent], ...]
+) -> None:
+    process = await cluster.host(Listener)
+    await process.add_subscription(TypeSubscription("orders", "listener"))
+    await gateway.start(no_login=True)
+    worker = await gateway.worker(*classes)
+    await worker.add_subscription(TypeSubscription("alerts", "listener"))
+    await worker.add_subscription(TypeSubscription("news", "reader"))
+    await eventually(lambda: "reader" in node_of(process).directory.agent_types("news"))
+    for number in range(8):  # some of a shared type's agents are in each process
+        await within(process.publish_message(Text("secret"), TopicId("news", f"{ANN}{number}")))
+        await within(process.publish_message(Text("secret"), TopicId("alerts", f"{ANN}{number}")))
+        await within(worker.publish_message(Text("forged"), TopicId("orders", f"{ANN}{number}")))
+    for runtime, source in [(process, "eu"), (worker, "us")]:
+        for topic_type in ("news", "alerts"):
+            await within(runtime.publish_message(Text("public"), TopicId(topic_type, source)))
+    public = {(f"{name}/{source}", "public") for name in ("listener", "reader") for source in ("eu", "us")}
+    await eventually(lambda: public <= set(Listener.heard))
+    assert set(Listener.heard) == public
+
+
+async def test_worker_with_the_token_reaches_users_keys(cluster: Cluster, gateway: GatewayOfTest) -> None:
+    process, token = await cluster.host(Echo), "a-token-of-this-test"
+    await gateway.start(token=token)
+    worker = await gateway.worker(Reader, extra_grpc_config=[("grpc.secondary_user_agent", token)])
+    await worker.add_subscription(TypeSubscription("news", "reader"))
+    await eventually(lambda: node_of(process).directory.agent_types("news"))
+    assert await within(worker.send_message(Text("hi"), agent("echo", ANN))) == Text("hi")
+    await within(process.publish_message(Text("hi"), TopicId("news", ANN)))
+    await eventually(lambda: Listener.heard == [(f"reader/{ANN}", "hi")])
 
 
 # -- departures --------------------------------------------------------------------------------------------------------

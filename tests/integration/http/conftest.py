@@ -53,7 +53,8 @@ async def serve(cluster, worker):
         async def start(runtime=None, *, wrap=lambda app: app, **options):
             runtime = runtime or await cluster.host()
             await runtime.wait_for_agents("private")
-            app = create_app(runtime, **{**SERVED, "authenticate": bearer_is_user, **options})
+            login = {} if options.get("no_login") else {"authenticate": bearer_is_user}
+            app = create_app(runtime, **{**SERVED, **login, **options})
             url = await stack.enter_async_context(running(wrap(app)))
             client = httpx.AsyncClient(
                 base_url=url, headers={"authorization": "Bearer ann"}, timeout=DEADLINE_S, trust_env=False, verify=False

@@ -121,7 +121,7 @@ async def test_hook_may_be_synchronous_and_fails_closed(serve):
 
 
 async def test_app_without_authentication_serves_only_its_own_machine(worker):
-    app = create_app(worker, agents=["shop"])
+    app = create_app(worker, agents=["shop"], no_login=True)
     for address, status in {"127.0.0.1": 200, "::ffff:127.0.0.1": 200, "192.0.2.1": 403}.items():
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(address, 1))) as in_process:
             assert (await in_process.post(f"http://localhost{ORDER}", json=TEA)).status_code == status
@@ -219,8 +219,11 @@ async def test_mounted_app_gives_paths_below_its_mount_point(serve):
         ({"agents": ["shop/k"]}, "types of agents"),
         ({"allowed_hosts": ["api.test:80"]}, "without a port"),
         ({"allowed_origins": ["https://app.test/"]}, "without a path"),
-        ({"allowed_origins": ["*"]}, "needs authentication"),
+        ({"allowed_origins": ["*"], "no_login": True}, "needs authentication"),
         ({"authenticate": "module:function"}, "write a function"),
+        ({}, "pass authenticate= to create_app, or no_login=True"),
+        ({"no_login": True, "authenticate": bearer_is_user}, "not both"),
+        ({"no_login": "false"}, "write True or False"),
         ({"max_requests": 0}, "above 0"),
         ({"retry": 3}, "Retry"),
     ],

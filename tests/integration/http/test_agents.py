@@ -184,5 +184,5 @@ async def test_types_without_a_declared_class_are_described(serve, worker, is_pi
         await worker.register_agent_instance(Pinned(""), AgentId("late", "k"))
     else:
         await worker.register_factory("late", lambda: Pinned(""))
-    client = await serve(authenticate=None)
+    client = await serve(no_login=True)
     assert (await client.post("/agents/late/k/calls/Order", json=TEA)).json() == "/w=="

@@ -242,7 +242,7 @@ async def test_stream_ends_when_the_server_stops(client, monkeypatch):
         assert await within(anext(events, None)) is None
 
 
-@pytest.mark.parametrize("limits", [{"max_requests_per_user": 3}, {"max_requests": 3, "authenticate": None}])
+@pytest.mark.parametrize("limits", [{"max_requests_per_user": 3}, {"max_requests": 3, "no_login": True}])
 async def test_pages_have_a_limit_of_their_own_and_leave_room_to_chat(serve, limits):
     client = await serve(**limits)
     async with contextlib.AsyncExitStack() as stack:

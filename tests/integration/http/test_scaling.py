@@ -62,7 +62,7 @@ class Users:
 @pytest.fixture
 async def users(cluster, engine_url):
     runtime = await cluster.host(state=engine_url)
-    transport = httpx.ASGITransport(create_app(runtime, conversations=["plain", "movable"]))
+    transport = httpx.ASGITransport(create_app(runtime, conversations=["plain", "movable"], no_login=True))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         yield Users(runtime, client)
 

@@ -154,7 +154,7 @@ async def test_chat_page_lets_one_token_ask_and_another_approve(cluster, worker,
 
 
 async def test_chat_page_calls_the_api_below_the_root_path(cluster, worker):
-    async with server(cluster, "--chat", "--root-path", "/bots") as (_, client):
+    async with server(cluster, "--no-login", "--chat", "--root-path", "/bots") as (_, client):
         assert (await client.get("/page/site.json")).json()["api"] == "/bots"
         accepted = await client.put("/conversations/support/c/turns/m1", json={"text": "Hello"})
         assert accepted.headers["location"] == "/bots/conversations/support/c/turns/m1"
@@ -165,7 +165,10 @@ async def test_chat_page_calls_the_api_below_the_root_path(cluster, worker):
     ("options", "advice"),
     [
         ("--agent shop --bind 0.0.0.0:0", "needs --authenticate MODULE:FUNCTION or --token-file"),
-        ("--agent shop --bind [::]:0", "needs --authenticate"),
+        ("--agent shop --bind [::]:0 --no-login", "needs --authenticate"),
+        ("--agent shop --bind 127.0.0.1:0", "or --no-login to allow that"),
+        ("--agent shop --bind 127.0.0.1:0 --no-login --token-file t", "or --no-login, not both"),
+        ("--agent shop --bind 127.0.0.1:0 --no-login --authenticate a:b", "or --no-login, not both"),
         ("--agent shop --bind 8000", "write HOST:PORT"),
         ("--bind 127.0.0.1:0", "nothing to serve"),
         ("--agent shop --bind 127.0.0.1:0 --chat", "write --conversation NAME"),
@@ -180,5 +183,6 @@ async def test_invalid_option_ends_the_command_with_advice(options, advice):
 
 def test_taken_port_ends_the_command_with_advice():
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        result = CliRunner().invoke(app, ["serve", "--agent", "shop", "--bind", f"127.0.0.1:{taken.getsockname()[1]}"])
+        bind = f"127.0.0.1:{taken.getsockname()[1]}"
+        result = CliRunner().invoke(app, ["serve", "--agent=shop", "--no-login", f"--bind={bind}"])
     assert (result.exit_code, "Choose another --bind" in result.output) == (1, True), result.output

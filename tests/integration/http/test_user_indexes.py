@@ -123,7 +123,7 @@ async def test_listing_is_repeated_when_its_host_is_lost(serve, worker, monkeypa
 
 @pytest.mark.parametrize("user", ["ann", None])
 async def test_each_page_reads_as_much_with_ten_times_the_conversations(serve, worker, read, set_times, user):
-    client = await serve(**({} if user else {"authenticate": None}))
+    client = await serve(no_login=not user)
     await backfilled(worker)
     set_times(itertools.count())
     costs = []
@@ -159,7 +159,7 @@ class TestEachStore:
         return engine_url
 
     async def test_pages_have_the_order_of_a_scan(self, serve, worker, set_times):
-        client, anonymous = await serve(max_bytes_per_user=1 << 30), await serve(authenticate=None)
+        client, anonymous = await serve(max_bytes_per_user=1 << 30), await serve(no_login=True)
         await backfilled(worker)
         set_times(number // 7 for number in itertools.count())
         for chat in chats(worker, [(7 * number) % 20 for number in range(20)]):
@@ -175,10 +175,7 @@ class TestEachStore:
         for limit in (1, 3, 20, 21):
             assert await all_listed(client, limit=limit) == expected
         assert await all_listed(client, headers=BOB) == [("b", "Bob's")]
-        everything = await all_listed(anonymous, limit=4)
-        assert sorted(everything) == sorted(
-            [(user_key("bob", "b"), "Bob's"), *((user_key("ann", name), title) for name, title in expected)]
-        )
+        assert await all_listed(anonymous, limit=4) == []
         for cursor, count in [(b"3", 20), (b"2", 0), (b"\xff", 20), (b"2030-01-01T00:00:00.001+00:00", 6)]:
             page = await client.get(CHAT, params={"limit": 50, "after": base64.b16encode(cursor).decode()})
             assert len(page.json()["conversations"]) == count, cursor

@@ -91,7 +91,7 @@ async def test_users_delete_themselves_only_if_the_operator_allows_it(client, wo
     assert problem(await client.delete("/me")) == (403, "forbidden")
     assert await listed(client) == [("c", "Hello")]
     with pytest.raises(ConfigError, match="needs authentication"):
-        create_app(worker, agents=["shop"], allow_delete_me=True)
+        create_app(worker, agents=["shop"], no_login=True, allow_delete_me=True)
 
 
 @dataclass

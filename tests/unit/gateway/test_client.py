@@ -37,7 +37,7 @@ class FakeRuntime:
 
 def connected() -> tuple[FakeRuntime, GrpcWorker]:
     runtime = FakeRuntime()
-    return runtime, cast("GrpcWorker", SimpleNamespace(runtime=runtime))
+    return runtime, cast("GrpcWorker", SimpleNamespace(runtime=runtime, has_login=True))
 
 
 def news(identity: str) -> TypeSubscription:

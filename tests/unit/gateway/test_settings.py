@@ -1,4 +1,4 @@
-"""A gateway listens beyond loopback only with a token or TLS; errors suggest a fix."""
+"""A gateway needs a token or ``no_login``, and beyond loopback a token or TLS; errors suggest a fix."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ TOKEN = "0123456789abcdef"
 
 
 @pytest.mark.parametrize("bind", ["127.0.0.1:50051", "localhost:1", "[::1]:50051", "127.1.2.3:0"])
-def test_loopback_needs_no_protection(bind: str) -> None:
-    host, port = GatewaySettings(bind=bind).address
+def test_loopback_may_go_without_a_login(bind: str) -> None:
+    host, port = GatewaySettings(bind=bind, no_login=True).address
     assert is_loopback(host)
     assert bind.endswith(f":{port}")
 
@@ -24,9 +24,9 @@ def test_loopback_needs_no_protection(bind: str) -> None:
 @pytest.mark.parametrize("bind", ["0.0.0.0:50051", "[::]:50051", "10.0.0.5:50051", "gateway.example:50051"])
 def test_other_addresses_need_a_token_or_tls(bind: str) -> None:
     with pytest.raises(ConfigError, match=r"ZMQAGENTS_GATEWAY_TOKEN.*--cert and --tls-key.*--bind 127\.0\.0\.1:50051"):
-        GatewaySettings(bind=bind)
+        GatewaySettings(bind=bind, no_login=True)
     assert GatewaySettings(bind=bind, token=TOKEN).bind == bind
-    assert GatewaySettings(bind=bind, cert="cert.pem", tls_key="key.pem").bind == bind
+    assert GatewaySettings(bind=bind, cert="cert.pem", tls_key="key.pem", no_login=True).bind == bind
 
 
 @pytest.mark.parametrize(
@@ -42,6 +42,10 @@ def test_other_addresses_need_a_token_or_tls(bind: str) -> None:
         ({"token": "with a space in it"}, "write 16 or more ASCII characters"),
         ({"max_message_bytes": 10}, "--max-message=10: write 1 KiB to 1 GiB"),
         ({"answer_timeout_s": 0}, "--answer-timeout=0: write a number of seconds above 0"),
+        ({}, "set ZMQAGENTS_GATEWAY_TOKEN .* or write --no-login"),
+        ({"bind": "0.0.0.0:0", "cert": "cert.pem", "tls_key": "key.pem"}, "or write --no-login"),
+        ({"token": TOKEN, "no_login": True}, "not both"),
+        ({"no_login": "false"}, "write True or False"),
         ({"max_workers": 0}, "--max-workers=0: write a number from 1"),
     ],
     ids=str,
@@ -52,7 +56,7 @@ def test_invalid_setting_is_refused_with_a_suggested_fix(settings: dict[str, Any
 
 
 def test_invalid_certificate_is_refused(tmp_path: Path) -> None:
-    missing = GatewaySettings(cert=str(tmp_path / "cert.pem"), tls_key=str(tmp_path / "key.pem"))
+    missing = GatewaySettings(cert=str(tmp_path / "cert.pem"), tls_key=str(tmp_path / "key.pem"), token=TOKEN)
     with pytest.raises(ConfigError, match=r"--tls-key .*key\.pem can't be read: No such file"):
         missing.certificate()
     (tmp_path / "key.pem").write_text("no key")
