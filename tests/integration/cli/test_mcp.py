@@ -91,6 +91,7 @@ def arguments_for(runtime):
 
 @contextlib.asynccontextmanager
 async def client_of(runtime, *options, env=None, **session):
+    env = env or {"XDG_STATE_HOME": os.environ["XDG_STATE_HOME"]}  # which the SDK's default environment lacks
     command = StdioServerParameters(command=sys.executable, args=[*arguments_for(runtime), *options], env=env)
     async with stdio_client(command, sys.__stderr__) as streams, ClientSession(*streams, **session) as client:
         assert (await within(client.initialize())).capabilities.tools.listChanged
