@@ -209,9 +209,7 @@ async def test_draining_lagging_withdrawn_and_split_hosts_are_reported(show):
     processes = [
         process("a", "draining", behind=behind),
         process("b", reported={"backlogs": [Backlog("browser", blocked=2)]}, types=["browser"], behind=behind),
-        process(
-            "c", "withdrawn", {"store_reachable": False, "shares_with": {"browser": "stage"}}, withdrawn=["browser"]
-        ),
+        process("c", "withdrawn", {"store_reachable": False}, withdrawn=["browser"]),
         process("d", reported={"split_from": ["e"], "agents": {}, "yields_to": {"browser": "prod"}}, types=["browser"]),
     ]
     page = await show([sample(0, *processes)])
@@ -222,7 +220,6 @@ async def test_draining_lagging_withdrawn_and_split_hosts_are_reported(show):
         "a and b lag behind: browser (state version 1 of 2).",
         "c has lost the store: withdrawn from browser",
         "d leaves stored work alone: see zmqagents state claim. Cluster prod owns the store.",
-        "c shares its store: name the owner with zmqagents state claim. Cluster stage hosts browser too",
         "d sees a split cluster: no connection with e",
     ):
         await expect(page.get_by_role("status")).to_contain_text(text)

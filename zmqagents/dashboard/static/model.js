@@ -357,9 +357,6 @@ export class Cluster {
       for (const other of new Set(Object.values(stats?.yields_to ?? {}))) {
         report(process, "bad", "foreign-store", ["leaves stored work alone", "leave stored work alone"], `see zmqagents state claim. Cluster ${other} owns the store.`);
       }
-      for (const [type, other] of Object.entries(stats?.shares_with ?? {})) {
-        report(process, "bad", "shared", ["shares its store", "share their store"], `name the owner with zmqagents state claim. Cluster ${other} hosts ${type} too, and needs a store of its own.`);
-      }
       if (behind.length) report(process, "info", "behind", ["lags behind", "lag behind"], `${behind.join(", ")}.`);
     }
     return [...found.values()];
