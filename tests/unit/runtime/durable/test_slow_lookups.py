@@ -44,7 +44,7 @@ def slow_down(monkeypatch):
 
 @pytest.fixture
 async def client(caller):
-    transport = httpx.ASGITransport(create_app(caller, agents=["worker"]))
+    transport = httpx.ASGITransport(create_app(caller, agents=["worker"], no_login=True))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost/agents/worker/1/jobs/") as client:
         yield client
 
