@@ -6,8 +6,10 @@ import sys
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
+from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.support.clusters import endpoint_of, eventually, joined_peers, new_name
 from tests.support.internals import lifecycle_of
+from zmqagents.conversations import host
 from zmqagents.errors import ConfigError, RuntimeNotStartedError
 from zmqagents.keys import make_key
 from zmqagents.runtime.cluster import process
@@ -102,13 +104,13 @@ def as_instance(runtime):
 @pytest.mark.parametrize("late", [as_type, as_instance])
 @pytest.mark.parametrize("order", [1, -1], ids=["in the newer", "in the older"])
 async def test_registration_after_the_start_is_refused_and_leaves_nothing(session, early, late, order):
-    host, other = [await session(), await session()][::order]
-    await early(host)
+    first, other = [await session(), await session()][::order]
+    await early(first)
     with refused():
         await late(other)
     await asyncio.sleep(1)
-    assert [peer.agent_types for peer in host.peers()] == [()]
-    await host.stop()
+    assert [peer.agent_types for peer in first.peers()] == [()]
+    await first.stop()
     await late(other)
     assert await other.send_message("hello", ANN) == "hello"
 
@@ -221,3 +223,11 @@ async def test_notebook_replaces_the_runtime_that_has_the_same_instance(session,
     await as_instance(first)
     await Analyst().register_instance(second, identity)
     assert lifecycle_of(first).started == survives
+
+
+async def test_refused_conversation_host_leaves_no_reporter(session, tmp_path):
+    first, second = [await session(state=f"sqlite:{tmp_path}/state.db") for _ in range(2)]
+    await host(first, PlainAgent(name="notes"), adapter=PlainAdapter)
+    with refused():
+        await host(second, PlainAgent(name="notes"), adapter=PlainAdapter, publish_to="turns")
+    assert lifecycle_of(second).hosted_types == set()
