@@ -86,6 +86,8 @@ class AgentCluster:
         runtime = ZmqAgentRuntime(**chosen)
         runtime._registry.job_warnings.listener = lambda *warning: self._job_warnings.append(warning)  # noqa: SLF001
         store = runtime._registry.store  # noqa: SLF001
+        if store is not None:
+            store.is_visit = True
         if store is not None and store.engine is not None:
             store.engine.clock.skipped = self._skipped
         self._runtimes.append(runtime)
