@@ -237,7 +237,7 @@ _TABLE: dict[Cause, tuple[_Rule, _Rule, _Rule, _Rule, _Rule]] = {
     Cause.CANCELLED:            (None,              _FAIL, _DEAD,         _policy,     _reminder),
     Cause.UNREADABLE:           (None,              _DEAD, _DEAD,         _DEAD,       _DEAD),
     Cause.REFUSED:              (None,              _DEAD, _DEAD,         _policy,     _reminder),
-    Cause.DROPPED:              (None,              _DROP, _DROP,         _policy,     _reminder),
+    Cause.DROPPED:              (None,              _DROP, _DROP,         _FAIL,       _DEAD),
     Cause.NO_CAPABLE_HOST:      (_FAIL,             _DEAD, _block,        _block,      _block),
     Cause.NOT_ACTIVATED:        (_inbox_activation, _DEAD, _event,        _activation, _activation),
     Cause.OUTAGE:               (_inbox_outage,     None,  _event_outage, _outage,     _outage),

@@ -133,7 +133,7 @@ async def test_job_that_its_host_has_changed_can_be_submitted_again(wired, start
 
 async def test_dropped_job_is_seen_again_only_when_an_operator_retries_it(wired, start_host):
     await start_host(Clerk, **stamping())
-    job = await (await wired.host()).submit(Order("drop"), CLERK)
+    job = await (await wired.host()).submit(Order("drop"), CLERK, retry=Retry())
     with pytest.raises(MessageDroppedException):
         await job.result()
     await job.retry()
@@ -166,6 +166,13 @@ async def test_each_occurrence_of_a_reminder_is_seen_once(start_host):
     await host.remind(CLERK, Order("fail"), in_s=0, every_s=10)
     await asyncio.sleep(15)
     assert (seen, ran) == (["fail"] * 2, ["fail!"] * 3)
+
+
+async def test_dropped_occurrence_is_not_retried_and_does_not_end_its_reminder(start_host):
+    host = await start_host(Clerk, **stamping())
+    await host.remind(CLERK, Order("drop"), in_s=0, every_s=10)
+    await asyncio.sleep(15)
+    assert (seen, ran) == (["drop"] * 2, [])
 
 
 @wherever_it_is_first_seen
