@@ -7,6 +7,7 @@ import pytest
 from tests.integration.state.stored import hosting, opened
 from tests.support.agents import Counter
 from tests.support.commands import run
+from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import ConfigError
 from zmqagents.runtime.durable.hosts import admission
 from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in, set_owner
@@ -123,6 +124,15 @@ async def test_guest_leaves_nothing_that_keeps_a_cluster_out(url):
     assert (await count(url, "production"), await owner(url)) == (2, "production")
     with pytest.raises(ConfigError, match="claimed by cluster 'production'"):
         await count(url, "staging", guest=True)
+
+
+async def test_custom_store_is_judged_by_its_heartbeats_and_claimed():
+    data = RecordData()
+    await count(MemoryRecordStore(data), "staging", guest=True)
+    async with hosting(MemoryRecordStore(data), "default"):
+        with pytest.raises(ConfigError, match="used by the unnamed cluster"):
+            await count(MemoryRecordStore(data), "shop")
+    assert (await count(MemoryRecordStore(data), "shop"), await owner(MemoryRecordStore(data))) == (2, "shop")
 
 
 async def test_released_store_admits_a_successor_which_claims_it_only_when_alone(url):

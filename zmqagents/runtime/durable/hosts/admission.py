@@ -24,6 +24,7 @@ from contextlib import suppress
 from zmqagents._logging import Log
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import ConfigError, StoreError
+from zmqagents.folder import UNNAMED
 from zmqagents.runtime.durable.hosts.heartbeats import heartbeats_in, read_heartbeat_records
 from zmqagents.runtime.durable.hosts.ownership import (
     CLAIM_KEY,
@@ -38,8 +39,6 @@ from zmqagents.state.records import StoredRecord
 from zmqagents.state.upgrades import CLUSTER_RETENTION_MS, is_test_cluster
 
 logger = Log()
-
-_UNNAMED = RuntimeConfig().cluster
 
 
 async def admit(store: GroupCommit, config: RuntimeConfig) -> None:
@@ -71,7 +70,9 @@ async def _admit_to_unclaimed(store: GroupCommit, cluster: str) -> str | None:
     users = set() if is_released else _recent_users(store, starts_ms, records)
     others = users - {cluster}
     if cluster not in users | running:
-        _refuse_newcomer(cluster, others if _UNNAMED in running else others - {_UNNAMED})
+        rivals = others if UNNAMED in running else others - {UNNAMED}
+        if rivals:
+            raise ConfigError(refusal(f"used by {_listed(rivals)}", cluster))
     elif others:
         logger.warning(
             "store-claim-needed",
@@ -81,7 +82,7 @@ async def _admit_to_unclaimed(store: GroupCommit, cluster: str) -> str | None:
         )
         return None
 
-    if store.is_visit or cluster == _UNNAMED or running - {cluster}:
+    if store.is_visit or cluster == UNNAMED or running - {cluster}:
         return None
     with suppress(StoreError):  # a full store must not prevent a start, and the start reports any other failure
         await claim_if_unclaimed(store, cluster)
@@ -101,11 +102,6 @@ def _recent_users(store: GroupCommit, starts_ms: dict[str, int], records: list[S
     return {name for name in recent if not (store.is_visit and is_test_cluster(name))}
 
 
-def _refuse_newcomer(cluster: str, users: Collection[str]) -> None:
-    if users:
-        raise ConfigError(refusal(f"used by {_listed(users)}", cluster))
-
-
 def _listed(clusters: Collection[str]) -> str:
-    names = ["the unnamed cluster" if name == _UNNAMED else f"cluster {name!r}" for name in sorted(clusters)]
+    names = ["the unnamed cluster" if name == UNNAMED else f"cluster {name!r}" for name in sorted(clusters)]
     return " and ".join(names[:5])
