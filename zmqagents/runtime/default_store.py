@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -163,7 +164,7 @@ class _FolderView(SqliteStore):
     async def open(self) -> str:
         """Open the file, and find out whose it is. Raises ConfigError if a persisted type can't have it."""
         identity = await super().open()
-        if not self._project:
+        if not self.is_owner:
             await self._enter()
         await self._update()
         if self.persisted_type is not None and not await self.take():
@@ -201,30 +202,26 @@ class _FolderView(SqliteStore):
 
     async def _enter(self) -> None:
         """Find the folder's project, and record those of its paths that are new."""
-        is_recorded = False
-        while not is_recorded:  # another process may have recorded one of them first
-            [record], records = await super()._read([GetRecords([_OWNER]), ListQueue(QueueCursor(_PATHS), ALL)])
-            owner = None if record is None else _Place.of(record)
-            places = [_Place.of(record) for record in records]
-            projects = _projects_of(self._folder, places, owner)
-            project = min(projects, default=self._folder.ids[0])
-            if owner is not None and owner.project in projects:
-                project = owner.project
-            known = {place.path for place in places}
-            writes = [
-                _Place(project, path).insertion(_PATHS + path_id, _PATHS)
-                for path, path_id in zip(self._folder.paths, self._folder.ids, strict=True)
-                if path not in known
-            ]
-            if owner is None and not projects:
-                for page in await super()._read([ListRecords(prefix, "", ALL) for prefix in _INHERITED]):
-                    writes += [_Prefix(project).write(Write(record.key, None, record)) for record in page]
-            try:
-                is_recorded = not writes or all(await super()._transact([Transaction(writes)]))
-            except FullError:  # a full store must not prevent a start
-                break
-        self._project = project
-        self._projects = projects | {project}
+        with suppress(FullError):  # a full store must not prevent a start
+            while writes := await self._find_project():  # another process may record one of them first
+                await super()._transact([Transaction(writes)])
+
+    async def _find_project(self) -> list[Write]:
+        """Set the folder's project, and return the writes that record it."""
+        [record], records = await super()._read([GetRecords([_OWNER]), ListQueue(QueueCursor(_PATHS), ALL)])
+        owner = None if record is None else _Place.of(record)
+        places = [_Place.of(record) for record in records]
+        projects = _projects_of(self._folder, places, owner)
+        self._projects = projects or {self._folder.ids[0]}
+        self._project = owner.project if owner is not None and owner.project in projects else min(self._projects)
+
+        known = {record.key for record in records}
+        paths = {_PATHS + path_id: path for path_id, path in zip(self._folder.ids, self._folder.paths, strict=True)}
+        writes = [_Place(self._project, path).insertion(key, _PATHS) for key, path in paths.items() if key not in known]
+        if owner is None and not projects:
+            for page in await super()._read([ListRecords(prefix, "", ALL) for prefix in _INHERITED]):
+                writes += [_Prefix(self._project).write(Write(record.key, None, record)) for record in page]
+        return writes
 
     async def _update(self) -> None:
         """Read whose the store is. A visitor does so with each request, since its folder may have taken it."""
