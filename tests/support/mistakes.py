@@ -19,7 +19,6 @@ NO_SUBSCRIBERS = "event-unsubscribed"
 HUNG_REMINDER = "reminder-overdue"
 BLOCKED_HOST = "blocking-client-in-host"
 ENDED_EXCHANGE = "events-withheld"
-SHARED_AGENTS = "agents-shared"
 REPLACED_STATE = "state-replaced"
 UNANNOUNCED = "instances-unannounced"
 COPIED_STORE = "store-copied"
@@ -37,7 +36,6 @@ WARNINGS = (
     HUNG_REMINDER,
     BLOCKED_HOST,
     ENDED_EXCHANGE,
-    SHARED_AGENTS,
     REPLACED_STATE,
     UNANNOUNCED,
     SHARED_WORKFLOW,
