@@ -36,7 +36,7 @@ class ShopDatabase(PostgresqlServer):
 
     def reset(self):
         sql(self._url, "DROP DATABASE IF EXISTS shop (FORCE)")
-        sql(self._url, "DROP ROLE IF EXISTS zmqagents, anon, authenticated, shop_admin")
+        sql(self._url, "DROP ROLE IF EXISTS zmqagents, anon, authenticated, worker, shop_admin")
         sql(self._url, "CREATE ROLE shop_admin LOGIN CREATEROLE")
         sql(self._url, "CREATE DATABASE shop OWNER shop_admin")
 

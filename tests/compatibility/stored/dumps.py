@@ -81,6 +81,7 @@ def new_database(server):
     name = f"stored_{uuid.uuid4().hex}"
     with psycopg.connect(server.fresh_url(), autocommit=True) as db:
         db.execute(f"CREATE DATABASE {name}")
+        db.execute(f"ALTER DATABASE {name} SET search_path = public")
     return f"postgresql://postgres@/{name}?host={server.folder}"
 
 
