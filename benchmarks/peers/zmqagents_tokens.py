@@ -69,7 +69,7 @@ class TokenGateway(WebServer):
         """See WebServer."""
         runtime = await self._stack.enter_async_context(make_runtime({}, address))
         await runtime.wait_for_agents(NAME, 1, MEET_TIMEOUT_S)
-        return create_app(runtime, conversations=[NAME])
+        return create_app(runtime, conversations=[NAME], no_login=True)
 
 
 ADAPTER = Adapter(TokenReader, TokenHost, Database, TokenGateway)

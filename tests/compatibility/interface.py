@@ -141,7 +141,8 @@ def is_available(module):
 def http_routes():
     """Each method and path of ``create_app``, with AG-UI and A2A. The names of path parameters are internal."""
     runtime = zmqagents.ZmqAgentRuntime(discovery="none")
-    app = import_module("zmqagents.http").create_app(runtime, agents=["agent"], conversations=["chat"])
+    create_app = import_module("zmqagents.http").create_app
+    app = create_app(runtime, agents=["agent"], conversations=["chat"], authenticate=lambda _: None)
     for route in app.routes:
         path = re.sub(r"\{\w+", "{", route.path)
         yield from (f"http route {method} {path}" for method in route.methods)

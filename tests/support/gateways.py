@@ -44,7 +44,7 @@ class GatewayOfTest:
 
     async def start(self, **settings: Any) -> None:
         """Listen on a free port."""
-        chosen = GatewaySettings(**{"bind": "127.0.0.1:0", **settings})
+        chosen = GatewaySettings(**{"bind": "127.0.0.1:0", "no_login": "token" not in settings, **settings})
         seeds = self._cluster.endpoints()
         usual = {"cluster": self._cluster.name, "discovery": "none", "listen": "loopback", "seeds": seeds}
         gateway = Gateway(chosen, {**usual, **self.member})  # type: ignore[typeddict-item]
