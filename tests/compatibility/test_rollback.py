@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import psycopg
 import pytest
 
 from tests.compatibility.releases import PREVIOUS, run_python
@@ -47,6 +48,16 @@ ON_SERVERS = sorted({name for release, name, engine in captures.captured() if en
 @pytest.mark.parametrize("scenario", ON_SERVERS)
 def test_work_continues_on_a_server_after_a_rollback(previous, scenario, engine_url, tmp_path):
     assert play(previous, scenario, begin(scenario, engine_url, tmp_path / "files")) == PREVIOUS
+
+
+@pytest.mark.soak
+def test_previous_release_finds_the_stores_own_schema_if_its_url_names_it(previous, postgresql_server, tmp_path):
+    name = new_name()
+    with psycopg.connect(postgresql_server.fresh_url(), autocommit=True) as db:
+        db.execute(f'CREATE DATABASE "{name}"')
+    url = f"postgresql://postgres@/{name}?host={postgresql_server.folder}"
+    scene = replace(begin(ON_SERVERS[0], url, tmp_path / "files"), url=f"{url}&options=-csearch_path%3Dzmqagents")
+    assert play(previous, ON_SERVERS[0], scene) == PREVIOUS
 
 
 @pytest.mark.soak
