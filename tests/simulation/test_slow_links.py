@@ -8,6 +8,7 @@ from tests.simulation.application import FETCH
 from tests.simulation.forwarders import Forwarder
 from tests.simulation.network import Network
 from tests.simulation.process import FEATURES, FEWER_FEATURES, Process, converged
+from zmqagents.protocol.link.link import LinkLimits
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import SubscriptionKind
@@ -81,8 +82,9 @@ def test_responses_of_several_peers_share_the_link(route, count):
     assert not any(laptop.lost(worker) for worker in workers)
 
 
-def test_transfers_in_both_directions_do_not_stall_each_other():
-    network, laptop, [worker] = laptop_and_workers()
+@pytest.mark.parametrize("pads", [False, True])
+def test_transfers_in_both_directions_do_not_stall_each_other(pads):
+    network, laptop, [worker] = laptop_and_workers(limits=NodeLimits(link=LinkLimits(pads_headers=pads)))
     call, is_uploaded = fetch(laptop, worker, 300_000), upload(laptop, worker, 300_000)
     network.run_until(lambda: are_answered(call)() and is_uploaded(), within_s=1.25 * need_s(2 * 300_000))
 

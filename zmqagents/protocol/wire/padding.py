@@ -13,15 +13,21 @@ from __future__ import annotations
 
 import struct
 
-from zmqagents.protocol.wire.frames import Part
+from zmqagents.protocol.wire.frames import Frame, Part, Segment
 
 MIN_BYTES = 512  # a token and its frame fit, so that its length doesn't decide between two sizes
-STEP_BYTES = 256  # small beside the 1 KiB envelopes of the slowest paths
+STEP_BYTES = 256  # many times a token's length
 MAX_BYTES = 8_192  # holds the largest payload that travels in a header; a longer header is not worth a copy
 
 _NINE_ELEMENTS = b"\x99"
 _BIN_16 = 0xC5  # also for few bytes, so that the padding's own head has one width
 _HEAD = struct.Struct(">BH")
+
+
+def is_filled(frames: list[Frame]) -> bool:
+    """Return whether the pacing window has set the envelope's size. Padding would then only slow a slow path."""
+    last = frames[-1]
+    return type(last) is Segment and last.offset + len(last.data) < last.size_bytes
 
 
 def padded(header: Part) -> Part:

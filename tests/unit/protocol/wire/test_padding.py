@@ -7,7 +7,7 @@ import pytest
 from tests.unit.protocol.vectors import FOLDER, read_part
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import INLINE_BYTES, decode_envelope, encode_envelope
-from zmqagents.protocol.wire.padding import padded
+from zmqagents.protocol.wire.padding import is_filled, padded
 
 VECTORS = json.loads((FOLDER / "padding/headers.json").read_text(encoding="utf-8"))
 
@@ -38,3 +38,8 @@ def test_tokens_that_share_a_header_do_not_show_their_lengths():
 
 def test_token_beside_a_large_payload_does_not_show_its_length():
     assert {padded_size(bytes(length), bytes(100_000)) for length in range(300)} == {512}
+
+
+def test_only_a_segment_that_the_window_has_cut_needs_no_padding():
+    start, end = f.Segment(0, 10, bytes(6)), f.Segment(6, 10, bytes(4))
+    assert [is_filled(frames) for frames in ([start], [end, start], [end], [f.Cancel(1)])] == [True, True, False, False]
