@@ -232,7 +232,7 @@ async def test_doctor_says_which_kind_each_forwarder_is(lab, cluster):
     ]
     assert findings["forwarders"]["status"] == "warn"
     findings = await doctor(cluster, ",".join(keyless.endpoints), key=None, wait_s=1)
-    assert findings["forwarders"]["seen"].count("a forwarder without a key") == 2
+    assert findings["forwarders"]["seen"].count("a forwarder with this user's key") == 2
     assert findings["forwarders"]["status"] == "ok"
 
 

@@ -38,10 +38,10 @@ def stack():
 @pytest.fixture(params=["forwarder", "member"])
 async def endpoint(request, cluster):
     if request.param == "member":
-        yield endpoint_of(await cluster.host())
+        yield endpoint_of(await cluster.host(insecure_lan=True))
     else:
         async with new_lab() as lab:
-            yield (await lab.forwarder()).endpoints[0]
+            yield (await lab.forwarder(insecure_lan=True)).endpoints[0]
 
 
 def new_id():

@@ -71,8 +71,10 @@ def as_dealer(port: int) -> socket.socket:
 
 
 async def test_process_survives_a_reset_of_a_replaced_connection(launch: Launch, cluster: Cluster) -> None:
-    caller = await cluster.host()
-    worker = await launch("worker", cluster=cluster.name, seeds=[endpoint_of(caller)], discovery="none")
+    caller = await cluster.host(insecure_lan=True)
+    worker = await launch(
+        "worker", cluster=cluster.name, seeds=[endpoint_of(caller)], discovery="none", insecure_lan=True
+    )
     await worker.report("started")
     await within(caller.wait_for_agents("worker"))
     [peer] = caller.peers()
@@ -139,7 +141,7 @@ class Flooder:
 async def test_busy_process_survives_a_flood_and_a_reset_from_a_dialled_peer(
     launch: Launch, cluster: Cluster, tmp_path: Path
 ) -> None:
-    observer = await cluster.host()
+    observer = await cluster.host(insecure_lan=True)
     flooder = Flooder()
     [victim] = await start(
         launch,
@@ -148,6 +150,7 @@ async def test_busy_process_survives_a_flood_and_a_reset_from_a_dialled_peer(
         count=False,
         seeds=[endpoint_of(observer), flooder.endpoint],
         discovery="none",
+        insecure_lan=True,
         join_timeout_s=0.3,
     )
     await eventually(observer.peers)
