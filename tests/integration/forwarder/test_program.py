@@ -185,7 +185,7 @@ async def test_thousand_idle_nodes_cost_little(lab: Lab, launch: Launch) -> None
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("key", [KEY, None], ids=["key", "no key"])
+@pytest.mark.parametrize("key", [KEY, None], ids=["cluster key", "user key"])
 async def test_random_bytes_on_a_thousand_connections_do_not_disrupt_relaying(
     lab: Lab, launch: Launch, key: str | None
 ) -> None:
@@ -193,7 +193,7 @@ async def test_random_bytes_on_a_thousand_connections_do_not_disrupt_relaying(
     program = await lab.program(environment=environment)
     a, b = await lab.attached(program, key=key), await lab.attached(program, key=key)
     relayed = 0
-    async with flood(launch, program.pid, program.endpoint, key=key is not None) as over:
+    async with flood(launch, program.pid, program.endpoint, key=True) as over:
         while not over.is_set():
             a.write(b, b"x" * 100)
             relayed += 1

@@ -25,6 +25,7 @@ MOST_LINES = 30
 async def test_random_bytes_on_a_thousand_connections_do_not_disrupt_calls(launch: Launch, key: str | None) -> None:
     cluster = new_name()
     settings: dict[str, Any] = {"cluster_key": key, "discovery": "none", "listen": "loopback", "count": False}
+    settings["insecure_lan"] = key is None
     [worker] = await start(launch, cluster, "worker", kinds={"tally": "tally"}, **settings)
     [caller] = await start(launch, cluster, "caller", seeds=[await ask(worker, "endpoint")], **settings)
     await ask(caller, "add", keys=KEYS, number=-1)
