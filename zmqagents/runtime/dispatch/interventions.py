@@ -204,11 +204,11 @@ class IncomingInterventions:
     def _decision_on(self, key: AgentKey, delivery: Delivery) -> _Decision:
         """Return the decision that an event's recipients share. The payload distinguishes events with one id."""
         context = delivery.context
-        identity = context.message_id, context.topic_id, context.sender, type(delivery.message)
         mark = tuple(seen_in(delivery.carrier))
-        decision = self._decisions.get((*identity, mark))
+        identity = context.message_id, context.topic_id, context.sender, type(delivery.message), mark
+        decision = self._decisions.get(identity)
         if decision is None or key in decision.recipients or decision.payload != delivery.payload:
-            decision = self._decisions[(*identity, mark)] = _Decision(delivery.payload)
+            decision = self._decisions[identity] = _Decision(delivery.payload)
         decision.recipients.add(key)
         return decision
 
