@@ -32,15 +32,7 @@ namespace ZmqAgents.Transport
                 {
                     continue;
                 }
-                if (Regex.IsMatch(line, Blank))
-                {
-                    throw new ConfigException(
-                        $"{place} has several words: write one key on each line, and comments on lines of their own");
-                }
-                if (RuntimeSettings.StartsWithQuote(line))
-                {
-                    throw new ConfigException($"{place} has a quoted key: remove the quotes");
-                }
+                CheckForm(line, place);
                 if (keys.Count == 2)
                 {
                     throw new ConfigException(
@@ -63,6 +55,23 @@ namespace ZmqAgents.Transport
             using (var reader = new BinaryReader(new FileStream(path, FileMode.Open, FileAccess.Read, share)))
             {
                 return reader.ReadBytes(MaxBytes + 1);
+            }
+        }
+
+        private static void CheckForm(string line, string place)
+        {
+            if (Regex.IsMatch(line, Blank))
+            {
+                throw new ConfigException(
+                    $"{place} has several words: write one key on each line, and comments on lines of their own");
+            }
+            if (RuntimeSettings.StartsWithQuote(line))
+            {
+                throw new ConfigException($"{place} has a quoted key: remove the quotes");
+            }
+            if (ClusterKey.IsWhole(line.Substring(line.Length / 2))) // the first of two files had no final line break
+            {
+                throw new ConfigException($"{place} has two keys: put a line break between them");
             }
         }
 

@@ -1,14 +1,14 @@
-"""A trace and a user pass through a C# handler."""
+"""A trace and a user pass through a C# handler, and nothing else of the context does."""
 
 from __future__ import annotations
 
 import pytest
-from autogen_core import MessageContext, RoutedAgent, event, rpc, type_subscription
+from autogen_core import DefaultInterventionHandler, MessageContext, RoutedAgent, event, rpc, type_subscription
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
 from tests.dotnet.programs import MARKS
-from tests.support.agents import agent
+from tests.support.agents import Echo, agent
 from tests.support.clusters import endpoint_of, eventually, within
 from tests.support.messages import Text
 from zmqagents import User, current_user
@@ -16,6 +16,15 @@ from zmqagents import User, current_user
 pytestmark = MARKS
 
 ANN = User("änn", {"staff"})
+
+
+class Guard(DefaultInterventionHandler):
+    def __init__(self):
+        self.seen = []
+
+    async def on_send(self, message, *, message_context, recipient):
+        self.seen.append(message)
+        return message
 
 
 @pytest.fixture
@@ -60,6 +69,14 @@ async def test_calls_keep_trace_and_user_and_events_only_the_trace(python, seen)
     assert seen[:2] == [(trace_id, ANN), (trace_id, None)]
     assert seen[2][0] != trace_id
     assert seen[2][1] is None
+
+
+@pytest.mark.usefixtures("actor")
+async def test_call_of_a_handler_is_not_marked_as_seen_by_its_callers_guard(cluster):
+    guard = Guard()
+    guarded = await cluster.host(Echo, intervention_handlers=[guard])
+    await within(guarded.send_message(Text("ask echo hello"), agent("sharp")))
+    assert guard.seen == [Text("ask echo hello"), Text("hello")]
 
 
 async def test_dotnet_reads_and_sets_the_user(python, actor, seen):

@@ -49,6 +49,7 @@ namespace ZmqAgents.Tests
                 [$"\r\n{key} # ours"] = "line 2 has several words",
                 [$"{key}\u2028{key}"] = "line 1 has several words",
                 [$"# ours\n\"{key}\""] = "line 2 has a quoted key: remove the quotes",
+                [key + Sealer.NewKey] = "line 1 has two keys: put a line break",
                 [$"{key}\n-----"] = "line 2 is not a key",
                 [$"\r{key}x"] = "line 2 begins like a key",
                 [$"{key}\n{key}\n{key}"] = "line 3 has a third key",
