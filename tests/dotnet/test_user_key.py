@@ -8,6 +8,7 @@ import pytest
 from tests.dotnet.programs import MARKS, RUNTIMES
 from tests.support.agents import Echo, Text, agent
 from tests.support.clusters import endpoint_of, within
+from tests.support.ports import free_port
 from tests.support.requirements import require
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.user_key import key_file, user_key
@@ -31,7 +32,7 @@ async def call_each_other(python, actor):
 
 
 async def refusal(start_actor):
-    actor = await start_actor(waits=False, seeds="127.0.0.1:1")
+    actor = await start_actor(waits=False, environment={"ZMQAGENTS_PORT": str(free_port())})  # it expects peers
     return (await actor.report("refused"))["value"]
 
 
