@@ -120,7 +120,8 @@ async def test_idle_waits_for_an_event_that_an_intervention_handler_holds(scene)
             await scene.model.wait()
             return message
 
-    script, _ = await scene.host("script"), await scene.host("a", intervention_handlers=[Approval()])
+    script = await scene.host("script")
+    await scene.host("a", intervention_handlers=[Approval()], intervene_incoming=False)  # it holds the onward event
     await publish(script, "a", "script")
     stopping = await scene.waiting(script, "a")
     scene.model.set()
