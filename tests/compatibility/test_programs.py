@@ -54,5 +54,7 @@ def test_examples_of_the_previous_release_pass_its_tests_unedited(tmp_path, sele
     checkout(RELEASES[PREVIOUS], tmp_path, ["examples", "tests", "tools", "pyproject.toml"])
     (tmp_path / "zmqagents").symlink_to(ROOT / "zmqagents")  # an editable install is shadowed by their state folder
     (tmp_path / "tests/integration/conftest.py").unlink()  # imports internals, for fixtures that these tests don't use
+    support = tmp_path / "tests/support/clusters.py"  # calls an internal function, to silence a log record
+    support.write_text(re.sub(r".*_warn_of_local_users.*", "", support.read_text()))
     tests = ["tests/integration/examples/test_examples.py", "examples/testing"]
     assert " passed" in run_python(tmp_path, "-m", "pytest", "-q", "-k", selection, *tests, timeout_s=10 * DEADLINE_S)
