@@ -24,7 +24,8 @@ def support():
 
 async def put(runtime, name, user, **body):
     """The text of a turn that is sent by HTTP."""
-    app = create_app(runtime, conversations=[name], authenticate=user and (lambda _: user), no_login=not user)
+    login = {"authenticate": lambda _: user} if user else {"no_login": True}  # earlier releases run this, with a user
+    app = create_app(runtime, conversations=[name], **login)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
         (await client.put(f"/conversations/{name}/c/turns/m1", json=body)).raise_for_status()
     return (await Conversation(runtime, name, user_key(user, "c")).turn("m1").result()).text

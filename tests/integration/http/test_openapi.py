@@ -67,7 +67,7 @@ async def test_document_has_exactly_the_routes_of_the_app(serve):
     ("examples", "phases"), [(10, "fuzzing"), pytest.param(100, "coverage,fuzzing,stateful", marks=pytest.mark.soak)]
 )
 async def test_schemathesis_finds_no_deviation_from_the_document(serve, tmp_path, examples, phases):
-    (tmp_path / "tokens").write_text(TOKEN)
+    (tmp_path / "tokens").write_text(f"ann {TOKEN}")
     client = await serve(agents=["shop"], authenticate=TokenFile(tmp_path / "tokens"))
     client.headers["authorization"] = f"Bearer {TOKEN}"
     await client.post("/agents/shop/k/calls/Refund", json={"order": 1}, headers={"idempotency-key": "j"})
