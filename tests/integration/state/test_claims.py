@@ -7,6 +7,7 @@ import pytest
 from tests.integration.state.stored import hosting, opened
 from tests.support.agents import Counter
 from tests.support.commands import run
+from tests.support.databases import contents_of
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import ConfigError
 from zmqagents.runtime.durable.hosts import admission
@@ -83,13 +84,24 @@ async def test_store_of_an_earlier_release_is_kept_for_its_stopped_cluster(url, 
     assert (await count(url, "production"), await owner(url)) == (1, "production")
 
 
-@pytest.mark.parametrize("production", ["production", "default"])
-async def test_neither_of_two_earlier_clusters_locks_the_other_out(url, production, caplog):
-    await record_start(url, production)
+async def test_store_of_two_earlier_clusters_refuses_both_until_one_is_named(url):
+    await record_start(url, "production")
     await record_start(url, "staging")
-    async with hosting(url, "staging"):
-        assert (await count(url, production), await owner(url)) == (1, None)
-    assert caplog.text.count("zmqagents state claim CLUSTER") == 2
+    before = contents_of(url.partition("?")[0])
+    for cluster, other in (("staging", "production"), ("production", "staging"), ("third", "production")):
+        with pytest.raises(ConfigError, match=f"used by cluster '{other}'.*state claim {cluster}"):
+            await count(url, cluster)
+    assert contents_of(url.partition("?")[0]) == before
+    async with opened(url) as store:
+        await set_owner(store, "production")
+    assert await count(url, "production") == 1
+
+
+@pytest.mark.parametrize("stopped", ["default", "test-0123456789abcdef"])
+async def test_earlier_starts_without_a_name_or_of_tests_keep_no_cluster_out(url, stopped):
+    await record_start(url, stopped)
+    await record_start(url, "production")
+    assert (await count(url, "production"), await owner(url)) == (1, "production")
 
 
 async def test_name_that_was_given_up_long_ago_does_not_count(url):

@@ -164,18 +164,13 @@ async def test_running_cluster_refuses_to_change_stored_work(start, claim):
     assert await within(staging.send_message("call", mailer(1))) == "staging"
 
 
-async def test_clusters_with_different_types_share_a_store(start):
-    production = await start("production")
-    other = await start("staging", "printer")
-    jobs = [await production.submit("a", mailer()), await other.submit("b", AgentId("printer", "0"))]
-    assert [await within(job.result()) for job in jobs] == ["production", "staging"]
-
-
-async def test_housekeeping_of_another_cluster_gives_up_no_stored_event(start, data):
+async def test_housekeeping_of_another_cluster_gives_up_no_stored_event(start, claim, data):
     production = await start("production")
     await production.add_subscription(TypeSubscription("news", "mailer"))
     await eventually(lambda: "subscriptions/mailer" in data.records)
     other = await start("staging", "printer")
+    await claim("production")
+    await until_ceded(other)
     old_event = DurableMessage(Kind.EVENT, "mailer/0", "old", "str", 0, 0, body=encode(Body(("str", "", b""))))
     production._lifecycle.running.durable.stored.close()  # it is behind with its work
     records = other._lifecycle.running.durable.records

@@ -7,8 +7,7 @@ The unclaimed store has                     A cluster that starts
 ==========================================  ============================================================
 No other cluster                            Claims it, unless it is unnamed, or only visits the store
 The unnamed cluster, which has stopped      Claims it: that is how a project gets its name
-Other clusters, and not this one            Is refused
-Other clusters, and this one                Starts without a claim. Either may be production
+Any other cluster                           Is refused, even if it has used it too: either may be production
 Been released by an operator                Starts, and claims it unless another cluster is running
 ==========================================  ============================================================
 
@@ -21,7 +20,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import suppress
 
-from zmqagents._logging import Log
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.folder import UNNAMED
@@ -29,7 +27,6 @@ from zmqagents.runtime.durable.hosts.heartbeats import heartbeats_in, read_heart
 from zmqagents.runtime.durable.hosts.ownership import (
     CLAIM_KEY,
     RELEASE_KEY,
-    claim_command,
     claim_if_unclaimed,
     owner_in,
     refusal,
@@ -37,8 +34,6 @@ from zmqagents.runtime.durable.hosts.ownership import (
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord
 from zmqagents.state.upgrades import CLUSTER_RETENTION_MS, is_test_cluster
-
-logger = Log()
 
 
 async def admit(store: GroupCommit, config: RuntimeConfig) -> None:
@@ -68,19 +63,8 @@ async def _admit_to_unclaimed(store: GroupCommit, cluster: str) -> str | None:
     running = {heartbeat.cluster for record, heartbeat in heartbeats_in(records) if record.due_ms >= now_ms}
     is_released = any(record.key == RELEASE_KEY for record in records)
     users = set() if is_released else _recent_users(store, starts_ms, records)
-    others = users - {cluster}
-    if cluster not in users | running:
-        rivals = others if UNNAMED in running else others - {UNNAMED}
-        if rivals:
-            raise ConfigError(refusal(f"used by {_listed(rivals)}", cluster))
-    elif others:
-        logger.warning(
-            "store-claim-needed",
-            "%s can't be claimed for cluster %r, since %s has used it too. Until you name its owner with %s, they"
-            " share their agents' states and jobs",
-            *(store.name, cluster, _listed(others), claim_command("CLUSTER")),
-        )
-        return None
+    if rivals := [name for name in users - {cluster} if _keeps_out(name, store, is_running=name in running)]:
+        raise ConfigError(refusal(f"used by {_listed(rivals)}", cluster))
 
     if store.is_visit or cluster == UNNAMED or running - {cluster}:
         return None
@@ -98,8 +82,14 @@ def _recent_users(store: GroupCommit, starts_ms: dict[str, int], records: list[S
         if is_user and not heartbeat.is_visit:
             used_ms[heartbeat.cluster] = max(heartbeat.written_ms, used_ms.get(heartbeat.cluster, 0))
     since_ms = max(used_ms.values(), default=0) - CLUSTER_RETENTION_MS
-    recent = {name for name, at_ms in used_ms.items() if at_ms > since_ms}
-    return {name for name in recent if not (store.is_visit and is_test_cluster(name))}
+    return {name for name, at_ms in used_ms.items() if at_ms > since_ms}
+
+
+def _keeps_out(user: str, store: GroupCommit, *, is_running: bool) -> bool:
+    """Return whether a cluster that has used the store keeps this process out of it."""
+    if is_test_cluster(user):  # parallel tests may share a store
+        return is_running and not store.is_visit
+    return is_running or user != UNNAMED
 
 
 def _listed(clusters: Collection[str]) -> str:
