@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 
 from tests.integration.devserver.projects import dev_project
 from tests.integration.http.ai_sdk_clients import chat_request
+from tests.support import commands
 from tests.support.clusters import endpoint_of, eventually
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.cli.main import app
@@ -130,6 +131,8 @@ async def test_two_projects_share_nothing_and_each_survives_a_kill(project, tmp_
     await eventually(lambda: not any(map(_is_alive, workers)))
     await project.start()
     assert await project.reply(f"{CHAT}/2", "c") == "old 2: c"
+    claim = await commands.run("state", "claim", "--state", f"sqlite:{project.folder}/.zmqagents/dev.db")
+    assert claim.stdout.endswith("is not claimed\n")
 
 
 def _is_alive(process):
