@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from dataclasses import dataclass
 
 import pytest
@@ -19,6 +20,7 @@ from autogen_core import (
 from autogen_core.exceptions import MessageDroppedException
 
 from tests.support.clusters import eventually
+from tests.support.mistakes import name_of
 from zmqagents import Retry, step, wait_for_signal
 
 CLERK, TOPIC = AgentId("clerk", "1"), TopicId("orders", "1")
@@ -80,6 +82,11 @@ def stamping(*, if_=True):
     return {"intervention_handlers": [Stamp()] if if_ else []}
 
 
+def problems_in(caplog):
+    """The name of each warning or error, and whether it has a traceback."""
+    return [(name_of(record), bool(record.exc_info)) for record in caplog.records if record.levelno >= logging.WARNING]
+
+
 wherever_it_is_first_seen = pytest.mark.parametrize("at_sender", [False, True], ids=["at the host", "at the sender"])
 
 
@@ -131,7 +138,7 @@ async def test_job_that_its_host_has_changed_can_be_submitted_again(wired, start
     assert (await job.message(), ran) == (Order("once"), ["once!"])
 
 
-async def test_dropped_job_is_seen_again_only_when_an_operator_retries_it(wired, start_host):
+async def test_dropped_job_is_seen_again_only_when_an_operator_retries_it(wired, start_host, caplog):
     await start_host(Clerk, **stamping())
     job = await (await wired.host()).submit(Order("drop"), CLERK, retry=Retry())
     with pytest.raises(MessageDroppedException):
@@ -140,6 +147,7 @@ async def test_dropped_job_is_seen_again_only_when_an_operator_retries_it(wired,
     with pytest.raises(MessageDroppedException):
         await job.result()
     assert (seen, ran) == (["drop", "drop"], [])
+    assert problems_in(caplog) == [("attempt-not-retried", False)] * 2
 
 
 async def test_job_is_accepted_while_its_decision_is_pending(wired, start_host):
@@ -168,11 +176,12 @@ async def test_each_occurrence_of_a_reminder_is_seen_once(start_host):
     assert (seen, ran) == (["fail"] * 2, ["fail!"] * 3)
 
 
-async def test_dropped_occurrence_is_not_retried_and_does_not_end_its_reminder(start_host):
+async def test_dropped_occurrence_is_not_retried_and_does_not_end_its_reminder(start_host, caplog):
     host = await start_host(Clerk, **stamping())
     await host.remind(CLERK, Order("drop"), in_s=0, every_s=10)
     await asyncio.sleep(15)
     assert (seen, ran) == (["drop"] * 2, [])
+    assert problems_in(caplog) == [("dead-letter-stored", False)] * 2
 
 
 @wherever_it_is_first_seen

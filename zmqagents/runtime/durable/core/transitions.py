@@ -273,13 +273,21 @@ class Failed(JobEvent, frozen=True):
         # A reminder that has moved on to its next occurrence is pending too, but its failure count was reset.
         if after.is_pending and after.failures:
             return Transition(after, reset_rule=ResetRule.UNUSED, log=_retry_line(after, now_ms))
-        when = f"in attempt {message.attempts}" if message.is_running else "before its handler started"
-        log = LogLine("attempt-not-retried", "%s failed %s, and is not retried", (message.label, when), is_error=True)
+        log = self._last_line(message)
         body = self.body or message.body
         if after.is_pending:  # the reminder goes on
             occurrence = replace(_dead_lettered(message, self.summary, now_ms), body=body)
             return Transition(after, dead_occurrence=occurrence, log=log)
         return Transition(replace(after, body=body), reset_rule=ResetRule.UNUSED, log=log)
+
+    def _last_line(self, message: DurableMessage) -> LogLine | None:
+        """Return the log line for a failure that is not retried."""
+        how = f"in attempt {message.attempts}" if message.is_running else "before its handler started"
+        if self.cause is Cause.DROPPED:
+            if message.kind is Kind.REMINDER:  # its dead letter is logged
+                return None
+            how = "because an intervention handler dropped it"
+        return LogLine("attempt-not-retried", "%s failed %s, and is not retried", (message.label, how), is_error=True)
 
     def _decided(self, message: DurableMessage, now_ms: int, jitter: float) -> DurableMessage:
         """Return the message as queued for a retry, failed or dead-lettered."""
