@@ -11,7 +11,12 @@ from zmqagents._secrets import masked
 
 MAX_BYTES = 65 << 20  # far more than a file of tokens has; a device or pipe may never end
 
-_RULER = re.compile(r"[\W_]+|([\W_])\1{3}.*")
+_NO_SECRETS = {
+    "a row of punctuation": re.compile(r"[\W_]+|([\W_])\1{3}.*"),  # also ====keys====
+    "an e-mail address": re.compile(r"(?=.*\.)\W?[\w.+'%:-]+@[\w.-]+\W{0,2}"),
+    "a URL": re.compile(r"\W?[a-z]+://.+"),
+    "a placeholder": re.compile(r"\$[A-Z]+(_[A-Z\d]+)+|\$?[<\[{(%]{1,2}[\w.:-]+[>\]})%]{1,2}"),
+}
 
 
 class FileTooLargeError(ValueError):
@@ -51,9 +56,9 @@ def credential_lines(content: bytes) -> tuple[dict[int, str], dict[int, str]]:
     return lines, problems
 
 
-def is_ruler(word: str) -> bool:
-    """Return whether a word is a row of punctuation, or starts with one, as ``====keys====`` does."""
-    return _RULER.fullmatch(word) is not None
+def kind_of_non_secret(word: str) -> str | None:
+    """Return what a word in a secret's place is, such as "a URL", if others could know it. None if it may be secret."""
+    return next((kind for kind, pattern in _NO_SECRETS.items() if pattern.fullmatch(word)), None)
 
 
 def read_password(path: str) -> str:

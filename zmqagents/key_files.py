@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from zmqagents._input import is_quoted, refuse_quotes
-from zmqagents._secret_files import FileTooLargeError, credential_lines, explain, is_ruler, read_bytes
+from zmqagents._secret_files import FileTooLargeError, credential_lines, explain, kind_of_non_secret, read_bytes
 from zmqagents._secrets import may_be_secret, quoted
 from zmqagents.errors import ConfigError
 from zmqagents.keys import check_forwarder_key, check_key, has_several_keys, is_forwarder_key, key_file_path
@@ -59,8 +59,8 @@ def _check_line(line: str, label: str, *, for_member: bool) -> None:
         raise ConfigError(f"{label} has two keys: put a line break between them")
     if is_quoted(line):
         raise ConfigError(f"{label} has a key in quotes: remove them")
-    if is_ruler(line):
-        raise ConfigError(f"{label} is a row of punctuation, not a key: delete it, or start it with #")
+    if kind := kind_of_non_secret(line):
+        raise ConfigError(f"{label} is {kind}, not a key: delete it, or start it with #")
     if for_member:
         check_key(line, label)
     elif is_forwarder_key(line):

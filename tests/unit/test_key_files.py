@@ -49,6 +49,9 @@ def test_self_chosen_key_may_have_punctuation(write, key):
     [
         ("-" * 40, "row of punctuation"),
         ("=====================shop=====================", "row of punctuation"),
+        ("platform-team.on-call@shop.example.com", "an e-mail address"),
+        ("https://wiki.example.com/operations/keys", "a URL"),
+        ("${ZMQAGENTS_CLUSTER_KEY_OF_PRODUCTION}", "a placeholder"),
         (f"{KEY} {OTHER}", "several words"),
         (f"{KEY} # the new one", "several words"),
         (f"{KEY}\ufeff{OTHER}", "several words"),

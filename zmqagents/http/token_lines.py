@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from zmqagents._input import QUOTES, is_quoted
-from zmqagents._secret_files import is_ruler
+from zmqagents._secret_files import kind_of_non_secret
 from zmqagents.runtime.api.users import User
 
 MIN_TOKEN_CHARS = 16  # too many combinations to guess
@@ -19,7 +19,6 @@ _USER_START = re.compile(r"[+@]?\w")  # not another language's comment, or a bul
 _PRINTABLE_ASCII = re.compile("[!-~]+")
 _GROUPS = re.compile(r"""groups=([^,"']+(?:,[^,"']+)*)""")
 _GROUPS_START = re.compile("groups?=", re.IGNORECASE)
-_EMAIL = re.compile(r"(?=.*\.)\W?[\w.+'%:-]+@[\w.-]+\W{0,2}")
 
 
 def users_by_token(lines: Mapping[int, str]) -> tuple[dict[str, User | str], dict[int, str]]:
@@ -74,13 +73,11 @@ def _check_token(token: str) -> None:
     """Raise ValueError unless the word can be a secret. Others end up in its place if it is missing or misplaced."""
     if _GROUPS_START.match(token):
         raise ValueError("the token is missing before the groups")
-    if _EMAIL.fullmatch(token):
-        raise ValueError("the second word is an e-mail address, not a token")
+    if kind := kind_of_non_secret(token):
+        raise ValueError(f"the second word is {kind}, not a token")
     if is_quoted(token):
         raise ValueError("the token is in quotes")
     if len(token) < MIN_TOKEN_CHARS:
         raise ValueError(f"the second word, the token, has fewer than {MIN_TOKEN_CHARS} characters")
     if not _PRINTABLE_ASCII.fullmatch(token):
         raise ValueError("the token has a character that is not printable ASCII")
-    if is_ruler(token):
-        raise ValueError("the second word is a row of punctuation, not a token")

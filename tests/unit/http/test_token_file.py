@@ -10,6 +10,7 @@ from zmqagents.http import TokenFile
 
 TOKEN, OTHER = "s3cret-0123456789", "s3cret-9876543210"
 ADDRESS = "ann.lee@example.com"
+PLACEHOLDERS = ["${}", "${{{}}}", "$({})", "%{}%", "{{{{.{}}}}}", "[{}]"]
 
 
 @pytest.fixture
@@ -36,7 +37,7 @@ async def test_encoding_line_ends_and_blanks_change_nothing(load, caplog, line, 
 
 
 @pytest.mark.parametrize("user", [ADDRESS, "shop:ann", "_cron", "+4917012345678", "@ann", "6f1c2a9e-77b1-4c0d", "YQ=="])
-@pytest.mark.parametrize("token", [f"+/{TOKEN}==", f"id:{TOKEN}", f"p@{TOKEN}", f"'!{TOKEN}#"])
+@pytest.mark.parametrize("token", [f"+/{TOKEN}==", f"id:{TOKEN}", f"p@{TOKEN}", f"'!{TOKEN}#", f"${TOKEN}"])
 async def test_punctuation_within_a_user_or_token_is_part_of_it(load, user, token):
     user_of = load(f"{user} {token}\n")
     assert (await user_of(token), await user_of(TOKEN)) == (user, None)
@@ -53,6 +54,9 @@ async def test_punctuation_within_a_user_or_token_is_part_of_it(load, user, toke
         (f"{ADDRESS}  Group=managers,finance", "token is missing"),
         (f"{TOKEN} {ADDRESS}", "e-mail address"),
         (f"ann <{ADDRESS}>", "e-mail address"),
+        ("see https://wiki.example.com/tokens", "a URL"),
+        *((f"ann {form.format('ANNS_ACCESS_TOKEN')}", "a placeholder") for form in PLACEHOLDERS),
+        ("ann <your-token-goes-here>", "a placeholder"),
         (f"{TOKEN} ann", "fewer than 16 characters"),
         (f"ann {TOKEN}é", "not printable ASCII"),
         (f'ann "{TOKEN}"', "token is in quotes"),
