@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from zmqagents.config import RuntimeConfig
+from zmqagents.config import RuntimeConfig, default_file
 
 UNNAMED = "default"
 _LINK_NAME = "current"  # as Capistrano, Deployer and Ansistrano call it
@@ -44,11 +44,15 @@ class Folder:
 
     @property
     def advice(self) -> str:
-        """Two sentences for a user who misses a process."""
-        return (
+        """What to tell a user who misses a process."""
+        advice = (
             f"This cluster is unnamed, so it finds only processes that were started in {self.paths[0]}. To join those"
-            " of other folders, set the same ZMQAGENTS_CLUSTER in all of them."
+            " of other folders, set the same ZMQAGENTS_CLUSTER=NAME in all of them."
         )
+        with suppress(OSError, RuntimeError):  # there is no home
+            if (file := default_file(UNNAMED)).exists():
+                advice += f" If they have stored data, first stop them and rename {file} to NAME.db."
+        return advice
 
 
 _assigned: Folder | None = None
@@ -68,6 +72,12 @@ def folder_of(config: RuntimeConfig) -> Folder | None:
         return _assigned or Folder.at(working_directory())
     except OSError:
         return Folder((f"a deleted folder ({secrets.token_hex(4)})",))
+
+
+def folder_advice(config: RuntimeConfig) -> str:
+    """Return ``Folder.advice`` for a command; empty unless mDNS is limited to a folder."""
+    folder = folder_of(config) if config.discovery == "mdns" else None
+    return "" if folder is None else folder.advice
 
 
 def working_directory() -> Path:

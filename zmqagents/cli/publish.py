@@ -14,6 +14,7 @@ from zmqagents.cli.messages import incompatible_hosts_hint, read_id, read_messag
 from zmqagents.cli.output import print_json, print_note
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.target import Target
+from zmqagents.folder import folder_advice
 from zmqagents.runtime.api.client import DeadLetter, ZmqAgentRuntime
 
 POLL_S = 0.05
@@ -41,10 +42,12 @@ def publish_event(
     async def work() -> None:
         async with ZmqAgentRuntime(**target.guest_settings(), on_dead_letter=dead.append) as runtime:
             agents = [str(agent) for agent in await _subscribers(runtime, topic_id, wait_s)]
-            no_subscribers = CommandError(
+            text = (
                 f"no agent in cluster {runtime.config.cluster!r} subscribes to topic type {topic_id.type!r}; nothing"
                 " was published"
             )
+            advice = folder_advice(runtime.config)
+            no_subscribers = CommandError(f"{text}. {advice}" if advice else text)
             if not agents and not durable:
                 raise no_subscribers
             hint = incompatible_hosts_hint(runtime.peers(), {agent.partition("/")[0] for agent in agents}, message_type)

@@ -28,6 +28,7 @@ from zmqagents.admin.monitor import (
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.peers import settled_peers
 from zmqagents.cli.target import Target
+from zmqagents.folder import folder_advice
 from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.monitoring import CANCELLED
 
@@ -53,7 +54,10 @@ async def show_top(target: Target, *, wait_s: float, as_json: bool) -> None:
         await monitor.poll()
         if as_json or not sys.stdout.isatty():
             await asyncio.sleep(PERIOD_S)  # a rate needs two samples
-            _print(await monitor.poll(), runtime.config.cluster, as_json=as_json)
+            summary = await monitor.poll()
+            _print(summary, runtime.config.cluster, as_json=as_json)
+            if not summary.processes and not as_json and (advice := folder_advice(runtime.config)):
+                print_note(advice)
             return
         with Live(Text("connecting..."), console=Console(), screen=True, auto_refresh=False) as live:
             while True:

@@ -1,6 +1,7 @@
 """The unnamed cluster and its default store belong to a folder."""
 
 import asyncio
+import re
 import shutil
 from contextlib import AsyncExitStack
 
@@ -15,6 +16,7 @@ from tests.support.internals import registry_of
 from tests.support.messages import Number, Text
 from zmqagents import ConfigError, StateError, create_distributed_runtime
 from zmqagents.cli.peers import show_peers
+from zmqagents.cli.publish import publish_event
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.cli.target import Target
@@ -191,11 +193,15 @@ async def test_store_that_a_named_cluster_has_claimed_is_refused_only_on_use(sta
         await start("shop", Counter)
 
 
-async def test_peers_says_that_the_cluster_is_unnamed(start, capsys):
+async def test_commands_say_how_to_name_the_cluster_and_keep_its_data(start, capsys):
     await start("clinic", discovery="mdns")
     await start("shop")
     await show_peers(Target(), wait_s=0, as_json=False)
-    assert "set the same ZMQAGENTS_CLUSTER" in capsys.readouterr().err
+    advice = r"set the same ZMQAGENTS_CLUSTER=NAME .* rename \S+default\.db to NAME\.db"
+    assert re.search(advice, capsys.readouterr().err)
+    options = {"message_type": "str", "timeout_s": 1, "wait_s": 0, "durable": False, "as_json": False}
+    with pytest.raises(CommandError, match=advice):
+        await publish_event(Target(), "news/default", '"sale"', **options)
 
 
 async def test_commands_open_the_default_store_only_in_its_folder(start):
