@@ -22,12 +22,12 @@ namespace ZmqAgents.Nodes
         /// <summary><paramref name="spelled"/> is the path as the user has written it, if that is known.</summary>
         public Folder(string path, string spelled)
         {
-            _real = path == null ? null : Files.Resolve(path);
-            if (_real == null)
+            if (path == null)
             {
                 Ids = new[] { IdOf(Guid.NewGuid().ToString()) };
                 return;
             }
+            _real = Files.Resolve(path) ?? path; // the user may lack the right to search a folder above it
             var paths = new List<string> { _real };
             // A program that changes its folder leaves PWD as it was.
             if (!string.IsNullOrEmpty(spelled) && Path.IsPathRooted(spelled) && Files.Resolve(spelled) == _real)

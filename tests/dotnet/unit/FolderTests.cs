@@ -36,6 +36,9 @@ namespace ZmqAgents.Tests
             ExpectPaths(new Folder("/", "/"), "/");
         });
 
+        public static void PathThatCannotBeResolvedCountsAsItIs() =>
+            InTree(root => ExpectPaths(new Folder(root + "/unreachable", null), root + "/unreachable"));
+
         public static void DeletedFolderIsNobodyElses() =>
             Expect.Equal(false, new Folder(null, null).Admits(new Folder(null, null).Ids));
 
