@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import PIL.Image
 import pytest
-from autogen_core import Image, MessageContext, RoutedAgent, event, rpc
+from autogen_core import AgentId, Image, MessageContext, RoutedAgent, event, rpc
 from autogen_core.models import UserMessage
 from autogen_ext.tools.mcp import McpWorkbench, StdioServerParams
 from mcp import ClientSession, McpError, StdioServerParameters, stdio_client, types
@@ -24,6 +24,7 @@ from tests.support.cache import mcp_2
 from tests.support.clusters import Cluster, endpoint_of, eventually, instance_of, within
 from tests.support.messages import Number, Text
 from zmqagents import conversations
+from zmqagents.http import user_key
 
 pytestmark = pytest.mark.integration
 
@@ -264,3 +265,15 @@ async def test_each_client_has_its_own_conversation_unless_it_names_one(cluster,
         tools = (await ann.list_tools()).tools
         assert tools == (await bob.list_tools()).tools
     assert "default" not in tools[0].inputSchema["properties"]["agent_key"]
+
+
+async def test_client_reaches_no_users_key(cluster):
+    runtime, key = await cluster.host(Translator), user_key("ann", "c1")
+    await conversations.host(runtime, PlainAgent(), name="clerk", adapter=PlainAdapter)
+    await Painter().register_instance(runtime, AgentId("painter", key))
+    async with client_of(runtime) as client:
+        names = [tool.name for tool in (await client.list_tools()).tools]
+        assert names == ["clerk-str", "translator-Text", "translator-str"]
+        for name in ("clerk-str", "translator-str"):
+            refused = await client.call_tool(name, {"message": "Hello", "agent_key": key})
+            assert (refused.isError, "MCP has no login" in text_of(refused)) == (True, True)

@@ -18,6 +18,7 @@ from zmqagents.cli.output import print_note
 from zmqagents.cli.peers import settled_peers
 from zmqagents.runtime.api.client import ZmqAgentRuntime
 from zmqagents.runtime.api.monitoring import PeerInfo
+from zmqagents.runtime.api.users import is_user_key
 
 DESCRIBE_TIMEOUT_S = 10.0  # a host that takes longer is busy or stuck; the other agents are listed without it
 POLL_S = 0.5  # of the local membership table, which costs the cluster nothing
@@ -136,8 +137,8 @@ class ToolCatalog:
 
 
 def _agents(peers: Iterable[PeerInfo]) -> dict[str, str]:
-    """Return an agent to ask for each hosted type: the default agent, or else the first registered instance."""
+    """Return an agent to ask for each hosted type: the default agent, or else the first instance that is no user's."""
     instances = sorted((agent for peer in peers for agent in peer.pinned), reverse=True)
-    agents = {agent.partition("/")[0]: agent for agent in instances}
+    agents = {agent.partition("/")[0]: agent for agent in instances if not is_user_key(agent.partition("/")[2])}
     agents.update({hosted.type: f"{hosted.type}/{DEFAULT}" for peer in peers for hosted in peer.hosted})
     return dict(sorted(agents.items()))

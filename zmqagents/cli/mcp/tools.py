@@ -14,6 +14,7 @@ from typing import Any
 from jsonschema import Draft202012Validator, ValidationError
 
 from zmqagents.conversations.turn import CONVERSATION_KEYWORD
+from zmqagents.runtime.api.users import is_user_key
 
 KEY = "agent_key"
 MAX_NAME_CHARS = 64  # what all clients accept
@@ -78,7 +79,12 @@ class Tool:
         )
 
     def call(self, arguments: dict[str, Any], own_conversation: str) -> tuple[str, Any]:
-        """Return the agent and the message for a client's arguments. Raises ValueError if they violate the schema."""
+        """Return the agent and the message for a client's arguments.
+
+        Raises:
+            ValueError: They violate the schema.
+            PermissionError: They name a user's key. A model chooses them, so the process's cluster key is no login.
+        """
         agent_type, _, key = self.agent.partition("/")
         given: Any = copy.deepcopy(arguments)
         if self.has_key and type(given.get(KEY)) is int:
@@ -95,6 +101,11 @@ class Tool:
             key = given.pop(KEY, "") or own_conversation
         elif self.has_key:
             key = given.pop(KEY, key)
+        if is_user_key(key):
+            raise PermissionError(
+                f"{KEY} starts as a user's keys do, with 32 hexadecimal digits and a dot, and MCP has no login: leave"
+                " it out, or choose another"
+            )
         return f"{agent_type}/{key}", given if self.is_object else given.get("message")
 
     def _violations(self, arguments: dict[str, Any]) -> list[ValidationError]:
