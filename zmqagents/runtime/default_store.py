@@ -1,7 +1,8 @@
 """The default store of the unnamed cluster, which belongs to the first folder that uses it.
 
 A process uses the store once it hosts a persisted type or stores work. Its folder then becomes the *owner*, or else it
-is refused. A store of an earlier release has data but no owner, so asking for a type that has data there counts too.
+is refused. A store of an earlier release has data but no owner. Hosting a type that has work there counts as a use, and
+so does deleting data. Any folder may read the jobs of such a store, which takes nothing.
 
 Every other process is a *visitor*, such as a caller or a stateless worker. It sees none of the store's data. But it has
 records to share with the processes of its folder: heartbeats, subscriptions and rate limits. Their keys and queues get
@@ -18,24 +19,31 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from zmqagents.config import RuntimeConfig
-from zmqagents.errors import ConfigError
+from zmqagents.errors import ConfigError, StateError
 from zmqagents.folder import UNNAMED, Folder, is_same
 from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in
 from zmqagents.runtime.schema import (
     ANNOUNCEMENT,
     BACKFILL,
     HEARTBEAT,
+    JOURNAL,
     MESSAGE,
+    POSITION,
     RATE,
     REMINDER_ROWS,
     SUBSCRIPTIONS,
     TOTAL,
     USAGE,
     USAGE_SCAN,
+    backlog_of,
+    blocked_queue_of,
+    markers_of,
+    queue_of,
 )
 from zmqagents.state.engine import FullError, RejectedError
 from zmqagents.state.group_commit import GroupCommit
@@ -103,6 +111,15 @@ class DefaultStore(GroupCommit):
         self.expect_work(start)
         self._view.expect(ListRows(start, "", 1))
 
+    def show_jobs(self, agent_type: str) -> None:
+        """Let this process read a type's jobs for as long as the store has no owner."""
+        self._view.show_jobs(agent_type)
+
+    def require_no_other_owner(self) -> None:
+        """Raise StateError if the store is known to be another's."""
+        if self._view.holder:
+            raise StateError(f"{self.name}: {self._view.refusal}")
+
 
 async def refusal_for_commands(store: GroupCommit, folder: Folder) -> str | None:
     """Return why a command in this folder may not use the default store; None if it may. This writes nothing."""
@@ -154,11 +171,12 @@ class _FolderView(SqliteStore):
         self.persisted_type: str | None = None
         """A persisted type that was registered before the start."""
         self.is_owner = False
-        self._holder = ""
+        self.holder = ""
         """A description of whose the store is, if it is somebody else's."""
         self._project = ""
         self._projects: set[str] = set()
         self._expected: set[Read] = set()
+        self._shown = _Shown()
         self._identity_suffix: str | None = None
 
     async def open(self) -> str:
@@ -171,29 +189,35 @@ class _FolderView(SqliteStore):
             raise ConfigError(self.refusal_of(self.persisted_type))
         # A seed may join this process to the owner's, which must not leave their stored work to it.
         if self._identity_suffix is None:
-            self._identity_suffix = f"-{self._project}" if self._holder else ""
+            self._identity_suffix = f"-{self._project}" if self.holder else ""
         return identity + self._identity_suffix
 
     def expect(self, *reads: Read) -> None:
         """Take the store with the next request, if it has no owner and one of these reads finds anything."""
-        if not self.is_owner and not self._holder:
+        if not self.is_owner and not self.holder:
             self._expected.update(reads)
+
+    def show_jobs(self, agent_type: str) -> None:
+        """Show a visitor the jobs of a type, unless the store has an owner."""
+        if not self.is_owner and not self.holder and queue_of(agent_type) not in self._shown.queues:
+            self._shown = self._shown.with_jobs_of(agent_type)
 
     async def take(self) -> bool:
         """Make the folder the owner unless the store has one, and return whether it is the owner."""
         await self._update()
-        if not self.is_owner and not self._holder:
+        if not self.is_owner and not self.holder:
             await self._insert_owner()
         return self.is_owner
 
     def refusal_of(self, agent_type: str) -> str:
         """Return why a persisted type can't be hosted."""
-        return f"agent type {agent_type!r} is persisted, but {self._refusal}"
+        return f"agent type {agent_type!r} is persisted, but {self.refusal}"
 
     @property
-    def _refusal(self) -> str:
+    def refusal(self) -> str:
+        """Why nothing can be stored."""
         return (
-            f"this default store belongs to {self._holder}. Give the project in {self._folder.paths[0]} a store of its"
+            f"this default store belongs to {self.holder}. Give the project in {self._folder.paths[0]} a store of its"
             ' own by naming its cluster: set ZMQAGENTS_CLUSTER=NAME, or pass cluster="NAME". If it is the same project,'
             f" as after a move, keep its data with ZMQAGENTS_STATE={url_of(self._path)}"
         )
@@ -230,16 +254,16 @@ class _FolderView(SqliteStore):
         [[record, claim]] = await super()._read([GetRecords([_OWNER, CLAIM_KEY])])
         expected, self._expected = self._expected, set()
         if (cluster := owner_in([claim])) not in (None, UNNAMED):
-            self._holder = f"cluster {cluster!r}"
+            self.holder = f"cluster {cluster!r}"
         elif record is None:
-            self._holder = ""
+            self.holder = ""
             if expected and any(await super()._read(list(expected))):
                 await self._insert_owner()
         elif (owner := _Place.of(record)).project in self._projects:
             await self._adopt_records()
             self.is_owner = True
         else:
-            self._holder = f"the unnamed cluster in {owner.path}"
+            self.holder = f"the unnamed cluster in {owner.path}"
 
     async def _insert_owner(self) -> None:
         place = _Place(self._project, self._folder.paths[-1])
@@ -264,19 +288,22 @@ class _FolderView(SqliteStore):
         """Return whether a request is a visitor's. Raises RejectedError if it would store data in another's store."""
         await self._update()
         if stores_data and not await self.take():
-            raise RejectedError(self._refusal)
+            raise RejectedError(self.refusal)
         return not self.is_owner
 
     async def _read(self, reads: Sequence[Read]) -> list[Any]:
         if not self.is_owner:
-            prefix = _Prefix(self._project)
+            prefix = _Prefix(self._project, self._shown)
             results = await super()._read([prefix.read(read) for read in reads])
             if await self._is_visitor(stores_data=False):  # afterwards, since an adoption may have moved the records
+                if self.holder and prefix.shown.queues:  # another folder has taken the store, and may have added jobs
+                    self._shown = _Shown()
+                    return await self._read(reads)
                 return [[prefix.strip_item(item) for item in result] for result in results]
         return await super()._read(reads)
 
     async def _transact(self, transactions: Sequence[Transaction]) -> list[bool]:
-        if not self.is_owner and await self._is_visitor(stores_data=any(map(_stores_data, transactions))):
+        if not self.is_owner and await self._is_visitor(stores_data=any(map(self._changes_data, transactions))):
             prefix = _Prefix(self._project)
             transactions = [Transaction([prefix.write(write) for write in writes]) for writes, _ in transactions]
         return await super()._transact(transactions)
@@ -296,18 +323,36 @@ class _FolderView(SqliteStore):
         """Delete up to ``limit`` expired outcomes, and return how many. A visitor has none."""
         return await super().purge_outcomes(limit) if self.is_owner else 0
 
+    def _changes_data(self, transaction: Transaction) -> bool:
+        writes, changes = transaction
+        has_state = any(change.value or change.outcomes for change in changes)
+        has_work = any(write.record is not None and not write.key.startswith(_BOOKKEEPING) for write in writes)
+        return has_state or has_work or any(write.key in self._shown for write in writes)
 
-def _stores_data(transaction: Transaction) -> bool:
-    writes, changes = transaction
-    has_state = any(change.value or change.outcomes for change in changes)
-    return has_state or any(write.record is not None and not write.key.startswith(_BOOKKEEPING) for write in writes)
+
+@dataclass(frozen=True, slots=True)
+class _Shown:
+    """The keys and queues of the store's data that a visitor may read."""
+
+    prefixes: tuple[str, ...] = ()
+    queues: frozenset[str] = frozenset()
+
+    def with_jobs_of(self, agent_type: str) -> _Shown:
+        start = f"{agent_type}/"
+        prefixes = (*(kind.of_agents(start) for kind in (MESSAGE, POSITION, JOURNAL)), backlog_of(start))
+        queues = {queue_of(agent_type), blocked_queue_of(agent_type), markers_of(agent_type)}
+        return _Shown(self.prefixes + prefixes, self.queues | queues)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self.queues or name.startswith(self.prefixes)
 
 
 class _Prefix:
     """Translates a visitor's keys and queues to the stored ones, and back."""
 
-    def __init__(self, project: str) -> None:
+    def __init__(self, project: str, shown: _Shown | None = None) -> None:
         self.text = f"{_VISITORS}{project}/"
+        self.shown = shown or _Shown()
 
     def write(self, write: Write) -> Write:
         key, expected, record = write
@@ -318,9 +363,11 @@ class _Prefix:
     def read(self, read: Read) -> Read:
         match read:
             case GetRecords(keys):
-                return GetRecords([self.text + key for key in keys])
+                return GetRecords([key if key in self.shown else self.text + key for key in keys])
             case GetOutcomes(asked):
                 return GetOutcomes([(self.text + key, message_id) for key, message_id in asked])
+            case ListRecords(prefix) if prefix in self.shown:
+                return read
             case ListRecords() | ListRows():
                 return read._replace(prefix=self.text + read.prefix, after=read.after and self.text + read.after)
             case ListQueue(cursor, limit):
@@ -329,6 +376,8 @@ class _Prefix:
                 return read._replace(cursors=[self._cursor(cursor) for cursor in cursors])
 
     def _cursor(self, cursor: QueueCursor) -> QueueCursor:
+        if cursor.queue in self.shown:
+            return cursor
         return QueueCursor(self.text + cursor.queue, cursor.due_ms, self.text + cursor.key)
 
     def strip(self, stored: _Keyed) -> _Keyed:

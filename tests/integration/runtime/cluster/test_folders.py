@@ -138,6 +138,7 @@ async def test_stateless_worker_neither_takes_the_store_nor_touches_its_work(sta
             runtime.submit(Text("tea"), agent("listener")),
             runtime.remind(agent("listener"), Text("tea")),
             runtime.publish_message(Text("tea"), NEWS, durable=True),
+            runtime.publish_message(Text("tea"), TopicId("unheard", "default"), durable=True),
         ):
             with pytest.raises(StateError, match="ZMQAGENTS_CLUSTER"):
                 await within(storing)
@@ -167,11 +168,14 @@ async def test_running_worker_follows_when_its_folder_takes_the_store(start):
 async def test_store_without_an_owner_opens_for_the_first_folder_that_has_work_in_it(start):
     heard = []
     earlier = await start("anywhere", heard=heard, state=str(default_url("default")))
-    await earlier.submit(Text("x-ray"), agent("listener"), in_s=0.3)
+    await earlier.submit(Text("x-ray"), agent("listener"), job_id="due", in_s=0.3)
     await earlier.stop()
-    await start("shop", Echo)
+    reader = await start("shop", Echo)
+    for options in ({}, {"state": ("queued", "waiting"), "prefix": True}):
+        assert [job.id async for job in reader.jobs(agent("listener"), **options)] == ["due"]
     await start("clinic", heard=heard)
     await eventually(lambda: heard == [Text("x-ray")])
+    assert [job async for job in reader.jobs(agent("listener"))] == []
     with pytest.raises(ConfigError, match="clinic"):
         await start("shop", Counter)
 
