@@ -20,6 +20,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -27,6 +28,7 @@ from zmqagents.config import RuntimeConfig
 from zmqagents.errors import ConfigError, StateError
 from zmqagents.folder import UNNAMED, Folder, is_same
 from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in
+from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.schema import (
     ANNOUNCEMENT,
     BACKFILL,
@@ -71,6 +73,7 @@ _Keyed = TypeVar("_Keyed", StoredRecord, QueueCursor)
 
 _OWNER = f"{INTERNAL}folder"  # the key and queue of a _Place
 _PATHS = f"{INTERNAL}path/"  # the queue of the other _Places; with a path's id, the key
+_HOSTED = f"{INTERNAL}hosted/"  # a queue; with a type that the folder has hosted, the key
 _VISITORS = f"{INTERNAL}visitor/"  # and a project, a slash and a record's own key or queue
 
 _BOOKKEEPING = (INTERNAL, *(kind.prefix for kind in (HEARTBEAT, SUBSCRIPTIONS, ANNOUNCEMENT, RATE, USAGE, USAGE_SCAN)))
@@ -95,21 +98,22 @@ class DefaultStore(GroupCommit):
         self._view = _FolderView(url.file, folder)
         super().__init__(self._view, describe_store(url))
 
-    async def host_persisted(self, agent_type: str, *, is_started: bool) -> None:
-        """Take the store for a persisted type, now or at the start. Raises ConfigError if it is another's."""
+    async def host(self, agent_type: str, *, is_persisted: bool, is_started: bool) -> None:
+        """Take the store if a type needs it, now or at the start. Raises ConfigError if it is another's."""
+        if not is_persisted and without_uuids(agent_type) != agent_type:  # a team's type has no earlier work
+            return
+        if agent_type in self._view.admitted:
+            return
         if not is_started:
-            self._view.persisted_type = agent_type
-        elif not self._view.is_owner and not await self._call_unbatched(self._view.take):
-            raise ConfigError(f"state={self.name!r}: {self._view.refusal_of(agent_type)}")
-
-    def expect_work(self, start: str) -> None:
-        """Take the store if it has no owner, but has jobs, reminders or events for agents whose ids begin like this."""
-        self._view.expect(ListRecords(MESSAGE.of_agents(start), "", 1), ListRows(REMINDER_ROWS + start, "", 1))
+            self._view.unadmitted[agent_type] = is_persisted
+            return
+        admit = partial(self._view.admit, agent_type, is_persisted=is_persisted)
+        if refusal := await self._call_unbatched(admit):
+            raise ConfigError(f"state={self.name!r}: {refusal}")
 
     def expect_data(self, start: str) -> None:
-        """Do what ``expect_work`` does, also for states."""
-        self.expect_work(start)
-        self._view.expect(ListRows(start, "", 1))
+        """Take the store if it has no owner, but has states or messages of agents whose ids begin like this."""
+        self._view.expect(*_reads_of_work(start), ListRows(start, "", 1))
 
     def show_jobs(self, agent_type: str) -> None:
         """Let this process read a type's jobs for as long as the store has no owner."""
@@ -134,6 +138,11 @@ async def refusal_for_commands(store: GroupCommit, folder: Folder) -> str | None
         f"the default store belongs to the unnamed cluster in {owner.path}. Run the command there, name your cluster"
         f" with --cluster, or pass --state {store.name}"
     )
+
+
+def _reads_of_work(start: str) -> list[Read]:
+    """Return the reads that find any job, reminder or event for the agents whose ids begin like this."""
+    return [ListRecords(MESSAGE.of_agents(start), "", 1), ListRows(REMINDER_ROWS + start, "", 1)]
 
 
 class _Place(NamedTuple):
@@ -168,8 +177,9 @@ class _FolderView(SqliteStore):
     def __init__(self, file: Path, folder: Folder) -> None:
         super().__init__(file)
         self._folder = folder
-        self.persisted_type: str | None = None
-        """A persisted type that was registered before the start."""
+        self.unadmitted: dict[str, bool] = {}
+        """The types that were registered before the start, and whether each is persisted."""
+        self.admitted: set[str] = set()
         self.is_owner = False
         self.holder = ""
         """A description of whose the store is, if it is somebody else's."""
@@ -180,13 +190,15 @@ class _FolderView(SqliteStore):
         self._identity_suffix: str | None = None
 
     async def open(self) -> str:
-        """Open the file, and find out whose it is. Raises ConfigError if a persisted type can't have it."""
+        """Open the file, and find out whose it is. Raises ConfigError if a registered type can't have it."""
         identity = await super().open()
         if not self.is_owner:
             await self._enter()
         await self._update()
-        if self.persisted_type is not None and not await self.take():
-            raise ConfigError(self.refusal_of(self.persisted_type))
+        for agent_type, is_persisted in list(self.unadmitted.items()):
+            if refusal := await self.admit(agent_type, is_persisted=is_persisted):
+                raise ConfigError(refusal)
+            del self.unadmitted[agent_type]
         # A seed may join this process to the owner's, which must not leave their stored work to it.
         if self._identity_suffix is None:
             self._identity_suffix = f"-{self._project}" if self.holder else ""
@@ -209,17 +221,42 @@ class _FolderView(SqliteStore):
             await self._insert_owner()
         return self.is_owner
 
-    def refusal_of(self, agent_type: str) -> str:
-        """Return why a persisted type can't be hosted."""
-        return f"agent type {agent_type!r} is persisted, but {self.refusal}"
+    async def admit(self, agent_type: str, *, is_persisted: bool) -> str:
+        """Take the store if a type needs it. Return why the type can't be hosted, or else an empty string."""
+        if is_persisted and not await self.take():
+            return f"agent type {agent_type!r} is persisted, but {self.refusal}"
+        self.expect(*_reads_of_work(f"{agent_type}/"))
+        await self._update()
+        if self.holder and await self._has_stranded_work(agent_type):
+            return f"agent type {agent_type!r} has unfinished work that nobody else runs, but {self.refusal}"
+        hosted = StoredRecord(_HOSTED + agent_type, 1, _HOSTED, 0, b"")
+        with suppress(FullError):  # a full store must not prevent a start
+            if await self._read([GetRecords([hosted.key])]) == [[None]]:
+                await self._transact([Transaction([Write(hosted.key, None, hosted)])])
+        self.admitted.add(agent_type)
+        return ""
+
+    async def _has_stranded_work(self, agent_type: str) -> bool:
+        """Return whether work waits for a type that the owner has never hosted: two projects have shared the store."""
+        queues = queue_of(agent_type), blocked_queue_of(agent_type), markers_of(agent_type)
+        (hosted, claim), *work = await super()._read(
+            [
+                GetRecords([_HOSTED + agent_type, CLAIM_KEY]),
+                ListRows(f"{REMINDER_ROWS}{agent_type}/", "", 1),
+                *(ListQueue(QueueCursor(queue), 1) for queue in queues),
+            ]
+        )
+        # A named cluster doesn't record its types here.
+        return hosted is None and owner_in([claim]) in (None, UNNAMED) and any(work)
 
     @property
     def refusal(self) -> str:
         """Why nothing can be stored."""
         return (
             f"this default store belongs to {self.holder}. Give the project in {self._folder.paths[0]} a store of its"
-            ' own by naming its cluster: set ZMQAGENTS_CLUSTER=NAME, or pass cluster="NAME". If it is the same project,'
-            f" as after a move, keep its data with ZMQAGENTS_STATE={url_of(self._path)}"
+            ' own by naming its cluster: set ZMQAGENTS_CLUSTER=NAME, or pass cluster="NAME". If it has data in this'
+            " store, first stop all processes and copy the file to NAME.db. If it is the same project, as after a move,"
+            f" keep its data with ZMQAGENTS_STATE={url_of(self._path)}"
         )
 
     # -- whose it is -------------------------------------------------------------------------------------------

@@ -180,6 +180,19 @@ async def test_store_without_an_owner_opens_for_the_first_folder_that_has_work_i
         await start("shop", Counter)
 
 
+async def test_project_whose_work_is_in_anothers_store_is_refused_and_keeps_it_by_a_copy(start):
+    heard = []
+    earlier = await start("shop", heard=heard, state=str(default_url("default")))
+    await earlier.submit(Text("tea"), agent("listener"), in_s=0.3)
+    await earlier.stop()
+    await count(await start("clinic", Counter))
+    with pytest.raises(ConfigError, match=r"'listener' has unfinished work.*copy the file to NAME\.db"):
+        await start("shop", heard=heard)
+    shutil.copy(default_file("default"), default_file("shop"))
+    await start("shop", heard=heard, cluster="shop")
+    await eventually(lambda: heard == [Text("tea")])
+
+
 async def test_moved_project_keeps_its_data_as_the_error_says_and_deleting_the_store_frees_it(start, tmp_path):
     await count(await start("old", Counter))
     (tmp_path / "old").rename(tmp_path / "new")
