@@ -1,6 +1,8 @@
 """Which cluster may start on a store, and when it claims it."""
 
 import asyncio
+import re
+import shlex
 
 import pytest
 
@@ -49,6 +51,19 @@ async def test_first_named_cluster_claims_the_store(url):
         with pytest.raises(ConfigError, match=f"claimed by cluster 'production'.*ZMQAGENTS_STATE.*state claim {other}"):
             await count(url, other)
     assert await count(url, "production") == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_test", [False, True])
+async def test_command_in_the_refusal_works_as_printed(url, is_test):
+    await count(url, "production")
+    async with AgentCluster() as cluster:
+        start = cluster.runtime(state=url).start if is_test else lambda: count(url, "renamed")
+        with pytest.raises(ConfigError) as raised:
+            await start()
+        await run(*shlex.split(re.search("`zmqagents (.*)`", str(raised.value))[1]))
+        await start()
+    assert await owner(url) == (None if is_test else "renamed")
 
 
 async def test_one_of_two_clusters_that_find_the_store_unclaimed_wins(engine_url, monkeypatch):
@@ -145,6 +160,10 @@ async def test_custom_store_is_judged_by_its_heartbeats_and_claimed():
         with pytest.raises(ConfigError, match="used by the unnamed cluster"):
             await count(MemoryRecordStore(data), "shop")
     assert (await count(MemoryRecordStore(data), "shop"), await owner(MemoryRecordStore(data))) == (2, "shop")
+    with pytest.raises(ConfigError, match="delete its records whose keys start with 'heartbeat/'"):
+        await count(MemoryRecordStore(data), "renamed")
+    data.heartbeats.clear()
+    assert await count(MemoryRecordStore(data), "renamed") == 3
 
 
 async def test_released_store_admits_a_successor_which_claims_it_only_when_alone(url):

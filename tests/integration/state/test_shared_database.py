@@ -1,6 +1,7 @@
 """A store in an application's PostgreSQL database, with the manual's recipes as they are written."""
 
 import asyncio
+import re
 
 import psycopg
 import pytest
@@ -112,6 +113,14 @@ async def test_role_without_access_to_the_schema_creates_no_second_store(db):
     sql(db.admin_url, "CREATE ROLE worker LOGIN; GRANT CREATE ON SCHEMA public TO worker")
     await follow_advice(db, db.url_of("worker"))
     assert (await count(db.url_of("worker")), schemas_of_stores(db)) == (2, ["zmqagents"])
+
+
+async def test_role_that_may_create_nothing_is_first_offered_one_line(db):
+    sql(db.admin_url, "CREATE ROLE worker LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+    with pytest.raises(StoreError) as raised:
+        await count(db.url_of("worker"))
+    sql(db.admin_url, re.match(".*?`(.*)`", str(raised.value))[1])
+    assert (await count(db.url_of("worker")), schemas_of_stores(db)) == (1, ["zmqagents"])
 
 
 async def test_stores_in_both_schemas_are_refused_until_the_url_names_one(db):

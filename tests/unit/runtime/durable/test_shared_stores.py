@@ -84,7 +84,7 @@ async def until_ceded(runtime):
 async def test_other_cluster_refuses_to_start_also_while_the_owner_is_down(start, claim, clusters):
     await claim("production")
     await (await start("production")).stop()
-    advice = f"claimed by cluster '{clusters['production'].name}'.*zmqagents state claim {clusters['staging'].name}"
+    advice = f"claimed by cluster '{clusters['production'].name}'.*a store of its own"
     with pytest.raises(ConfigError, match=advice):
         await start("staging")
     await claim(None)

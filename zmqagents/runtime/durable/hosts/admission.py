@@ -41,18 +41,18 @@ async def admit(store: GroupCommit, config: RuntimeConfig) -> None:
 
     Call this before a runtime's first write. Also raises StoreError.
     """
-    cluster = config.cluster
     if config.guest:
         store.is_visit = True
     owner = owner_in(await store.get_records([CLAIM_KEY]))
     if owner is None:
-        owner = await _admit_to_unclaimed(store, cluster)
-    if owner not in (None, cluster):
-        raise ConfigError(refusal(f"claimed by cluster {owner!r}", cluster))
+        owner = await _admit_to_unclaimed(store, config)
+    if owner not in (None, config.cluster):
+        raise _refused(store, f"claimed by cluster {owner!r}", config)
 
 
-async def _admit_to_unclaimed(store: GroupCommit, cluster: str) -> str | None:
-    """Return the store's owner, which may be ``cluster`` by then, or None if it stays unclaimed."""
+async def _admit_to_unclaimed(store: GroupCommit, config: RuntimeConfig) -> str | None:
+    """Return the store's owner, which may be this cluster by then, or None if it stays unclaimed."""
+    cluster = config.cluster
     # A process claims before it records its start. So in this order, its start is never seen without its claim.
     starts_ms = await store.starts_ms()
     records = await read_heartbeat_records(store)
@@ -64,7 +64,7 @@ async def _admit_to_unclaimed(store: GroupCommit, cluster: str) -> str | None:
     is_released = any(record.key == RELEASE_KEY for record in records)
     users = set() if is_released else _recent_users(store, starts_ms, records)
     if rivals := [name for name in users - {cluster} if _keeps_out(name, store, is_running=name in running)]:
-        raise ConfigError(refusal(f"used by {_listed(rivals)}", cluster))
+        raise _refused(store, f"used by {_listed(rivals)}", config)
 
     if store.is_visit or cluster == UNNAMED or running - {cluster}:
         return None
@@ -90,6 +90,10 @@ def _keeps_out(user: str, store: GroupCommit, *, is_running: bool) -> bool:
     if is_test_cluster(user):  # parallel tests may share a store
         return is_running and not store.is_visit
     return is_running or user != UNNAMED
+
+
+def _refused(store: GroupCommit, reason: str, config: RuntimeConfig) -> ConfigError:
+    return ConfigError(refusal(store, reason, config.cluster, is_test=store.is_visit and not config.guest))
 
 
 def _listed(clusters: Collection[str]) -> str:
