@@ -18,7 +18,7 @@ from zmqagents.runtime.administration.backup import (
     pending_reminders,
 )
 from zmqagents.runtime.administration.messages import MessageFilter, Moment, forget_user
-from zmqagents.runtime.default_store import refusal_for_commands
+from zmqagents.runtime.default_store.places import refusal_for_commands
 from zmqagents.runtime.durable.hosts.heartbeats import announce_stop_of
 
 __all__ = [
