@@ -86,7 +86,7 @@ def working_directory() -> Path:
     spelled = Path(os.environ.get("PWD", ""))  # a shell sets it, but chdir() and subprocess leave it stale
     if spelled.is_absolute() and is_same(spelled, directory):
         return spelled
-    return directory
+    return next(_through_current(directory), directory)
 
 
 def is_same(path: Path, other: Path) -> bool:

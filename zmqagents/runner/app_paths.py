@@ -1,7 +1,7 @@
 """Follows a symbolic link such as ``current`` to the app version that it points to now.
 
 The kernel resolves the working directory when a process starts, so a relative path would name the first app version for
-ever. The path with its links comes from ``--app-dir``, or from the shell's ``PWD``.
+ever. The path with its links comes from ``--app-dir``, the shell's ``PWD``, or else a link named ``current``.
 
 Relative paths follow a switched link, except that of an SQLite store in ``ZMQAGENTS_STATE``.
 """

@@ -141,13 +141,14 @@ async def test_frozen_worker_and_its_child_end_with_the_runner(run, caller, tmp_
         await within(call)
 
 
-async def test_reload_follows_the_link_to_a_new_release_and_keeps_the_store(run, caller, tmp_path):
+@pytest.mark.parametrize("has_pwd", [True, False], ids=["from a shell", "from systemd"])
+async def test_reload_follows_the_link_to_a_new_release_and_keeps_the_store(run, caller, tmp_path, has_pwd):
     for release in ("v1", "v2"):
         (tmp_path / release).mkdir()
         (tmp_path / release / "app.py").write_text(f"{APP}import sys; print('runs {release}', file=sys.stderr)")
     current = tmp_path / "current"
     current.symlink_to("v1")
-    runner = run(popen={"cwd": current}, PWD=str(current), ZMQAGENTS_STATE="sqlite:state.db")
+    runner = run(popen={"cwd": current}, PWD=str(current) if has_pwd else "", ZMQAGENTS_STATE="sqlite:state.db")
     await runner.ready()
     await caller.send_message(3, CLERK)
     current.unlink()
