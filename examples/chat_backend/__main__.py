@@ -24,6 +24,7 @@ def main() -> int:
         f"uvicorn examples.chat_backend.web:app --port {arguments.port} --no-access-log",
     ]
     os.environ.setdefault("ZMQAGENTS_CLUSTER", "chat-backend")
+    os.environ.setdefault("CHAT_NO_LOGIN", "1")
     if not (os.environ.get("OPENAI_MODEL") or os.environ.get("OPENAI_BASE_URL")):
         port = free_port()
         os.environ.update(OPENAI_BASE_URL=f"http://127.0.0.1:{port}/v1", OPENAI_API_KEY="none", OPENAI_MODEL="scripted")

@@ -21,6 +21,10 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
 
 app = FastAPI(lifespan=lifespan)
 users = TokenFile(os.environ["CHAT_TOKEN_FILE"]) if os.environ.get("CHAT_TOKEN_FILE") else None
+no_login = users is None and os.environ.get("CHAT_NO_LOGIN") == "1"
 names = ["support", "researcher"]
-app.mount("/api", create_app(runtime, conversations=names, authenticate=users, retry=RETRY, max_body_bytes=16 << 10))
+api = create_app(
+    runtime, conversations=names, authenticate=users, no_login=no_login, retry=RETRY, max_body_bytes=16 << 10
+)
+app.mount("/api", api)
 app.mount("/", chat_page(api="/api", conversations=names, title="Tea shop"))

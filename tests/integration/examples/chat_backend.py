@@ -65,6 +65,7 @@ class Backend:
 
     def start_web(self):
         options = f"--port {self.port} --no-access-log"
+        self.environment["CHAT_NO_LOGIN"] = "1"  # unless the test has set a token file
         return self.start(f"uvicorn examples.chat_backend.web:app {options}")
 
     async def logged(self, pattern, count=1):
