@@ -21,7 +21,7 @@ from zmqagents.agentchat.compat import ChatToken, Participant, control, team_of
 from zmqagents.agentchat.members import Member, Members, PartMember, VolatileState
 from zmqagents.conversations import model_clients
 from zmqagents.conversations.objects import call_factory
-from zmqagents.runtime.api.agents import UNKNOWN, RunningHandler, running_handler
+from zmqagents.runtime.api.agents import running_handler
 
 _borrowed: ContextVar[frozenset[int]] = ContextVar("zmqagents_borrowed", default=frozenset())
 
@@ -260,7 +260,7 @@ async def _locked(members: Iterable[Member]) -> AsyncIterator[None]:
 @asynccontextmanager
 async def _locked_member(member: Member) -> AsyncIterator[None]:
     occupancy, handler = member.occupancy, running_handler()
-    if handler is not None and occupancy.handler is not None and _waits_for(occupancy.handler, handler):
+    if handler is not None and occupancy.handler is not None and occupancy.handler.waits_for(handler):
         raise RuntimeError(
             f"deadlock: {member.name!r} was called by something that it is waiting for: use another conversation, and"
             " give host() a function that makes an agent for each conversation"
@@ -271,11 +271,3 @@ async def _locked_member(member: Member) -> AsyncIterator[None]:
             yield
         finally:
             occupancy.handler = None
-
-
-def _waits_for(holder: RunningHandler, handler: RunningHandler) -> bool:
-    if holder is handler or holder.ticket is None:
-        return False
-    if UNKNOWN in handler.lineage and holder.chain is not None:
-        return holder.chain == handler.own_chain
-    return holder.ticket.id in handler.lineage

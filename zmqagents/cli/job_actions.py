@@ -31,7 +31,7 @@ from zmqagents.errors import JobError, JobNotFoundError
 from zmqagents.runtime.api.administration import MessageFilter, Operator, OperatorAction, Subject
 from zmqagents.runtime.api.inspection import details_of, summary_of
 from zmqagents.runtime.api.records import DurableMessage, Kind, Signal
-from zmqagents.runtime.api.reports import NOT_RETRIED, JobDetails, Repeats, TimelineEntry
+from zmqagents.runtime.api.reports import JobDetails, Repeats, TimelineEntry
 from zmqagents.state.group_commit import GroupCommit
 
 MAX_DETAIL_CHARS = 60
@@ -209,7 +209,7 @@ def _print_ways_on(job: JobDetails) -> None:
         options = [word for name in job.rerun_names for word in ("--rerun", name)]
         command = shlex.join(["zmqagents", "jobs", "resume", job.agent, job.id, *options])
         print_note(f"to rerun a step whose failure would otherwise be replayed, name it: {printable(command)}")
-    if job.state == "failed" and any(row.status == NOT_RETRIED for row in job.timeline):
+    if job.state == "failed" and any(row.is_unstored for row in job.timeline):
         print_note(
             "a step marked 'not retried' has had its effect; `jobs resume` repeats it unless a later step has run"
         )

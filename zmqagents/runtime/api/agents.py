@@ -9,10 +9,8 @@ from zmqagents.runtime.calls.agent_operations import streams
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.context import RunningHandler, running_handler
 from zmqagents.runtime.limits.concurrency import concurrency, interleave, share_slots
-from zmqagents.runtime.limits.pool import UNKNOWN
 
 __all__ = [
-    "UNKNOWN",
     "Evictable",
     "Migrate",
     "RunningHandler",

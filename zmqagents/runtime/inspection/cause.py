@@ -6,7 +6,7 @@ import re
 from typing import NamedTuple
 
 from zmqagents._text import abridged
-from zmqagents.runtime.inspection.reports import MAX_CODE_CHARS, NOT_RETRIED, JobDetails
+from zmqagents.runtime.inspection.reports import MAX_CODE_CHARS, JobDetails
 from zmqagents.runtime.telemetry.watchdog import is_library_file
 
 MAX_FRAMES = 3
@@ -35,7 +35,7 @@ def cause_of(job: JobDetails) -> str:
     # Other failed steps were handled, and don't explain the job's end.
     steps = [row for row in job.timeline if row.kind == "step"]
     reset = [row for row in steps if row.status == "failed, released"]
-    unstored = [row for row in steps if row.status == NOT_RETRIED]
+    unstored = [row for row in steps if row.is_unstored]
     raised = [row for row in (*reset, *unstored) if row.detail[-40:] in error]
     if raised or reset:
         lines.append(f"in step {(raised or reset)[-1].name}")
