@@ -44,7 +44,8 @@ namespace ZmqAgents.Nodes
         /// <summary>What a call that finds no host tells its caller.</summary>
         public string Advice =>
             $"This cluster is unnamed, so it finds only processes that were started in {_real ?? "its folder"}. "
-            + "To join those of other folders, set the same ZMQAGENTS_CLUSTER in all of them";
+            + "To join those of other folders, set the same ZMQAGENTS_CLUSTER=NAME in all of them. "
+            + "If Python processes have data in their default store, first stop them and rename default.db to NAME.db";
 
         /// <summary>The working directory.</summary>
         public static Folder OfProcess()
