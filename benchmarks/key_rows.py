@@ -26,6 +26,6 @@ def _row(name: str, what: str, size: int, *, must: float, aim: float) -> Row:
 
 KEY_ROWS = (
     _row("key-small", f"{TEXT_SIZE} characters", TEXT_SIZE, must=1.3, aim=1.1),
-    _row("key-20kb", "20 kB each way", 20_000, must=3, aim=1.5),
-    _row("key-1mb", "1 MB each way", LARGE_BYTES, must=4, aim=2),
+    _row("key-20kb", "20 kB each way", 20_000, must=2, aim=1.5),
+    _row("key-1mb", "1 MB each way", LARGE_BYTES, must=3, aim=2),
 )
