@@ -41,8 +41,10 @@ namespace ZmqAgents.Nodes
         private static readonly byte[] Question =
             Service.Split('.').SelectMany(Counted).Concat(new byte[] { 0, 0, Ptr, 0, Internet }).ToArray();
 
-        /// <summary>The query for instances of the service.</summary>
-        public static byte[] Query() => new byte[] { 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0 }.Concat(Question).ToArray();
+        /// <summary>A query for instances of the service.</summary>
+        /// <remarks>Its id is random, since Python's zeroconf ignores a copy of anybody's recent packet.</remarks>
+        public static byte[] Query() => Guid.NewGuid().ToByteArray().Take(2)
+            .Concat(new byte[] { 0, 0, 0, 1, 0, 0, 0, 0, 0, 0 }).Concat(Question).ToArray();
 
         /// <summary>Whether the packet is a standard query whose first question asks for instances.</summary>
         public static bool IsQuery(byte[] packet)

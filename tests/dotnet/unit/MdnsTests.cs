@@ -53,6 +53,12 @@ namespace ZmqAgents.Tests
             Expect.Equal(false, MdnsPackets.IsQuery(Replaced(query, "_tcp", "_udp")));
         }
 
+        public static void QueriesDifferSoThatNoResponderDropsOneAsADuplicate()
+        {
+            var queries = Enumerable.Range(0, 20).Select(_ => BitConverter.ToString(MdnsPackets.Query()));
+            Expect.Equal(true, queries.Distinct().Count() > 15);
+        }
+
         public static void ATruncatedResponseHasNoAdvert() =>
             Expect.Equal(0, Truncations(Response()).Sum(packet => MdnsPackets.ReadAdverts(packet, "café").Count));
 
