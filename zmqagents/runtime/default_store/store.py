@@ -7,11 +7,9 @@ from functools import partial
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import ConfigError, StateError
 from zmqagents.folder import Folder
-from zmqagents.runtime.default_store.view import FolderView, reads_of_work
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.opening import describe_store, open_store
-from zmqagents.state.reads import ListRows
 from zmqagents.state.urls import DefaultUrl
 
 
@@ -26,6 +24,8 @@ class DefaultStore(GroupCommit):
     """The default store, as one folder sees it."""
 
     def __init__(self, url: DefaultUrl, folder: Folder) -> None:
+        from zmqagents.runtime.default_store.view import FolderView  # noqa: PLC0415 - some builds lack sqlite3
+
         self._view = FolderView(url.file, folder)
         super().__init__(self._view, describe_store(url))
 
@@ -44,7 +44,7 @@ class DefaultStore(GroupCommit):
 
     def expect_data(self, start: str) -> None:
         """Take the store if it has no owner, but has states or messages of agents whose ids begin like this."""
-        self._view.expect(*reads_of_work(start), ListRows(start, "", 1))
+        self._view.expect_data(start)
 
     def show_jobs(self, agent_type: str) -> None:
         """Let this process read a type's jobs for as long as the store has no owner."""

@@ -45,7 +45,7 @@ _DERIVED = (BACKFILL.prefix, TOTAL.prefix, USAGE_SCAN.prefix)
 """Those that describe the data that a visitor has seen, and so don't hold for the whole store."""
 
 
-def reads_of_work(start: str) -> list[Read]:
+def _reads_of_work(start: str) -> list[Read]:
     """Return the reads that find any job, reminder or event for the agents whose ids begin like this."""
     return [ListRecords(MESSAGE.of_agents(start), "", 1), ListRows(REMINDER_ROWS + start, "", 1)]
 
@@ -83,7 +83,11 @@ class FolderView(SqliteStore):
             self._identity_suffix = f"-{self._project}" if self.holder else ""
         return identity + self._identity_suffix
 
-    def expect(self, *reads: Read) -> None:
+    def expect_data(self, start: str) -> None:
+        """Take the store with the next request, if it has no owner, but data of agents whose ids begin like this."""
+        self._expect(*_reads_of_work(start), ListRows(start, "", 1))
+
+    def _expect(self, *reads: Read) -> None:
         """Take the store with the next request, if it has no owner and one of these reads finds anything."""
         if not self.is_owner and not self.holder:
             self._expected.update(reads)
@@ -104,7 +108,7 @@ class FolderView(SqliteStore):
         """Take the store if a type needs it. Return why the type can't be hosted, or else an empty string."""
         if is_persisted and not await self.take():
             return f"agent type {agent_type!r} is persisted, but {self.refusal}"
-        self.expect(*reads_of_work(f"{agent_type}/"))
+        self._expect(*_reads_of_work(f"{agent_type}/"))
         await self._update()
         if self.holder and await self._has_stranded_work(agent_type):
             return f"agent type {agent_type!r} has unfinished work that nobody else runs, but {self.refusal}"
