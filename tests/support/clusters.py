@@ -91,8 +91,8 @@ async def other_program() -> AsyncIterator[str]:
 class Cluster:
     """One cluster; closing it closes everything that was created in it."""
 
-    def __init__(self) -> None:
-        self.name = new_name()
+    def __init__(self, name: str | None = None) -> None:
+        self.name = name or new_name()
         self._made: list[ZmqAgentRuntime] = []
 
     def make(self, **settings: Any) -> ZmqAgentRuntime:
@@ -133,9 +133,9 @@ class Cluster:
 
 
 @contextlib.asynccontextmanager
-async def new_cluster() -> AsyncIterator[Cluster]:
+async def new_cluster(name: str | None = None) -> AsyncIterator[Cluster]:
     """A cluster that is gone when the block is left."""
-    cluster = Cluster()
+    cluster = Cluster(name)
     try:
         yield cluster
     finally:

@@ -46,7 +46,7 @@ async def refusal(url, error=StoreError):
 
 async def test_calls_work_through_pgbouncer_with_all_tables_published(postgresql_server, database):
     async def count(key):
-        async with hosting(pooler.url) as add:
+        async with hosting(pooler.url, instance_id=key) as add:
             return [await add(1, key) for _ in range(20)][-1]
 
     name, url = database

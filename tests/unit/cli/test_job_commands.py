@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from typer.testing import CliRunner
 
 from tests.support import phases
-from tests.support.clusters import eventually, new_cluster
+from tests.support.clusters import eventually, new_cluster, new_name
 from tests.support.internals import lifecycle_of
 from tests.unit.runtime.durable.workers import WORKER, Work, Worker
 from zmqagents import JobFailedError
@@ -26,6 +26,8 @@ from zmqagents.runtime.schema import key_of
 from zmqagents.runtime.telemetry.stats import StatsRequest
 from zmqagents.state import open_store
 
+CLUSTER = new_name()  # a test continues in the store that `fill` has claimed
+
 
 class Order(BaseModel):
     item: str
@@ -33,7 +35,7 @@ class Order(BaseModel):
 
 
 async def fill(url):
-    async with new_cluster() as cluster:
+    async with new_cluster(CLUSTER) as cluster:
         runtime = await cluster.host(state=url)
         unreadable = UnknownPayload("Old", "application/x-old", b"\xff")
         messages = {"good": Work("a"), "bad": Work("b", failures=999), "old": unreadable}
@@ -83,7 +85,7 @@ def test_file_in_a_job_is_abridged_only_on_a_terminal(tmp_path, monkeypatch):
     photo = "iVBORw0K" * 1_000
 
     async def submit():
-        async with new_cluster() as cluster:
+        async with new_cluster(CLUSTER) as cluster:
             host = await cluster.host(Worker, state=f"sqlite://{tmp_path}/shop.db")
             await host.submit(Work(photo), WORKER, job_id="photo", in_s=3_600)
 
@@ -95,7 +97,7 @@ def test_file_in_a_job_is_abridged_only_on_a_terminal(tmp_path, monkeypatch):
 
 
 async def add_jobs_of_users(url):
-    async with new_cluster() as cluster:
+    async with new_cluster(CLUSTER) as cluster:
         runtime = await cluster.host(state=url)
         for user in ("ann", "bob"):
             for name, agent in (("own", AgentId("worker", user_key(user, "1"))), ("shared", WORKER)):
@@ -157,7 +159,7 @@ def test_dead_letters_are_retried_and_deleted_by_filter(tmp_path):
 
 def test_waiting_events_are_listed_and_shown(tmp_path):
     async def publish():
-        async with new_cluster() as cluster:
+        async with new_cluster(CLUSTER) as cluster:
             host = await cluster.host(Worker, state=f"sqlite://{tmp_path}/shop.db")
             await host.add_subscription(TypeSubscription("orders", "worker"))
             publisher = await cluster.host(state=f"sqlite://{tmp_path}/shop.db")
@@ -209,7 +211,7 @@ async def test_blocked_work_is_listed_and_counted(tmp_path):
     assert event["waits_for"] == "a host that can handle it"
     assert (await asyncio.to_thread(run, "events list")).endswith("handles 'Refund'\n")
     assert "new" in await asyncio.to_thread(states, "--status queued")
-    async with new_cluster() as cluster:
+    async with new_cluster(CLUSTER) as cluster:
         host = await cluster.host(Worker, state=f"sqlite://{tmp_path}/shop.db")
         await eventually(lambda: [one.blocked for one in lifecycle_of(host).stats.take(StatsRequest()).backlogs] == [2])
 
@@ -236,7 +238,7 @@ def test_import_restores_what_forget_has_deleted(tmp_path):
 
 def test_show_prints_a_model_with_unset_fields_as_plain_json(tmp_path):
     async def submit():
-        async with new_cluster() as cluster:
+        async with new_cluster(CLUSTER) as cluster:
             runtime = await cluster.host(Worker, state=f"sqlite://{tmp_path}/shop.db")
             await runtime.submit(Order(item="tea"), WORKER, job_id="order", in_s=3600)
 

@@ -20,6 +20,7 @@ from zmqagents.errors import StoreError
 from zmqagents.runtime.dispatch import failures, inbox
 from zmqagents.runtime.durable import withdrawal
 from zmqagents.runtime.durable.hosts import heartbeats
+from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY
 from zmqagents.runtime.durable.withdrawal import FAILED_TICKS, RECOVERY_TICKS, StoreHealth
 from zmqagents.runtime.telemetry.metrics import metrics_of
 
@@ -41,6 +42,11 @@ def stats_of(runtime):
 
 async def results(jobs):
     return await asyncio.gather(*(job.result() for job in jobs))
+
+
+def lease_ends_ms(data):
+    """When each heartbeat expires. The store's claim is kept among them, and never does."""
+    return [record.due_ms for key, record in data.heartbeats.items() if key != CLAIM_KEY]
 
 
 async def beats(data, count=5):
@@ -67,7 +73,7 @@ async def test_split_is_reported_until_other_side_leaves(start_host, data, caplo
     assert "the cluster is split: node-2" in caplog.text
     await other.stop()
     await eventually(lambda: not stats_of(one).split_from)
-    assert sum(one.due_ms > wall_s() * 1_000 for one in data.heartbeats.values()) == 1
+    assert sum(due_ms > wall_s() * 1_000 for due_ms in lease_ends_ms(data)) == 1
 
 
 async def test_members_are_not_reported_as_split(start_host, data):
@@ -152,7 +158,7 @@ async def test_outage_of_whole_store_does_not_expire_heartbeats(start_host, data
     await eventually(lambda: stats_of(one).split_from)
     data.is_away = True
     lifecycle_of(other).running.durable.liveness._store = None  # it is slow to reconnect
-    await eventually(lambda: all(one.due_ms < wall_s() * 1_000 for one in data.heartbeats.values()))
+    await eventually(lambda: max(lease_ends_ms(data)) < wall_s() * 1_000)
     monkeypatch.setattr(heartbeats, "LEASE_S", NEVER_S)
     data.is_away = False
     await beats(data)
@@ -165,7 +171,7 @@ async def test_blocked_event_loop_extends_lease_in_split(start_host, data, monke
     side = await start_host(seeds=[])
     await eventually(lambda: stats_of(side).split_from)
     block_loop(0.3)
-    await eventually(lambda: max(one.due_ms for one in data.heartbeats.values()) > wall_s() * 1_000 + 400)
+    await eventually(lambda: max(lease_ends_ms(data)) > wall_s() * 1_000 + 400)
 
 
 # -- a lost store ----------------------------------------------------------------------------------------------------
