@@ -89,18 +89,18 @@ provide_dotnet() {
 }
 
 # Where provide_fast_python installs. tests/installation uses the same folder.
-FAST_PYTHON_FOLDER=${XDG_CACHE_HOME:-~/.cache}/zmqagents/python-3.11
+FAST_PYTHON_FOLDER=${XDG_CACHE_HOME:-~/.cache}/zmqagents/python-3.15
 
-# provide_fast_python: installs conda-forge's Python 3.11 with micromamba, once, unless the caller has chosen a Python or
+# provide_fast_python: installs conda-forge's Python 3.15 with micromamba, once, unless the caller has chosen a Python or
 # python3 is an optimized build.
 provide_fast_python() {
   local folder=$FAST_PYTHON_FOLDER
   if [[ -n ${PYTHON:-} || -e $folder/.complete ]] || ! have micromamba || is_optimized python3; then
     return 0
   fi
-  say "installing Python 3.11 from conda-forge into $folder"
+  say "installing Python 3.15 from conda-forge into $folder"
   rm -rf -- "$folder" # left by an interrupted run
-  run_quietly micromamba create --yes --prefix "$folder" --override-channels --channel conda-forge python=3.11 || return
+  run_quietly micromamba create --yes --prefix "$folder" --override-channels --channel conda-forge python=3.15 || return
   touch -- "$folder/.complete"
 }
 

@@ -5,7 +5,7 @@
 # that a dependency that was removed from setup.cfg can't stay importable. One environment serves all commands: whatever
 # one of them has installed includes what ./tools/demo needs.
 
-PYTHON_MINIMUM="3.10"
+PYTHON_MINIMUM="3.15"
 CONSTRAINED=yes # empty: ignore tools/constraints.txt
 
 # find_python: prints the path of the preferred Python. Dies if it is missing or too old.
@@ -15,12 +15,12 @@ find_python() {
   command -v "$python" >/dev/null 2>&1 ||
     die "No $python found. Install Python $PYTHON_MINIMUM or newer:" \
       "  sudo apt-get install ${BASE_PACKAGES[*]}" \
-      "or name one: PYTHON=/path/to/python3.12 $0"
+      "or name one: PYTHON=/path/to/python3.15 $0"
   version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])') ||
-    die "$python does not run. Name another Python: PYTHON=/path/to/python3.12 $0"
+    die "$python does not run. Name another Python: PYTHON=/path/to/python3.15 $0"
   "$python" -c "import sys; sys.exit(sys.version_info < tuple(map(int, '$PYTHON_MINIMUM'.split('.'))))" ||
     die "$python is Python $version; zmqagents needs $PYTHON_MINIMUM or newer." \
-      "Name a newer one: PYTHON=/path/to/python3.12 $0"
+      "Name a newer one: PYTHON=/path/to/python3.15 $0"
   command -v "$python"
 }
 

@@ -12,11 +12,11 @@ NEWEST_TESTED = {
     "agent-framework-core": "1.29.0",
     "autogen-agentchat": "0.7.5",
     "autogen-ext": "0.7.5",
-    "langgraph": "1.3.6",
+    "langgraph": "1.3.7",
     "langgraph-prebuilt": "1.2.0",
     "openai-agents": "0.30.0",
     "pydantic-ai-slim": "2.85.0",
-    "uvicorn": "0.58.0",
+    "uvicorn": "0.59.1",
 }
 """The versions that tools/constraints.txt pins."""
 
