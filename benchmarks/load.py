@@ -35,7 +35,7 @@ async def concurrent(call: Call, prepared: Any, in_flight: int, seconds: float) 
 
     try:
         await asyncio.wait_for(asyncio.gather(*(caller() for _ in range(in_flight))), seconds + CALL_TIMEOUT_S)
-    except asyncio.TimeoutError:
+    except TimeoutError:
         raise BenchError(f"calls hang: {calls} were answered, and then none for {CALL_TIMEOUT_S:g} s") from None
     return {"calls": calls, "seconds": clock() - begun_s}
 

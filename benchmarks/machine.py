@@ -37,7 +37,7 @@ def cpu_model() -> str:
 def describe(command: str) -> Json:
     """For the JSON file."""
     return {
-        "date": datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds"),
+        "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "command": command,
         "cpus": os.cpu_count(),
         "cpu": cpu_model(),

@@ -14,12 +14,10 @@ import sys
 from collections.abc import Callable, Coroutine, Generator
 from functools import update_wrapper
 from types import CoroutineType, FunctionType
-from typing import Any, TypeVar, cast
-
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Coroutine[Any, Any, Any]])
+from typing import Any, cast
 
 
-def must_be_awaited(function: FunctionT) -> FunctionT:
+def must_be_awaited[FunctionT: Callable[..., Coroutine[Any, Any, Any]]](function: FunctionT) -> FunctionT:
     """Decorate a coroutine function: using its coroutine as a condition raises TypeError."""
     return cast("FunctionT", _GuardedFunction(function))
 

@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncGenerator, Awaitable, Coroutine, Iterable, Iterator
 from contextlib import aclosing, contextmanager, nullcontext
 from contextvars import Context, ContextVar, Token, copy_context
-from itertools import count
-from typing import Any, NamedTuple, TypeVar, cast
-
-T = TypeVar("T")
-
-_TAKES_CONTEXT = sys.version_info >= (3, 11)  # as an argument of ``loop.create_task``
-_numbers = count(1)
+from typing import Any, NamedTuple, cast
 
 timer_owner: ContextVar[object] = ContextVar("zmqagents_timer_owner", default=None)
 """The attempt whose handler sets the timers of this context. The library's tasks, such as a store's, have none."""
 
 
-def create_task(
+def create_task[T](
     work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop | None = None, context: Context | None = None
 ) -> asyncio.Task[T]:
     """Create a task that never starts before this returns. It runs in a copy of ``context``, if given.
@@ -34,10 +27,8 @@ def create_task(
         context.run(timer_owner.set, None)
     has_factory = loop.get_task_factory() is not None
     if context is not None:
-        if _TAKES_CONTEXT and not has_factory:  # much cheaper than entering the context
-            # Python 3.11 takes several times as long to make up a name itself.
-            name = f"zmqagents-{next(_numbers)}"
-            return loop.create_task(work, name=name, context=context.copy())  # type: ignore[call-arg]
+        if not has_factory:  # much cheaper than entering the context
+            return loop.create_task(work, context=context.copy())
         return context.run(create_task, work, loop)
     if not has_factory:
         return loop.create_task(work)
@@ -61,7 +52,7 @@ async def cancel_and_wait(*tasks: asyncio.Task[Any]) -> list[Any]:
     return await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def try_set_result(future: asyncio.Future[T] | None, result: T) -> None:
+def try_set_result[T](future: asyncio.Future[T] | None, result: T) -> None:
     """Complete the future, unless its waiter was cancelled or another outcome came first."""
     if future is not None and not future.done():
         future.set_result(result)
@@ -83,7 +74,7 @@ def setting(variable: ContextVar[Any], value: Any) -> Iterator[None]:
         _reset(variable, previous)
 
 
-async def iterate_with(variable: ContextVar[Any], value: Any, items: Any) -> AsyncGenerator[Any, None]:
+async def iterate_with(variable: ContextVar[Any], value: Any, items: Any) -> AsyncGenerator[Any]:
     """Iterate over ``items``, with the variable set only while each is produced: the reader shares the context."""
     iterator = aiter(items)
     async with aclosing(items) if hasattr(items, "aclose") else nullcontext():
@@ -109,8 +100,7 @@ def raise_if_interrupted(error: BaseException) -> None:
     """Re-raise Ctrl-C, or the cancellation of the current task. Call it first in ``except BaseException``.
 
     Around user code, ``except Exception`` is not enough. AutoGen's ToolException is a BaseException, libraries call
-    ``sys.exit``, and awaiting what somebody else has cancelled raises CancelledError (which Python 3.10 can't tell from
-    the task's own cancellation).
+    ``sys.exit``, and awaiting what somebody else has cancelled raises CancelledError.
     """
     if isinstance(error, (KeyboardInterrupt, GeneratorExit)):
         raise error
@@ -119,7 +109,7 @@ def raise_if_interrupted(error: BaseException) -> None:
             task = asyncio.current_task()
         except RuntimeError:  # a thread without an event loop
             return
-        if task is not None and (sys.version_info < (3, 11) or task.cancelling()):
+        if task is not None and task.cancelling():
             raise error
 
 
@@ -129,7 +119,7 @@ class Exit(NamedTuple):
     error: BaseException
 
 
-async def catch_exit(work: Awaitable[T]) -> T | Exit:
+async def catch_exit[T](work: Awaitable[T]) -> T | Exit:
     """Await user code in a task, and return an exit as ``Exit``. Pass the task's result to ``result_or_exit``."""
     try:
         return await work
@@ -137,14 +127,14 @@ async def catch_exit(work: Awaitable[T]) -> T | Exit:
         return Exit(error)
 
 
-def result_or_exit(result: T | Exit) -> T:
+def result_or_exit[T](result: T | Exit) -> T:
     """Return the result, or raise what ``catch_exit`` has caught."""
     if isinstance(result, Exit):
         raise result.error
     return result
 
 
-async def gather_all(requests: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_all[T](requests: Iterable[Awaitable[T]]) -> list[T]:
     """Gather the results, but wait for all requests to end before raising the first error."""
     results = await asyncio.gather(*requests, return_exceptions=True)
     for result in results:

@@ -118,7 +118,7 @@ class TeamParticipant(BaseChatAgent):
 
     async def on_messages_stream(
         self, messages: Sequence[BaseChatMessage], cancellation_token: CancellationToken
-    ) -> AsyncGenerator[BaseAgentEvent | BaseChatMessage | Response, None]:
+    ) -> AsyncGenerator[BaseAgentEvent | BaseChatMessage | Response]:
         """Run the agent on the messages, and yield its chunks of text and then its response."""
         with _cancelled_by(cancellation_token):
             given = self._agent.run(_to_framework(messages), stream=True, session=self._session)

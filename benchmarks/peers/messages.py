@@ -20,7 +20,7 @@ from .base import Side
 
 SINK = AgentId("sink", "default")
 _TEXT = "Where is my order, and when will it come? " * 7
-_TIME = dt.datetime(2026, 1, 1, tzinfo=dt.timezone.utc)
+_TIME = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 
 
 class Chat(BaseModel):

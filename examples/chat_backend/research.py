@@ -27,7 +27,7 @@ class Researcher(BaseChatAgent):
 
     async def on_messages_stream(
         self, messages: Sequence[BaseChatMessage], cancellation_token: CancellationToken
-    ) -> AsyncGenerator[ModelClientStreamingChunkEvent | Response, None]:
+    ) -> AsyncGenerator[ModelClientStreamingChunkEvent | Response]:
         writer = RemoteAgent(self._runtime, "support", conversation=f"research/{current_turn().idempotency_key}")
         topic, report = messages[-1].to_text(), ""
         for section in SECTIONS:

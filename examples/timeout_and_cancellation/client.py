@@ -33,7 +33,7 @@ async def cancelled_task(runtime: ZmqAgentRuntime) -> None:
     """Python's own way. Cancelling the task that makes the call does the same."""
     try:
         await asyncio.wait_for(runtime.send_message(Work("review", seconds=60), WORKER), timeout=1)
-    except asyncio.TimeoutError:
+    except TimeoutError:
         print("client: wait_for ended the review")
 
 

@@ -5,7 +5,7 @@ Every step that finishes appends a line to a log file, which the processes of a 
 
 import asyncio
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from zmqagents import concurrency, durable_sleep, step, wait_for_signal
 
 WEEK_S = 7 * 24 * 3600
 SHORT_S = 2.0
-QUOTE = {"total": Decimal("2.50"), "at": datetime(2026, 3, 1, tzinfo=timezone.utc), "pair": (1, b"\xff")}
+QUOTE = {"total": Decimal("2.50"), "at": datetime(2026, 3, 1, tzinfo=UTC), "pair": (1, b"\xff")}
 
 
 @dataclass

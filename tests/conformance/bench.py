@@ -14,7 +14,7 @@ import contextlib
 import inspect
 import uuid
 from collections.abc import Awaitable, Callable
-from typing import Any, Literal, Protocol, TypeVar, cast
+from typing import Any, Literal, Protocol, cast
 
 from autogen_core import (
     AgentId,
@@ -33,8 +33,6 @@ REMOTE: tuple[Kind, ...] = ("pair",)
 
 # A call to a type that nobody hosts should fail soon; in a pair it must still outlast the meeting of the two.
 DISCOVERY_TIMEOUT_S: dict[Kind, float] = {"single": 0.2, "pair": 1.0}
-
-T = TypeVar("T")
 
 
 class Runtime(AgentRuntime, Protocol):
@@ -55,7 +53,7 @@ class ClusterRuntime(Runtime, Protocol):
     async def wait_for_agents(self, type: str, count: int, timeout_s: float) -> object: ...  # noqa: A002
 
 
-async def within(awaitable: Awaitable[T]) -> T:
+async def within[T](awaitable: Awaitable[T]) -> T:
     """Await with the suite's deadline; raises TimeoutError past it."""
     return await asyncio.wait_for(awaitable, DEADLINE_S)
 

@@ -55,7 +55,7 @@ class ReplayModel(ChatCompletionClient):
         json_output: bool | type[BaseModel] | None = None,
         extra_create_args: Mapping[str, Any] = {},
         cancellation_token: CancellationToken | None = None,
-    ) -> AsyncGenerator[str | CreateResult, None]:
+    ) -> AsyncGenerator[str | CreateResult]:
         result = await self.create(messages)
         if isinstance(result.content, str):
             for word in result.content.split():

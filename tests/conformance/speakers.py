@@ -78,7 +78,7 @@ class Thinker(Speaker):
 
     async def on_messages_stream(
         self, messages: Sequence[BaseChatMessage], cancellation_token: CancellationToken
-    ) -> AsyncGenerator[BaseAgentEvent | BaseChatMessage | Response, None]:
+    ) -> AsyncGenerator[BaseAgentEvent | BaseChatMessage | Response]:
         thought = ThoughtEvent(content="hm", source=self.name)
         yield thought
         for chunk in ("a", "b"):

@@ -93,7 +93,7 @@ class Recorder(TransportEvents):
         """Wait until ``condition`` holds after some callback; AssertionError, with all events, after the deadline."""
         try:
             await asyncio.wait_for(self._until(condition), deadline_s)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise AssertionError(f"no {what} within {deadline_s:g} s, but {_shown(self.events)}") from None
 
     async def saw(self, *event: Any, times: int = 1, deadline_s: float = DEADLINE_S) -> None:

@@ -18,15 +18,12 @@ import urllib.error
 import urllib.request
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from tests.deploy.files import DOCKERFILES, FORWARDER_SECRETS, POD_NAME, SECRETS, Container, Probe, redis_command
 from tests.deploy.images import made
 from tests.support.ports import free_port
 from tests.support.processes import DEADLINE_S, Program
 from tests.support.requirements import require_tool
-
-SomeSite = TypeVar("SomeSite", bound="Site")
 
 REDIS_PORT = 6379
 
@@ -225,7 +222,7 @@ class Site:
 
 
 @contextlib.asynccontextmanager
-async def new_site(site: SomeSite) -> AsyncIterator[SomeSite]:
+async def new_site[SomeSite: "Site"](site: SomeSite) -> AsyncIterator[SomeSite]:
     """The site; all its processes end with the block."""
     try:
         yield site

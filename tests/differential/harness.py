@@ -17,7 +17,6 @@ framework would, and returns a ``TurnResponse``. The runs must agree on its text
 their ids and texts), or on the class of the exception; and on the calls that the probe has logged, in any order.
 """
 
-import asyncio
 import contextlib
 import logging
 import re
@@ -239,7 +238,7 @@ async def converse(chat, pattern, method, label):
             given = {name: value for name, value in vars(turn).items() if value is not None}
         try:
             requests = await within(run.add(_take(chat, method, given, run.parts)))
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise AssertionError(f"{label}: {turn} hangs") from None
     if pattern.compares_history:
         messages = [one for entry in await within(chat.history()) for one in entry.messages]

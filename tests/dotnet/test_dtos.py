@@ -6,7 +6,7 @@ service/Dtos.cs has the C# half of each row. A value arrives equal, or there is 
 import math
 import re
 from dataclasses import dataclass, field, make_dataclass
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum, IntFlag
 from typing import Literal
@@ -80,7 +80,7 @@ TABLE = {
     "Base64Blob": {"data": b"\xfb\xff\x00"},
     "Identified": {"id": ID, "link": "https://example.com/a?b=c"},
     "Times": {
-        "utc": NOON.replace(tzinfo=timezone.utc),
+        "utc": NOON.replace(tzinfo=UTC),
         "naive": NOON,
         "zoned": NOON.replace(tzinfo=timezone(timedelta(hours=5.5))),
         "day": date(2030, 1, 2),

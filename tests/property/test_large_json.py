@@ -64,7 +64,7 @@ class Checked:
             raise RuntimeError("no one")
 
 
-class Colour(str, enum.Enum):
+class Colour(str, enum.Enum):  # noqa: UP042 - its str() is not its value
     RED = "red"
 
     @property
@@ -147,7 +147,7 @@ PLAIN = st.recursive(
     max_leaves=6,
 )
 STRANGERS = (Colour.RED, Text("a"), Undecorated("a"), Loose("a"), Leaf, object(), orjson.Fragment(b"1"), Decimal(1))
-TIMES = (dt.datetime(2026, 1, 1, tzinfo=dt.timezone.utc), dt.date(2026, 1, 1), dt.time(1), dt.timedelta(1))
+TIMES = (dt.datetime(2026, 1, 1, tzinfo=dt.UTC), dt.date(2026, 1, 1), dt.time(1), dt.timedelta(1))
 CONTAINERS = ((1, "a"), {1}, OrderedDict(a=1), {Text("a"): 1}, {1: 2}, {None: 1}, {"\udc00": 1}, uuid.UUID(int=1))
 SCALARS = (1e16, 1e-7, float("nan"), "\ud800", 2**64, -(2**63) - 1)
 ANYTHING = st.recursive(

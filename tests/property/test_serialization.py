@@ -79,7 +79,7 @@ LEAVES: list[Typed] = [
     (NoneType, st.none()),
     (float, FLOATS),
     (bytes, st.binary(max_size=8)),
-    (dt.datetime, st.datetimes(timezones=st.none() | st.just(dt.timezone.utc))),
+    (dt.datetime, st.datetimes(timezones=st.none() | st.just(dt.UTC))),
     (dt.date, st.dates()),
     (dt.timedelta, st.timedeltas()),
     (uuid.UUID, st.uuids()),

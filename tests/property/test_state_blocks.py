@@ -27,7 +27,7 @@ class Level(enum.IntEnum):
     ONE = 1
 
 
-class Letter(str, enum.Enum):
+class Letter(str, enum.Enum):  # noqa: UP042 - its str() is not its value
     A = "a"
 
 

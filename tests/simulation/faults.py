@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from enum import Enum
+from enum import StrEnum
 from functools import partial
 from itertools import product
 from typing import TYPE_CHECKING
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from zmqagents.protocol.wire.ids import AgentKey
 
 
-class Fault(str, Enum):
+class Fault(StrEnum):
     """What can go wrong; the values are the names on the command line."""
 
     DELAY = "delay"  # slow connections, each with a delay of its own

@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from tests.twins.store import MemoryData, MemoryStore
 from zmqagents.protocol.wire.ids import AgentKey
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from tests.simulation.event_loop import EventLoop
     from tests.simulation.network import Network
 
-T = TypeVar("T")
 
 USUAL_S = 0.004  # the longest round trip to the store
 EVERYBODY = ""
@@ -118,7 +117,7 @@ class StoreConnection(Store):
     async def close(self) -> None:
         """See Store."""
 
-    async def _ask(self, work: Callable[[], T]) -> T:
+    async def _ask[T](self, work: Callable[[], T]) -> T:
         """Let the store do ``work`` when the request arrives, which is once it can be reached again."""
         store, network = self._store, self._store.network
         answer: asyncio.Future[T] = self._loop.create_future()
@@ -156,7 +155,7 @@ def _end(answer: asyncio.Future[Any], result: object) -> None:
         answer.set_result(result)
 
 
-def result_of(work: Coroutine[Any, Any, T]) -> T:
+def result_of[T](work: Coroutine[Any, Any, T]) -> T:
     """The result of a coroutine that never suspends."""
     try:
         work.send(None)

@@ -10,7 +10,7 @@ import contextlib
 import socket
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from autogen_core import RoutedAgent
 
@@ -20,10 +20,8 @@ from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.records import Phase
 
-T = TypeVar("T")
 
-
-async def within(awaitable: Awaitable[T], deadline_s: float = DEADLINE_S) -> T:
+async def within[T](awaitable: Awaitable[T], deadline_s: float = DEADLINE_S) -> T:
     """Await with a deadline; TimeoutError past it."""
     return await asyncio.wait_for(awaitable, deadline_s)
 

@@ -15,7 +15,6 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
 import psycopg
@@ -23,8 +22,6 @@ import redis
 
 from tests.support.requirements import require, require_tool
 from tests.support.timeouts import DEADLINE_S
-
-ServerT = TypeVar("ServerT", bound="Server")
 
 
 class Server(ABC):
@@ -96,7 +93,7 @@ class Server(ABC):
 
 
 @contextmanager
-def running(server: ServerT) -> Iterator[ServerT]:
+def running[ServerT: "Server"](server: ServerT) -> Iterator[ServerT]:
     """The server, started; removed when the block is left."""
     try:
         server.start()

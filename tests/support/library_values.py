@@ -44,7 +44,7 @@ class Payment(enum.Enum):
 
 class Buyer(Table, table=True):
     id: int = Field(primary_key=True)
-    invoices: list["Invoice"] = Relationship(back_populates="buyer")
+    invoices: list[Invoice] = Relationship(back_populates="buyer")
 
 
 class Invoice(Table, table=True):

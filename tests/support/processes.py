@@ -41,7 +41,7 @@ def _has_live_threads(pid: int) -> bool:
     """Whether a thread of the process has neither stopped nor ended."""
     try:
         threads = list(Path(f"/proc/{pid}/task").iterdir())
-    except (FileNotFoundError, ProcessLookupError):  # the process has ended
+    except FileNotFoundError, ProcessLookupError:  # the process has ended
         return False
     for thread in threads:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
@@ -82,7 +82,7 @@ class Program:
 
         try:
             return await asyncio.wait_for(collected(), deadline_s)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise AssertionError(f"{self} did not report {what!r} within {deadline_s:g} s{self._so_far()}") from None
 
     async def tell(self, command: str, **arguments: Any) -> None:

@@ -13,19 +13,14 @@ from __future__ import annotations
 
 import asyncio
 import selectors
-import sys
 import time
+from asyncio import Runner  # pytest-asyncio depends on it
 from contextlib import ExitStack
 from unittest import mock
 
 from zmqagents._platform import environment
 from zmqagents.state.sqlite import SqliteStore
 from zmqagents.state.sqlite_thread import SqliteThread
-
-if sys.version_info >= (3, 11):
-    from asyncio import Runner
-else:
-    from backports.asyncio.runner import Runner  # pytest-asyncio depends on it
 
 ITERATION_S = 10e-6  # the cost of an iteration; without one, a task that polls with sleep(0) would stop the clock
 

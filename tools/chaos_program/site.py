@@ -93,7 +93,7 @@ class Site:
         async with self._turns[fault.branch], absent, between:
             try:
                 await self._befall(fault)
-            except (ProcessLookupError, ConnectionError):
+            except ProcessLookupError, ConnectionError:
                 branch = self.branches[fault.branch]
                 code = await branch.exit_code(LEAVE_S)
                 raise ChaosError(f"{branch} ended by itself with {code}; its last words:\n{branch.stderr}") from None

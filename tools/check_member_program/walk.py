@@ -73,7 +73,7 @@ def _message(verb: str, message_id: int, size: int) -> bytes:
 def _text_of(payload: f.MessagePayload) -> str:
     try:
         return msgspec.json.decode(bytes(payload), type=str)
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         raise ViolationError("8.7", f"{shown(payload)} is no JSON string") from None
 
 

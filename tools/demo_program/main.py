@@ -64,7 +64,7 @@ async def _demo(console: Console, interrupt: _Interrupt) -> None:
 async def _tell(children: Children, story: Story, cluster: str, folder: str) -> None:
     try:
         await asyncio.wait_for(_conduct(children, story, cluster, folder), TIMEOUT_S)
-    except asyncio.TimeoutError:
+    except TimeoutError:
         raise DemoError(f"not done after {TIMEOUT_S:.0f} s: {story.missing}") from None
 
 

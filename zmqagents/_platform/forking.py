@@ -15,10 +15,9 @@ import socket
 import sys
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
-T = TypeVar("T")
 Address = tuple[str, int]
 
 _owners: WeakKeyDictionary[Any, Callable[[Any], Iterable[int]]] = WeakKeyDictionary()
@@ -30,7 +29,7 @@ def after_fork(callback: Callable[[], None]) -> None:
         os.register_at_fork(after_in_child=callback)
 
 
-def close_in_children(owner: T, descriptors: Callable[[T], Iterable[int]]) -> None:
+def close_in_children[T](owner: T, descriptors: Callable[[T], Iterable[int]]) -> None:
     """Close ``descriptors(owner)`` in every forked child.
 
     ``descriptors`` is called in the child, and must list only open ones. It must not refer to ``owner``, which is

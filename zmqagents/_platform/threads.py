@@ -19,11 +19,9 @@ from concurrent.futures import Executor, Future
 from contextvars import copy_context
 from functools import partial
 from threading import Lock, Thread
-from typing import Any, TypeVar
+from typing import Any
 
 from zmqagents._platform.forking import after_fork
-
-T = TypeVar("T")
 
 AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
 
@@ -45,7 +43,7 @@ class _BurstPool(Executor):
         self._queue: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._threads = 0
 
-    def submit(self, function: Callable[..., T], /, *arguments: Any, **keywords: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *arguments: Any, **keywords: Any) -> Future[T]:
         """Queue a call."""
         future: Future[T] = Future()
         with self._lock:
@@ -65,7 +63,7 @@ class _BurstPool(Executor):
             _fulfil(future, call)
 
 
-def _fulfil(future: Future[T], call: Callable[[], T]) -> None:
+def _fulfil[T](future: Future[T], call: Callable[[], T]) -> None:
     """Give the future the call's outcome, unless it was cancelled."""
     if not future.set_running_or_notify_cancel():
         return
@@ -81,12 +79,12 @@ _pool = _BurstPool()
 after_fork(_pool.reset)
 
 
-async def in_own_pool(function: Callable[..., T], *arguments: Any) -> T:
+async def in_own_pool[T](function: Callable[..., T], *arguments: Any) -> T:
     """Run a function as ``asyncio.to_thread`` does, but in the package's own pool."""
     return await asyncio.get_running_loop().run_in_executor(_pool, copy_context().run, function, *arguments)
 
 
-async def in_daemon_thread(call: Callable[[], T], name: str, discard: Callable[[T], object] = lambda _: None) -> T:
+async def in_daemon_thread[T](call: Callable[[], T], name: str, discard: Callable[[T], object] = lambda _: None) -> T:
     """Run ``call`` in a new thread, which doesn't keep the process from exiting.
 
     If the caller is cancelled, ``discard`` gets the result, possibly in that thread.

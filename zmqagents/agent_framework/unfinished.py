@@ -7,21 +7,19 @@ from collections import defaultdict
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from zmqagents.agent_framework.effects import Container, StepEffects
 from zmqagents.conversations.context import TurnContext
 from zmqagents.runtime.api.agents import Stepwise
 from zmqagents.runtime.api.current_job import warn_of_tool_change
 
-T = TypeVar("T")
-
 
 def _may_run_again(turn: TurnContext) -> bool:
     return turn.may_be_continued or bool(turn.requests)
 
 
-async def counted_once(turn: TurnContext, counters: Sequence[Container], call: Coroutine[Any, Any, T]) -> T:
+async def counted_once[T](turn: TurnContext, counters: Sequence[Container], call: Coroutine[Any, Any, T]) -> T:
     """Await a tool call. If it is cut off, it gives back what it has used of a budget, such as ``max_invocations``.
 
     Only changes during its own resumptions count, since parallel calls and other turns use the same counters.
@@ -64,7 +62,7 @@ def warning_of_repeats(turn: TurnContext, effects: StepEffects, executor_id: str
     """
     try:
         yield
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         if _may_run_again(turn) and (names := effects.changed_members()):
             warn_of_tool_change(
                 f"executor {executor_id} has changed {', '.join(map(repr, names))} and not finished, so a retry or an"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import uuid
 from collections.abc import AsyncGenerator, Generator, Mapping, Sequence
-from typing import Any
+from typing import Any, Self, Unpack
 
 from autogen_agentchat.agents import BaseChatAgent
 from autogen_agentchat.base import Response
@@ -19,7 +19,6 @@ from autogen_agentchat.messages import (
     ToolCallSummaryMessage,
 )
 from autogen_core import AgentId, CancellationToken
-from typing_extensions import Self, Unpack
 
 from zmqagents.agentchat.wire import RESPONSE_SERIALIZERS, ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, read, write
 from zmqagents.conversations.client.handles import TurnJob, check_runtime
@@ -134,7 +133,7 @@ class RemoteAgent(BaseChatAgent):
 
     async def on_messages_stream(
         self, messages: Sequence[BaseChatMessage], cancellation_token: CancellationToken
-    ) -> AsyncGenerator[BaseAgentEvent | BaseChatMessage | Response, None]:
+    ) -> AsyncGenerator[BaseAgentEvent | BaseChatMessage | Response]:
         """Send the messages to the hosted agent, and yield its events and then its response."""
         turn = self._turn(messages)
         async with self._runtime.stream(turn, self._agent, cancellation_token=cancellation_token) as parts:

@@ -7,11 +7,10 @@ import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from datetime import tzinfo
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Self, Unpack
 
 from autogen_core import AgentId, AgentType, InterventionHandler, MessageSerializer, TopicId
 from opentelemetry.trace import TracerProvider
-from typing_extensions import Self, Unpack
 
 from zmqagents._platform.forking import after_fork
 from zmqagents.blocking.conversations import BlockingConversation
@@ -24,8 +23,6 @@ from zmqagents.runtime.api.client import DeadLetter, Reminder, ZmqAgentRuntime
 from zmqagents.runtime.api.jobs import SubmitOptions, takes_submit_options
 from zmqagents.runtime.api.monitoring import SubscriptionInfo
 from zmqagents.runtime.api.users import User
-
-T = TypeVar("T")
 
 _PER_PROCESS: Settings = {"port": 0, "gossip_port": 0, "advertise": (), "metrics": None}
 """Settings that are not read from the environment, because the processes of a web server share it."""
@@ -319,7 +316,7 @@ class BlockingClient:
         if self._thread is not None:
             self._thread.close()
 
-    def _run(self, work: Callable[[ZmqAgentRuntime], Awaitable[T]]) -> T:
+    def _run[T](self, work: Callable[[ZmqAgentRuntime], Awaitable[T]]) -> T:
         thread = self._connect()
         return thread.run(partial(work, thread.runtime))
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from datetime import datetime
-from typing import Any, TypeVar
-
-from typing_extensions import Unpack
+from typing import Any, Unpack
 
 from zmqagents.blocking.handles import iterate
 from zmqagents.blocking.runtime_thread import RuntimeThread
@@ -15,8 +13,6 @@ from zmqagents.conversations.client.labels import Labels
 from zmqagents.conversations.messages import File, HistoryEntry, InputRequest, TurnResponse
 from zmqagents.runtime.api.jobs import JobPart, JobStatus, SubmitOptions, takes_submit_options
 from zmqagents.runtime.api.users import User
-
-T = TypeVar("T")
 
 
 class BlockingConversation:
@@ -158,7 +154,7 @@ class BlockingConversation:
         """Return the title and the metadata that ``update`` has set."""
         return self._run(Conversation.labels)
 
-    def changes(self) -> Generator[None, None, None]:
+    def changes(self) -> Generator[None]:
         """Yield at once, and then after each stored change, as ``Conversation.changes`` does."""
         thread = self._connect()
         yield from iterate(thread, Conversation(thread.runtime, self.name, self.id).changes())
@@ -167,7 +163,7 @@ class BlockingConversation:
         """Delete the conversation, with its history and its turns."""
         self._run(Conversation.delete)
 
-    def _run(self, method: Callable[[Conversation], Awaitable[T]]) -> T:
+    def _run[T](self, method: Callable[[Conversation], Awaitable[T]]) -> T:
         thread = self._connect()
         return thread.run(lambda: method(Conversation(thread.runtime, self.name, self.id)))
 
@@ -183,7 +179,7 @@ class BlockingTurn:
     def __repr__(self) -> str:
         return f"BlockingTurn({self._conversation!r}, {self.id!r})"
 
-    def parts(self, after: int = 0) -> Generator[JobPart, None, None]:
+    def parts(self, after: int = 0) -> Generator[JobPart]:
         """Iterate over the parts, from the one after number ``after``, as ``SubmittedTurn.parts`` does."""
         thread = self._connect()
         yield from iterate(thread, self._turn(thread).parts(after))
@@ -207,6 +203,6 @@ class BlockingTurn:
     def _turn(self, thread: RuntimeThread) -> SubmittedTurn:
         return Conversation(thread.runtime, *self._conversation).turn(self.id)
 
-    def _run(self, method: Callable[[SubmittedTurn], Awaitable[T]]) -> T:
+    def _run[T](self, method: Callable[[SubmittedTurn], Awaitable[T]]) -> T:
         thread = self._connect()
         return thread.run(lambda: method(self._turn(thread)))

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator
 from contextlib import nullcontext
-from typing import Any, Literal, TypeVar, cast, overload
+from typing import Any, Literal, Self, cast, overload
 
 from autogen_core import AgentId
-from typing_extensions import Self
 
 from zmqagents.blocking.runtime_thread import RuntimeThread
 from zmqagents.runtime.api.client import Stream, ZmqAgentRuntime
 from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus, JobStep
 from zmqagents.runtime.api.users import User
-
-T = TypeVar("T")
 
 _END = object()
 
@@ -40,7 +37,7 @@ class BlockingStream:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def __iter__(self) -> Generator[Any, None, None]:
+    def __iter__(self) -> Generator[Any]:
         with nullcontext() if self._entered else self:
             yield from iterate(self._thread, self._stream)
 
@@ -149,10 +146,10 @@ class BlockingJob:
         return self._run(lambda job: job.resume(rerun=rerun))
 
     @overload
-    def parts(self, after: int = 0, *, with_status: Literal[False] = False) -> Generator[JobPart, None, None]: ...
+    def parts(self, after: int = 0, *, with_status: Literal[False] = False) -> Generator[JobPart]: ...
     @overload
-    def parts(self, after: int = 0, *, with_status: bool) -> Generator[JobPart | JobStatus, None, None]: ...
-    def parts(self, after: int = 0, *, with_status: bool = False) -> Generator[JobPart | JobStatus, None, None]:
+    def parts(self, after: int = 0, *, with_status: bool) -> Generator[JobPart | JobStatus]: ...
+    def parts(self, after: int = 0, *, with_status: bool = False) -> Generator[JobPart | JobStatus]:
         """Iterate over the parts that the handler sends, as ``Job.parts`` does.
 
         Args:
@@ -162,12 +159,12 @@ class BlockingJob:
         thread = self._connect()
         yield from iterate(thread, thread.runtime.job(self.agent, self.id).parts(after, with_status=with_status))
 
-    def _run(self, method: Callable[[Job], Awaitable[T]]) -> T:
+    def _run[T](self, method: Callable[[Job], Awaitable[T]]) -> T:
         thread = self._connect()
         return thread.run(lambda: method(thread.runtime.job(self.agent, self.id)))
 
 
-def iterate(thread: RuntimeThread, items: AsyncIterator[T]) -> Generator[T, None, None]:
+def iterate[T](thread: RuntimeThread, items: AsyncIterator[T]) -> Generator[T]:
     """Read an asynchronous iterator on the runtime's thread."""
 
     async def advance() -> object:

@@ -9,14 +9,12 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, wait
 from contextlib import closing
 from multiprocessing.util import Finalize
-from typing import Any, TypeVar
+from typing import Any
 
 from zmqagents._logging import Log
 from zmqagents._tasks import Exit, cancel_and_wait, catch_exit, result_or_exit
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of, require_native_threads, this_process
-
-T = TypeVar("T")
 
 CLOSED = "the BlockingClient is closed"
 _WAKE_S = 0.2  # on Windows, Ctrl-C doesn't interrupt the wait for a lock
@@ -47,7 +45,7 @@ class RuntimeThread:
         """Whether the runtime could not be started."""
         return self._started.done() and self._started.exception() is not None
 
-    def run(self, work: Callable[[], Awaitable[T]]) -> T:
+    def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Await ``work()`` with the caller's context variables. Interrupting the caller cancels it."""
         if self._process_id != this_process.id:
             raise ForkedProcessError("this stream was opened before a fork: open a new one in this process")
@@ -79,7 +77,7 @@ class RuntimeThread:
                 min(blocked),
             )
 
-    def schedule(self, work: Callable[[], Awaitable[T]]) -> Future[T | Exit] | None:
+    def schedule[T](self, work: Callable[[], Awaitable[T]]) -> Future[T | Exit] | None:
         """Start ``work()`` without waiting for it. Returns None if this is closed, or belongs to the parent process."""
 
         async def perform() -> T | Exit:

@@ -71,7 +71,7 @@ def answer(
 def _login_name() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # as in a container with an arbitrary user id
+    except KeyError, OSError:  # as in a container with an arbitrary user id
         raise typer.BadParameter("this process has no login name, so name the approver", param_hint="--user") from None
 
 

@@ -8,7 +8,7 @@ import re
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -39,7 +39,7 @@ Limit = Annotated[int, typer.Option("--limit", metavar="N", min=0, help="Only th
 MessageId = Annotated[str, typer.Argument(metavar="ID", help="As `list` shows it.")]
 
 
-class JobState(str, Enum):
+class JobState(StrEnum):
     """The states of a job."""
 
     QUEUED = "queued"
@@ -50,7 +50,7 @@ class JobState(str, Enum):
     CANCELLED = "cancelled"
 
 
-class MessageKind(str, Enum):
+class MessageKind(StrEnum):
     """What a dead letter was."""
 
     JOB = "job"
@@ -151,7 +151,7 @@ def _parse_moment(text: str, option: str) -> Moment:
     if age := re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([smhd])", text):
         return Moment(round(float(age[1]) * _UNITS_S[age[2]] * 1_000), is_age=True)
     with suppress(ValueError, OverflowError, OSError):
-        return Moment(round(datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() * 1_000))
+        return Moment(round(datetime.fromisoformat(text).timestamp() * 1_000))
     hint = "write an age such as 30s, 90m, 2h or 7d, or a local time such as 2026-03-01T12:00"
     raise typer.BadParameter(hint, param_hint=option)
 

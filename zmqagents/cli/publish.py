@@ -89,6 +89,6 @@ async def _handled(runtime: ZmqAgentRuntime, timeout_s: float) -> bool:
     """Stop the runtime once the event's handlers have ended, and return whether they did so in time."""
     try:
         await asyncio.wait_for(runtime.stop_when_idle(), timeout_s)
-    except asyncio.TimeoutError:
+    except TimeoutError:
         return False
     return True

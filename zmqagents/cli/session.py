@@ -49,7 +49,7 @@ def run(work: Coroutine[Any, Any, None], *, as_json: bool = False, verbose: bool
     caught: list[signal.Signals] = []
     try:
         asyncio.run(_ended_by_signals(work, caught))
-    except (typer.Exit, typer.BadParameter):
+    except typer.Exit, typer.BadParameter:
         raise
     except (Exception, asyncio.CancelledError, KeyboardInterrupt) as error:  # noqa: BLE001 - remote handlers may raise anything
         if isinstance(error, BrokenPipeError) and _remote_traceback(error) is None:  # the reader is done, as `head` is

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -17,8 +17,6 @@ from msgspec.structs import replace
 from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY
 from zmqagents.conversations.messages import ConversationTurn, ExtendedConversationTurn
 from zmqagents.runtime.api.reports import RequestSummary, TokenUsage
-
-T = TypeVar("T")
 
 MESSAGE_TYPES = (ConversationTurn.__name__, ExtendedConversationTurn.__name__)
 MAX_TITLE_CHARS = 80
@@ -60,11 +58,11 @@ class _AskingTranscript(Struct):
     waiting: Any = None
 
 
-class _ListedState(Struct, Generic[T]):
+class _ListedState[T](Struct):
     transcript: T = msgspec.field(name=TRANSCRIPT_KEY)
 
 
-def _transcript_in(state: bytes | Mapping[str, Any], form: type[T]) -> T:
+def _transcript_in[T](state: bytes | Mapping[str, Any], form: type[T]) -> T:
     """Decode a part of ``Transcript.stored``. The result is empty for another agent's state, or a damaged one."""
     whole = _ListedState[form]  # type: ignore[valid-type]
     if not isinstance(state, Mapping):

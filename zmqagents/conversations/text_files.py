@@ -13,13 +13,10 @@ import codecs
 import json
 import re
 from contextlib import suppress
-from typing import TypeVar
 
 from zmqagents._text import abridged
 from zmqagents.conversations.messages import File
 from zmqagents.conversations.prompts import file_label
-
-E = TypeVar("E", bound=Exception)
 
 MAX_LABEL_CHARS = 200  # in an error; a file's name and media type come from the client
 _ADVICE = "zmqagents_advice"  # the attribute of an exception, which travels and is stored with it
@@ -82,7 +79,7 @@ def why_unreadable(media_type: str, name: str | None) -> str:
     return f"the file {label} can't be read: {why}"
 
 
-def with_advice(error: E, advice: str) -> E:
+def with_advice[E: Exception](error: E, advice: str) -> E:
     """Give an exception a text about the user's own input, which an HTTP server shows. Its class stays as it is."""
     setattr(error, _ADVICE, advice)
     return error

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import datetime
-from typing import Annotated, Literal, TypeAlias, TypeVar
+from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 
@@ -66,8 +66,6 @@ class AnswerAction(_Action, tag="answer"):
 
 
 Action: TypeAlias = ChangeAction | RedoAction | SignalAction | AnswerAction
-ActionT = TypeVar("ActionT", bound=Action)
-T = TypeVar("T")
 
 
 class StoreActions:
@@ -98,7 +96,9 @@ class StoreActions:
         """Describe what a redo would do, without doing it. Raises ZmqAgentsError."""
         return await self._with_operator(_preview, action)
 
-    async def _with_operator(self, work: Callable[[Operator, ActionT], Awaitable[T]], action: ActionT) -> T:
+    async def _with_operator[ActionT: Action, T](
+        self, work: Callable[[Operator, ActionT], Awaitable[T]], action: ActionT
+    ) -> T:
         async with self._open_store() as (store, name):
             await store.open()  # reads its clock
             try:

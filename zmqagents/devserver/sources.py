@@ -13,7 +13,7 @@ import asyncio
 import os
 from collections.abc import Callable
 from contextlib import aclosing, suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from importlib.util import cache_from_source
 from pathlib import Path
 from typing import NamedTuple
@@ -61,10 +61,10 @@ class Sources:
         footprint = self._footprint()
         stamps = {**self._stamps, **footprint.read}
         times_ns = [stamp[0] for path, stamp in stamps.items() if stamp and path not in footprint.written]
-        now = datetime.now(timezone.utc)
-        times = (datetime.fromtimestamp(time_ns / 1e9, timezone.utc) for time_ns in times_ns)
+        now = datetime.now(UTC)
+        times = (datetime.fromtimestamp(time_ns / 1e9, UTC) for time_ns in times_ns)
         # A file from a machine whose clock is ahead would make every response look outdated.
-        return max((time for time in times if time <= now), default=datetime.fromtimestamp(0, timezone.utc))
+        return max((time for time in times if time <= now), default=datetime.fromtimestamp(0, UTC))
 
     async def watch(self) -> None:
         """Watch for edits until cancelled.

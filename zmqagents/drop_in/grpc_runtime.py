@@ -138,7 +138,7 @@ class _OptionalCoroutine(Coroutine[Any, Any, None]):
     def _coroutine(self) -> Coroutine[Any, Any, None]:
         return self._create()
 
-    def __await__(self) -> Generator[Any, Any, None]:
+    def __await__(self) -> Generator[Any, Any]:
         return self._coroutine.__await__()
 
     def send(self, value: Any) -> Any:

@@ -8,12 +8,11 @@ another way, and is never collected if the program abandons it, as those apps do
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, overload
+from typing import Any, Self, Unpack, overload
 
 import autogen_core
 from autogen_core import InterventionHandler
 from opentelemetry.trace import TracerProvider
-from typing_extensions import Self, Unpack
 
 from zmqagents.config import Settings
 from zmqagents.errors import ConfigError

@@ -5,9 +5,10 @@ Each worker is thus a member: placement, flow control and subscriptions need no 
 
 from __future__ import annotations
 
+from typing import Unpack
+
 from autogen_core import AgentId
 from msgspec.structs import replace
-from typing_extensions import Unpack
 
 from zmqagents.config import Settings
 from zmqagents.errors import ConfigError

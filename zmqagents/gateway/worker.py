@@ -129,7 +129,7 @@ class GrpcWorker:
         while self._send_queue.waiting_bytes >= MAX_WAITING_BYTES:  # another waiter may have refilled it
             try:
                 await asyncio.wait_for(self._send_queue.below(MAX_WAITING_BYTES), SEND_S)
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 text = f"{self.name} has had a full send queue for {SEND_S:g} s: the call was not sent"
                 raise BackpressureError(text, peer=self.name) from None
         if self._is_gone:

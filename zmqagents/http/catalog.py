@@ -102,7 +102,7 @@ class MessageCatalog:
                 self._known[agent_type] = schemas, {name: ServedMessage(message) for name, message in schemas.items()}
             has_same_hosts = hosts == self._hosts_of(agent_type)  # else it is unknown which of them have described it
             self._described_by[agent_type] = hosts if has_same_hosts else frozenset()
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return None
         except Exception as error:  # noqa: BLE001 - raised by the requests that need the schemas
             return error

@@ -61,7 +61,7 @@ class HttpConnection(HttpToolsProtocol):
     _is_full = False
     """Whether the connection ends after its queued requests. A client that pipelines then repeats the others."""
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parse the data, and start the requests whose heads it completes."""
         self._unset_keepalive_if_required()
         while data and not self._is_full:

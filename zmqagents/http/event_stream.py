@@ -49,7 +49,7 @@ class EventStream(Response):
 
     def __init__(
         self,
-        events: AsyncGenerator[bytes, None],
+        events: AsyncGenerator[bytes],
         cut_off: bytes = b"",
         line_end: bytes = b"\n",
         *,
@@ -95,7 +95,7 @@ class _Transmission:
         self._grace: asyncio.TimerHandle | None = None
         self._ends_after_write = False
 
-    async def run(self, events: AsyncGenerator[bytes, None], receive: Receive) -> bytes | None:
+    async def run(self, events: AsyncGenerator[bytes], receive: Receive) -> bytes | None:
         """Send the events, and return the bytes that end the body, or None if nothing more can be sent."""
         self._start(self._send_events(events))
         self._start(self._await_disconnect(receive))
@@ -134,7 +134,7 @@ class _Transmission:
     def _fail(self, error: BaseException) -> None:
         try_set_exception(self._outcome, error)
 
-    async def _send_events(self, events: AsyncGenerator[bytes, None]) -> None:
+    async def _send_events(self, events: AsyncGenerator[bytes]) -> None:
         async with aclosing(events):
             while True:
                 try:  # not around the write, whose errors are the server's to handle
@@ -142,7 +142,7 @@ class _Transmission:
                 except StopAsyncIteration:
                     self._end(b"")
                     return
-                except (RuntimeNotStartedError, LookupError, ProblemError):  # a stop, or the job was deleted
+                except RuntimeNotStartedError, LookupError, ProblemError:  # a stop, or the job was deleted
                     break
                 except Exception:
                     logger.exception("http-stream-failed", "an event stream has failed")
@@ -168,7 +168,7 @@ class _Transmission:
     def _check_silence(self) -> None:
         silent_s, ping_s = self._loop.time() - self._written_s, self._ping_s
         if self._writes and silent_s >= SEND_TIMEOUT_S:
-            self._fail(asyncio.TimeoutError(f"the client has read nothing for {SEND_TIMEOUT_S:g} s"))
+            self._fail(TimeoutError(f"the client has read nothing for {SEND_TIMEOUT_S:g} s"))
         elif not self._writes and silent_s >= ping_s:
             self._start(self._write(self._ping))
         self._watchdog = self._loop.call_later(ping_s - silent_s if silent_s < ping_s else ping_s, self._check_silence)

@@ -223,7 +223,7 @@ class RequestGuard:
         deadline_s = asyncio.get_running_loop().time() + BODY_TIMEOUT_S
         try:
             body = await until(deadline_s, _receive_body(request.receive, limit))
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise ProblemError("request-timeout", f"the body took more than {BODY_TIMEOUT_S:g} s") from None
         if not body:
             return body, 0.0

@@ -79,7 +79,7 @@ async def document_of(job: Job, read: Callable[[UnknownPayload], Any]) -> JobDoc
     return document
 
 
-async def follow(job: Job, after: int = 0) -> AsyncGenerator[Iterator[JobPart] | JobStatus, None]:
+async def follow(job: Job, after: int = 0) -> AsyncGenerator[Iterator[JobPart] | JobStatus]:
     """Yield a job's statuses and batches of its raw parts, until it has ended in any way.
 
     Raises only if it can't be followed.
@@ -125,7 +125,7 @@ async def job_events(
                 events.append(event(*encoded, part.number))
         return b"".join(events)
 
-    async def events() -> AsyncGenerator[bytes, None]:
+    async def events() -> AsyncGenerator[bytes]:
         try:
             async with aclosing(follow(job, int(last_id))) as items:
                 async for item in items:

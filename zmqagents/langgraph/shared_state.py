@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from typing import Any, cast, get_args, get_origin
+from typing import Any, NotRequired, Required, cast, get_args, get_origin, get_type_hints
 
 import msgspec
 from langgraph.channels import BinaryOperatorAggregate, LastValue
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.types import Command
 from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
-from typing_extensions import NotRequired, Required, get_type_hints
 
 from zmqagents.conversations import TurnContext
 from zmqagents.conversations.objects import copied

@@ -116,7 +116,7 @@ def _decode(channel: str, value: _Value) -> Any:
                 return [EARLIER_ITEMS, *_unpack(value.joined(added))]
             case "msgpack", pieces:
                 return _unpack(value.joined(pieces))[0]
-    except (LookupError, TypeError, ValueError, RecursionError):
+    except LookupError, TypeError, ValueError, RecursionError:
         pass
     return UNREADABLE
 

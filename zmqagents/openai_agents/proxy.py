@@ -6,9 +6,7 @@ class and the private methods that shape a request.
 
 from __future__ import annotations
 
-from typing import Any, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, cast
 
 
 class _Proxy:
@@ -30,7 +28,7 @@ class _Proxy:
         object.__setattr__(self if self._is_copy or name in vars(self) else self._proxied, name, value)
 
 
-def overriding(original: T, **methods: Any) -> T:
+def overriding[T](original: T, **methods: Any) -> T:
     """Return a proxy that has these methods in place of the original's."""
     proxy = _Proxy()
     vars(proxy).update(methods, _proxied=original)

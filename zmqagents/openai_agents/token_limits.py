@@ -9,10 +9,9 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
-from typing import Any
+from typing import Any, Self
 
 from agents import OpenAIChatCompletionsModel
-from typing_extensions import Self
 
 from zmqagents.runtime.api.agents import patch
 

@@ -34,7 +34,7 @@ async def log_call(turn: TurnContext, call: ToolCallPart, result: ToolResult) ->
         return
     try:
         text = ToolReturnPart(call.tool_name, result.result).model_response_str()
-    except (TypeError, ValueError):  # it is no JSON data
+    except TypeError, ValueError:  # it is no JSON data
         text = repr(result.result)
     if len(text) > MAX_RESULT_CHARS:
         text = f"{text[:MAX_RESULT_CHARS]} [truncated]"

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from types import TracebackType
@@ -24,33 +23,6 @@ from zmqagents._logging import Log
 
 logger = Log()
 
-if sys.version_info >= (3, 11):
-    from asyncio import Runner
-else:
-
-    class Runner:
-        """The two halves of Python 3.10's ``asyncio.run``, under the name that later versions give them."""
-
-        def __enter__(self) -> Runner:  # noqa: PYI034 - typing.Self needs Python 3.11
-            self._loop = asyncio.new_event_loop()
-            asyncio.set_event_loop(self._loop)
-            return self
-
-        def run(self, work: Coroutine[Any, Any, None]) -> None:
-            """Run the loop until ``work`` has ended."""
-            self._loop.run_until_complete(work)
-
-        def __exit__(self, *_: object) -> None:
-            loop = self._loop
-            try:
-                asyncio.runners._cancel_all_tasks(loop)  # type: ignore[attr-defined]  # noqa: SLF001 - 3.10 is frozen
-                loop.run_until_complete(loop.shutdown_asyncgens())
-                loop.run_until_complete(loop.shutdown_default_executor())
-            finally:
-                asyncio.set_event_loop(None)
-                loop.close()
-
-
 _Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
@@ -58,7 +30,7 @@ _Run = Callable[[Coroutine[Any, Any, None]], None]
 def _open_loop(main: Coroutine[Any, Any, None]) -> Iterator[_Run]:
     """Yield a function that runs the loop that ``asyncio.run`` would use for ``main``, and then clean up."""
     if not getattr(asyncio, "_nest_patched", False):
-        with Runner() as runner:
+        with asyncio.Runner() as runner:
             yield runner.run
         return
     # nest_asyncio's `run` keeps to one loop, on which the application may have opened connections during its import.

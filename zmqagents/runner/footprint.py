@@ -41,7 +41,7 @@ def stamp_of(path: str) -> Stamp:
     """Return a file's modification time and size, or None if they can't be read."""
     try:
         status = Path(path).stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return status.st_mtime_ns, status.st_size
 

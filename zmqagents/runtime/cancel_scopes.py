@@ -14,9 +14,6 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Awaitable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _BACKEND = "anyio._backends._asyncio"  # loaded with the first scope, whereas many libraries merely import anyio
 
@@ -26,12 +23,12 @@ def is_scope_cancelled() -> bool:
     return _BACKEND in sys.modules and sys.modules["anyio"].current_effective_deadline() == -math.inf
 
 
-def shielded_from_scopes(work: Awaitable[T]) -> Awaitable[T]:
+def shielded_from_scopes[T](work: Awaitable[T]) -> Awaitable[T]:
     """Wrap work for the current task, so that its open scopes can't cancel it. ``Task.cancel`` still does."""
     return _shielded(work) if _BACKEND in sys.modules else work
 
 
-async def _shielded(work: Awaitable[T]) -> T:
+async def _shielded[T](work: Awaitable[T]) -> T:
     shield = sys.modules["anyio"].CancelScope(shield=True).__enter__()
     try:
         return await work

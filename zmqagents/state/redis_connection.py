@@ -8,13 +8,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
 from redis.asyncio.connection import Connection, SSLConnection
 
 from zmqagents.state.addresses import resolve_addresses
-
-T = TypeVar("T")
 
 
 class TcpConnection(Connection):
@@ -54,7 +52,7 @@ class TlsConnection(TcpConnection, SSLConnection):
             open_transport.abort()
 
 
-async def on_private_loop(work: Callable[[], Awaitable[T]], resolved: Mapping[str, list[str] | BaseException]) -> T:
+async def on_private_loop[T](work: Callable[[], Awaitable[T]], resolved: Mapping[str, list[str] | BaseException]) -> T:
     """Run ``work`` in a new thread and event loop, for clients that create their connections themselves.
 
     ``resolved`` has the outcomes of lookups that the caller has just made.

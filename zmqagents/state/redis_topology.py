@@ -10,7 +10,7 @@ import inspect
 import re
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from redis.asyncio.cluster import ClusterNode, RedisCluster
@@ -27,8 +27,6 @@ from zmqagents.state.redis_connection import TcpConnection, TlsConnection, on_pr
 from zmqagents.state.redis_scripts import TAG
 from zmqagents.state.redis_sentinel import Address, FailoverInProgressError, primary_of
 from zmqagents.state.urls import replica_count
-
-T = TypeVar("T")
 
 _LOGIN = ("username", "password", "password_file")
 _DISCOVERY_S = 1.0  # for one sentinel or cluster node
@@ -75,7 +73,7 @@ class Topology:
         """Whether there are sentinels or cluster nodes to ask."""
         return bool(self._seeds or self._nodes)
 
-    async def connect(self, address: Address | None, open_connection: Callable[[Any], Awaitable[T]]) -> T:
+    async def connect[T](self, address: Address | None, open_connection: Callable[[Any], Awaitable[T]]) -> T:
         """Pass ``open_connection`` an unopened connection to that server, or to the URL's own.
 
         Raises OSError if the password file can't be read.
@@ -121,7 +119,7 @@ class Topology:
             await cluster.aclose()
 
 
-async def _log_in(options: dict[str, Any], attempt: Callable[[dict[str, Any]], Awaitable[T]]) -> T:
+async def _log_in[T](options: dict[str, Any], attempt: Callable[[dict[str, Any]], Awaitable[T]]) -> T:
     """Call ``attempt`` with the options, and the password in their ``password_file``.
 
     The file is read each time, so that a password can be rotated without a restart.

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from itertools import chain, compress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from zmqagents._logging import Log
 from zmqagents.errors import StoreError
@@ -33,7 +33,6 @@ from zmqagents.state.sqlite_thread import SqliteThread
 from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, check_layout
 
 logger = Log()
-T = TypeVar("T")
 
 LAYOUTS: tuple[tuple[str, ...], ...] = (
     (
@@ -201,7 +200,7 @@ class SqliteStore(Engine):
         if thread is not None:
             await thread.stop(self._file.close)
 
-    async def _in_thread(self, function: Callable[[], T]) -> T:
+    async def _in_thread[T](self, function: Callable[[], T]) -> T:
         if self._thread is None:
             raise StoreError("the store is not open")
         return await self._thread.run(function)

@@ -18,14 +18,13 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import NoReturn, TypeAlias, TypeVar
+from typing import NoReturn, TypeAlias
 
 from zmqagents._platform.locks import FileLock
 from zmqagents.errors import StoreError
 from zmqagents.state.engine import NO_STORE, FullError, GoneError, RejectedError, SeveralIdentitiesError
 from zmqagents.state.sqlite_reserve import DiskReserve
 
-T = TypeVar("T")
 _FileId: TypeAlias = tuple[int, int] | None  # device and inode; None if there is no file
 
 NOW_MS = "SELECT CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)"
@@ -150,14 +149,14 @@ class DatabaseFile:
                 f" {self._lock_path.name} while no process runs"
             )
 
-    def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    def read[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run ``work`` without taking the lock."""
         with _as_store_errors():
             if not self._is_in_place() or _schema_version(self._db) != self._schema_version:
                 self.open()
             return work(self._db)
 
-    def write(self, work: Callable[[sqlite3.Connection], T], *, durable: bool, needs_space: bool = True) -> T:
+    def write[T](self, work: Callable[[sqlite3.Connection], T], *, durable: bool, needs_space: bool = True) -> T:
         """Run ``work`` in one transaction, flushed to disk if ``durable``."""
 
         def unless_restored(db: sqlite3.Connection) -> T:
@@ -182,7 +181,7 @@ class DatabaseFile:
         """Return whether the open database and its write-ahead log are those that a new connection would use."""
         return self._is_open and _file_id(self._path) == self._file_id and _file_id(self._log_path) == self._log_id
 
-    def _write(self, work: Callable[[sqlite3.Connection], T], *, durable: bool, needs_space: bool) -> T:
+    def _write[T](self, work: Callable[[sqlite3.Connection], T], *, durable: bool, needs_space: bool) -> T:
         with self._lock:
             if durable != self._is_durable:
                 self._db.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
@@ -195,7 +194,7 @@ class DatabaseFile:
             self._free_space()
             return self._transact(work, needs_space=needs_space)
 
-    def _transact(self, work: Callable[[sqlite3.Connection], T], *, needs_space: bool) -> T:
+    def _transact[T](self, work: Callable[[sqlite3.Connection], T], *, needs_space: bool) -> T:
         may_grow = self._reserve.permits_growth() or not needs_space
         if may_grow != self._may_grow:  # SQLite raises a limit that is too low to the present size
             self._db.execute(f"PRAGMA max_page_count = {_MAX_PAGES if may_grow else 1}")
@@ -245,7 +244,7 @@ class ReadOnlyFile(DatabaseFile):
             self._prepare(self._db)
         return identity
 
-    def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    def read[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run ``work`` on the file that was opened, even if another has replaced it."""
         with _as_store_errors():
             return work(self._db)

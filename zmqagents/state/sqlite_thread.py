@@ -8,11 +8,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from zmqagents._tasks import try_set_exception, try_set_result
 
-T = TypeVar("T")
 _Call: TypeAlias = tuple[Callable[[], Any], "asyncio.Future[Any]"]
 
 
@@ -24,7 +23,7 @@ class SqliteThread:
         self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
         self._thread.start()
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         """Return or raise what the function does. Cancellation doesn't interrupt a function that has started."""
         return await self._enqueue(function)
 
@@ -35,7 +34,7 @@ class SqliteThread:
         await asyncio.shield(done)
         self._thread.join()
 
-    def _enqueue(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def _enqueue[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._calls.put((function, future))
         return future

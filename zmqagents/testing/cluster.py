@@ -8,11 +8,9 @@ import sys
 import tempfile
 import uuid
 import warnings
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-from typing_extensions import Self, Unpack
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from zmqagents.config import VARIABLES, RuntimeConfig, Settings
 from zmqagents.errors import ConfigError
@@ -95,7 +93,7 @@ class AgentCluster:
 
     def now(self) -> datetime:
         """Return the time for jobs and reminders, in UTC. It includes what ``advance`` has skipped."""
-        return datetime.now(timezone.utc) + timedelta(microseconds=self._skipped.total_us)
+        return datetime.now(UTC) + timedelta(microseconds=self._skipped.total_us)
 
     async def advance(self, duration: float | timedelta, *, timeout_s: float = 30.0) -> None:
         """Skip time, and run the jobs, retries and reminders that fall due in it, in their order.

@@ -5,9 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager, ExitStack
-from typing import NamedTuple, TypeVar, overload
-
-T = TypeVar("T")
+from typing import NamedTuple, overload
 
 
 class ReportedEffect(NamedTuple):
@@ -30,10 +28,10 @@ listeners: list[Callable[[ReportedEffect], AbstractContextManager[None]]] = []
 @overload
 def effect(name: str, *details: object, key: Hashable = None, may_repeat: bool = False, apply: None = None) -> None: ...
 @overload
-def effect(
+def effect[T](
     name: str, *details: object, key: Hashable = None, may_repeat: bool = False, apply: Callable[[], T]
 ) -> T: ...
-def effect(
+def effect[T](
     name: str, *details: object, key: Hashable = None, may_repeat: bool = False, apply: Callable[[], T] | None = None
 ) -> T | None:
     """Tell ``crash_test`` that a fake of an external service acts, and return the result of ``apply``.

@@ -116,7 +116,7 @@ def plain(value: object) -> Any:
 
     try:
         return to_jsonable_python(value, fallback=_contents_of, bytes_mode="hex")
-    except (TypeError, ValueError):  # it has a cycle, or a key that JSON can't express
+    except TypeError, ValueError:  # it has a cycle, or a key that JSON can't express
         return repr(value)
 
 

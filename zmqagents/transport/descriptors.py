@@ -30,6 +30,6 @@ def allow_descriptors(wanted: int) -> int:
             try:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
                 return wanted
-            except (ValueError, OSError):  # macOS has a further limit below the hard one
+            except ValueError, OSError:  # macOS has a further limit below the hard one
                 wanted //= 2
         return soft

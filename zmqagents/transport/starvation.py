@@ -59,6 +59,6 @@ class StarvationWatch:
         """Read the scheduler's totals; None if the system doesn't provide them."""
         try:
             ran_ns, waited_ns, *_ = map(int, _STATISTICS.read_bytes().split())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return _Sample(self._loop.time(), ran_ns / 1e9, waited_ns / 1e9)

@@ -7,7 +7,7 @@ import os
 import sys
 import traceback
 from dataclasses import asdict, dataclass
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import zmqagents
@@ -46,7 +46,7 @@ class Scene:
 
     def now(self):
         """The store's time."""
-        return datetime.now(timezone.utc) - timedelta(seconds=self.behind_s)
+        return datetime.now(UTC) - timedelta(seconds=self.behind_s)
 
     def runtime(self, **settings):
         """A runtime on the store, not yet started. It crashes after ``begin``, and is closed after ``finish``."""

@@ -154,7 +154,7 @@ async def test_run_that_has_timed_out_times_out_in_the_replay(runtime, probe, sl
     async def handle():
         try:
             return await slow.timing_out(recorded("dig", run, digger(probe, slow)))
-        except asyncio.TimeoutError:
+        except TimeoutError:
             slow.release.set()
             return await recorded("fallback", alone, agent("spare", probe, "Too late"))
 

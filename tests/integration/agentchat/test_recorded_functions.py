@@ -259,7 +259,7 @@ async def test_run_that_has_timed_out_times_out_in_the_replay(runtime, probe, sl
     async def hurry(run):
         try:
             return await slow.timing_out(run)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             slow.release.set()
             return await recorded("fallback", last_text, assistant("spare", probe, "Too late"))
 

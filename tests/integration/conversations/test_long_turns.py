@@ -126,7 +126,7 @@ def with_timeout(framework, agent, notebook=Notebook):
         async def wrap_tool_execute(self, ctx, *, call, tool_def, args, handler):
             try:
                 return await asyncio.wait_for(handler(args), 0.5 if call.tool_name == "crawl" else None)
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 return "timed out"
 
     return lambda _: {"deps": notebook(), "capabilities": [Timeout()]}

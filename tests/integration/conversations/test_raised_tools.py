@@ -269,7 +269,7 @@ async def test_deadline_declines_as_a_person_does(log, caplog, framework):
 async def test_tool_that_raises_after_a_question_is_kept_as_in_doubt(there):
     async def refund() -> str:
         await ask("Which account?")
-        raise asyncio.TimeoutError
+        raise TimeoutError
 
     await host(there, shops.pydantic_ai([refund]), name="shop")
     chat = Conversation(there, "shop", "ann")

@@ -93,7 +93,7 @@ async def test_step_that_timed_out_does_not_run_again(script):
     async def respond(turn):
         try:
             result = await asyncio.wait_for(script.step(turn, "slow", never if script.attempts == 1 else "slow"), 0.2)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             result = await script.step(turn, "quick", "quick")
         await script.interrupt()
         return result

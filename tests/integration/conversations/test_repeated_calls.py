@@ -326,7 +326,7 @@ async def assert_times_out_again(shop, call):
     async def act(_text):
         try:
             return await call()
-        except (CallTimeoutError, asyncio.TimeoutError):
+        except TimeoutError, CallTimeoutError:
             return await ask("What instead?")
 
     await shop.host_function(act)

@@ -1,6 +1,5 @@
 """A request's ``tool_call_id`` names the call that waits, in every framework and for every way of asking."""
 
-import sys
 from importlib import import_module
 
 import pytest
@@ -41,8 +40,6 @@ def interrupting_tool():
         """Interrupts in a thread."""
         return f"<refunded {order}>" if imported("langgraph.types.interrupt")("Refund?") else "denied"
 
-    if sys.version_info < (3, 11):
-        pytest.skip("interrupt() needs the config of its tool")
     return refund
 
 

@@ -316,12 +316,12 @@ Address = str
 async def test_crash_sends_no_second_mail_and_changes_no_key(build, is_async, results):
     mails = []
 
-    def mail(to: "Address") -> str:
+    def mail(to: Address) -> str:
         """Sends a mail."""
         effect("mail", may_repeat=True, apply=lambda: mails.append(to))
         return "sent"
 
-    async def mail_async(to: "Address") -> str:
+    async def mail_async(to: Address) -> str:
         """Sends a mail."""
         return mail(to)
 

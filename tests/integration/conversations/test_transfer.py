@@ -6,7 +6,7 @@ import json
 import logging
 import operator
 import traceback
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Annotated, TypedDict
 
 import httpx
@@ -32,7 +32,7 @@ FRAMEWORKS = ["pydantic_ai", "langgraph", "openai_agents"]
 PRIVATE = "My diagnosis"
 PNG = b"\x89PNG\xfb\xff\xfe" * 9
 PHOTO_URL = f"data:image/png;base64,{base64.b64encode(PNG).decode()}"
-MAY = datetime(2024, 5, 1, tzinfo=timezone.utc)
+MAY = datetime(2024, 5, 1, tzinfo=UTC)
 
 
 def dialogue(*texts):

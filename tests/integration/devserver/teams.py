@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import operator
-import sys
 import uuid
 from pathlib import Path
 from typing import Annotated, Literal, TypedDict
@@ -219,6 +218,5 @@ async def setup(runtime):
     await host(runtime, graph_of_researchers(), name="research")
     await host(runtime, graph_team(), name="debate")
     await host(runtime, graph_without_messages(), name="blurbs")
-    if sys.version_info >= (3, 11):
-        await host_framework_teams(runtime)
+    await host_framework_teams(runtime)
     await Shelf.register(runtime, "shelf", lambda: Shelf("Writes books off"))

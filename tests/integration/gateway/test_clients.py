@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TypeVar
 
 import grpc
 import pytest
@@ -26,7 +25,6 @@ from zmqagents import BackpressureError, PeerLost, SerializationError
 
 pytestmark = pytest.mark.integration
 
-ClientT = TypeVar("ClientT", bound=Client)
 
 TOKEN = "a-token-of-this-test"
 
@@ -54,7 +52,7 @@ async def gateway(cluster: Cluster) -> AsyncIterator[GatewayOfTest]:
 
 
 @contextlib.asynccontextmanager
-async def opened(client: ClientT) -> AsyncIterator[ClientT]:
+async def opened[ClientT: Client](client: ClientT) -> AsyncIterator[ClientT]:
     """The client with its channel open; closed with the block."""
     try:
         await client.open()

@@ -6,7 +6,7 @@ import itertools
 import json
 import re
 from collections import Counter
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from autogen_core import AgentId
@@ -52,7 +52,7 @@ def set_times(monkeypatch):
     """Takes the milliseconds at which the next turns finish."""
 
     def set_them(times_ms):
-        start = datetime(2030, 1, 1, tzinfo=timezone.utc)
+        start = datetime(2030, 1, 1, tzinfo=UTC)
         monkeypatch.setattr(taker, "time_of", lambda _: start + timedelta(milliseconds=next(times_ms)))
 
     return set_them

@@ -50,7 +50,7 @@ class Load:
         while True:
             try:
                 return await attempt()
-            except (PeerLost, UndeliverableException, CallTimeoutError, StateError):
+            except PeerLost, UndeliverableException, CallTimeoutError, StateError:
                 self.retries += 1
                 await asyncio.sleep(RETRY_S)
             except Exception:  # noqa: BLE001 - exit at once, or the other senders' errors would bury this one

@@ -138,7 +138,7 @@ async def retried(request, *arguments, **options):
     while True:
         try:
             return await request(*arguments, **options)
-        except (PeerLost, StateError, UndeliverableException):  # the last: `remind` never reached that host
+        except PeerLost, StateError, UndeliverableException:  # the last: `remind` never reached that host
             await asyncio.sleep(0.05)
 
 

@@ -146,7 +146,7 @@ async def once_available(call):
         while True:
             try:
                 return await call()
-            except (StateError, StoreError):
+            except StateError, StoreError:
                 await asyncio.sleep(0.05)
 
     return await within(retry())

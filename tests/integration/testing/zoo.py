@@ -3,7 +3,7 @@
 import asyncio
 import random
 import uuid
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, event, rpc
 
@@ -94,7 +94,7 @@ async def wrong_key_drawn_in_its_step(self, job):
 
 
 async def wrong_time_in_a_keyed_request(self, job):
-    await step("charge", lambda: service("charge", 90, datetime.now(timezone.utc).isoformat(), key=job))
+    await step("charge", lambda: service("charge", 90, datetime.now(UTC).isoformat(), key=job))
 
 
 async def wrong_id_drawn_outside_steps(self, job):
@@ -237,7 +237,7 @@ async def right_compensation(self, job):
     try:
         await step("reserve", service, "reserve", key=job)
         await wait_for_signal("paid", timeout_s=86_400)
-    except (TimeoutError, asyncio.CancelledError):
+    except TimeoutError, asyncio.CancelledError:
         await step("release", service, "release", key=f"{job}/release")
 
 

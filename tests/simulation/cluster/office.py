@@ -131,7 +131,7 @@ class Hall(Book):
             await wait_for_signal("packed", timeout_s=2 if work.number % 3 == 2 else FOREVER_S)
             patiently = step.options(retry=Retry(attempts=3, on=FlakyError, backoff_s=0.1), timeout_s=FOREVER_S)
             await service.step("ship", number, runner=patiently, failures=math.inf if work.flaky else 1)
-        except (FlakyError, TimeoutError):
+        except FlakyError, TimeoutError:
             await service.step("refund", number)
             return [number, "refunded"]
         return [number, "shipped"]

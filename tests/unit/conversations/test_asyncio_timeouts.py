@@ -16,7 +16,7 @@ class Shop:
     async def ship_or_refund(self, turn):
         try:
             await asyncio.wait_for(self._plan_and_ship(turn), 10)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             await turn.step("refund", self._refund, tool_name="refund")
             return "refunded"
         return "shipped"

@@ -83,7 +83,7 @@ def replayed(tool, create=Deps):
     "value",
     [
         {1: (2, {3}), "pairs": frozenset()},
-        [Decimal("1.10"), uuid4(), dt.datetime.now(dt.timezone.utc), dt.date(2030, 1, 2), float("inf"), 2**70],
+        [Decimal("1.10"), uuid4(), dt.datetime.now(dt.UTC), dt.date(2030, 1, 2), float("inf"), 2**70],
         Colour.RED,
         Price(cents=3),
         User("ann"),

@@ -12,7 +12,6 @@ from tests.support.clusters import eventually, within
 from zmqagents import RemoteCallError
 from zmqagents.runtime.operations import flow_control as waiting_room
 from zmqagents.runtime.operations.flow_control import StartupQueue
-from zmqagents.runtime.tasks import HAS_TASK_CANCELLING
 
 _place: ContextVar[str] = ContextVar("place", default="nowhere")
 
@@ -84,7 +83,6 @@ async def test_unsendable_message_fails_its_sender_and_unblocks_the_next(door: D
     assert str(door.refused["a"]) == "no"
 
 
-@pytest.mark.skipif(not HAS_TASK_CANCELLING, reason="needs Python 3.11")
 async def test_message_that_cancels_itself_while_being_sent_unblocks_the_next(door: Door) -> None:
     door.room.open()
     await door.enter("first", asyncio.CancelledError())

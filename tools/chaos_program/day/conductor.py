@@ -130,7 +130,7 @@ class Day:
             visitor = Visitor(Browser(http, name), self._journal, name, self._seed)
             try:
                 await asyncio.wait_for(visitor.visit(), VISIT_S)
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 raise ChaosError(f"{name} is still waiting after {VISIT_S:g} s") from None
             if self._spared is not None:
                 self._sizes_mib.append(psutil.Process(self._spared.pid).memory_info().rss / (1 << 20))

@@ -69,7 +69,7 @@ class Browser:
                 _check_transient(response)
             await asyncio.sleep(POLL_S)
 
-    async def events(self, path: str) -> AsyncGenerator[tuple[str, Any], None]:
+    async def events(self, path: str) -> AsyncGenerator[tuple[str, Any]]:
         """Yield the names and data of server-sent events, and reconnect as ``EventSource`` does."""
         fields = {"id": ""}
         while True:

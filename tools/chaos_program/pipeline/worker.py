@@ -117,7 +117,7 @@ def _run(serve: Serve, setup: Setup, conductor: Connection) -> None:
 def _obey(conductor: Connection) -> None:
     try:
         function, argument = conductor.recv()
-    except (EOFError, ConnectionError):  # the conductor has ended
+    except EOFError, ConnectionError:  # the conductor has ended
         os._exit(1)
     function(argument)
 

@@ -60,7 +60,7 @@ class World:
             self._journal.write("began", **subject)
             try:
                 return await function()
-            except (ConnectionError, LookupError):
+            except ConnectionError, LookupError:
                 self._journal.write("raised", **subject)
                 raise
 
@@ -129,7 +129,7 @@ class Shop(RoutedAgent):
         try:
             await wait_for_job(await runtime.submit(order, AgentId(WAREHOUSE, order.key), job_id=order.job_id))
             await world.step("ship", lambda: world.unreliable("ship", COURIER_FAILURE_RATE, ConnectionError), retrying)
-        except (ConnectionError, LookupError):
+        except ConnectionError, LookupError:
             await world.step("refund", lambda: world.request("refund"))
             outcome = "refund"
         else:

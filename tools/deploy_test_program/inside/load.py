@@ -125,7 +125,7 @@ class Load:
     async def _succeeds(self, name: str, work: Awaitable[None]) -> bool:
         try:
             await asyncio.wait_for(work, VISIT_S)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             self._findings[-1].append(f"{name} is still waiting after {VISIT_S:g} s")
         except VisitError as error:
             self._findings[-1].append(f"{name}: {error}")

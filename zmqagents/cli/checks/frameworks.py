@@ -75,7 +75,7 @@ async def _run_probe(package: str, folder: str) -> ProbeReport:
     )
     try:
         _, log = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
-    except asyncio.TimeoutError:
+    except TimeoutError:
         return ProbeReport([f"the scripted turns did not finish within {TIMEOUT_S} s"])
     finally:
         if process.returncode is None:  # after the timeout, or Ctrl-C
@@ -83,7 +83,7 @@ async def _run_probe(package: str, folder: str) -> ProbeReport:
             await process.wait()
     try:
         return ProbeReport(*json.loads(await asyncio.to_thread(Path(folder, REPORT_FILE).read_bytes)))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         last_line = log.decode(errors="replace").strip().rpartition("\n")[2]
         return ProbeReport([f"the test process exited with status {process.returncode}: {last_line or 'no output'}"])
 

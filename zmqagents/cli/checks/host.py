@@ -73,10 +73,10 @@ def _synchronised() -> bool | None:
             timeout=_TIMEDATECTL_S,
             check=False,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     return {"yes": True, "no": False}.get(reported.stdout.strip()) if reported.returncode == 0 else None
 
 
 def _text(time_s: float) -> str:
-    return datetime.datetime.fromtimestamp(time_s, datetime.timezone.utc).strftime("%Y-%m-%d %H:%M:%S UTC")
+    return datetime.datetime.fromtimestamp(time_s, datetime.UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

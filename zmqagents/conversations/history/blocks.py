@@ -17,12 +17,10 @@ from collections.abc import Callable, Iterable
 from decimal import Decimal
 from operator import is_
 from types import NoneType
-from typing import Any, Generic, TypeVar
+from typing import Any
 from uuid import UUID
 
 from pydantic import BaseModel
-
-FormT = TypeVar("FormT")
 
 BLOCK_ITEMS = 32  # a change costs so many items; so does the end of the list, which is serialized in every turn
 
@@ -100,7 +98,7 @@ def _is_transparent(cls: type[Any]) -> bool:
     return dataclasses.is_dataclass(cls) and not has_slots and not issubclass(cls, Iterable)
 
 
-class Block(Generic[FormT]):
+class Block[FormT]:
     """Consecutive items of a list, and their serialized ``form``."""
 
     __slots__ = ("_fingerprint", "form", "items")
@@ -121,7 +119,7 @@ class Block(Generic[FormT]):
         return len(found) == len(self.items) and all(map(is_, found, self.items))
 
 
-def blocks_of(
+def blocks_of[FormT](
     items: list[Any], earlier: Iterable[Block[FormT]], serialize: Callable[[list[Any]], FormT]
 ) -> list[Block[FormT]]:
     """Cut a list into blocks. The ``earlier`` ones are reused wherever they occur, unless they have changed."""

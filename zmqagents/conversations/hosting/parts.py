@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import TypeGuard
+from typing import TypeGuard, assert_never
 
 from msgspec import Struct, json
-from typing_extensions import assert_never
 
 from zmqagents.conversations.messages import (
     ConversationPart,
@@ -67,5 +66,5 @@ def _encode(message: ConversationPart) -> Payload | None:
     """Encode a part faster than the runtime, which spends most of its time on proving that JSON loses nothing."""
     try:
         return ConversationPart.__name__, JSON, json.encode(message)
-    except (UnicodeEncodeError, TypeError):  # a lone surrogate, or a subclass of str
+    except UnicodeEncodeError, TypeError:  # a lone surrogate, or a subclass of str
         return None

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from zmqagents.conversations.context import TurnContext
-
-T = TypeVar("T")
 
 MAX_LEVELS = 3  # an object, its dictionary of lists, and their items
 
@@ -40,7 +38,7 @@ class WatchedTurn(TurnContext):
         before = outlines()
         self._on_caught_up = compare
 
-    async def step(self, name: str, function: Callable[[], Awaitable[T]], **options: Any) -> T:
+    async def step[T](self, name: str, function: Callable[[], Awaitable[T]], **options: Any) -> T:
         """Run or replay a step, comparing the watched state before the first step that runs."""
 
         def run() -> Awaitable[T]:

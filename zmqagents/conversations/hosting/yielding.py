@@ -21,7 +21,7 @@ from contextlib import (
     contextmanager,
     suppress,
 )
-from typing import Any, TypeVar
+from typing import Any
 
 from zmqagents._logging import Log
 from zmqagents.conversations.context import TurnContext
@@ -31,13 +31,12 @@ from zmqagents.runtime.api.serialization import members_of
 
 logger = Log()
 
-T = TypeVar("T")
 
 _YIELDING = (AsyncGenerator, Generator, AbstractAsyncContextManager, AbstractContextManager)
 _MISCOUNTS = [("generator didn't yield",), ("generator didn't stop",)]  # the arguments of contextlib's RuntimeErrors
 
 
-async def run_with(returned: Any, turn: TurnContext, work: Callable[[], Awaitable[T]], token: TurnToken) -> T:
+async def run_with[T](returned: Any, turn: TurnContext, work: Callable[[], Awaitable[T]], token: TurnToken) -> T:
     """Set ``turn.options`` from what ``options`` has returned, and do the work, which the host cancels by ``token``."""
     if inspect.isawaitable(returned):
         returned = await returned

@@ -76,7 +76,7 @@ def unpacked(document: str) -> str:
     return _PACKED_PART.sub(lambda found: base64.b64decode(found[1]).decode(), document)
 
 
-async def unpacked_events(events: AsyncIterable[Any], line_end: str) -> AsyncGenerator[bytes, None]:
+async def unpacked_events(events: AsyncIterable[Any], line_end: str) -> AsyncGenerator[bytes]:
     """Yield the SDK's events, encoded. They are dictionaries for JSON-RPC, and objects for HTTP+JSON."""
     try:
         async for event in events:

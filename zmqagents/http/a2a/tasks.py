@@ -58,7 +58,7 @@ class TaskId(NamedTuple):
         try:
             context, _, turn = base64.urlsafe_b64decode(text + "==").decode().partition("/")
             parsed = cls(check_id("context", context), check_id("turn", turn))
-        except (ValueError, ProblemError):
+        except ValueError, ProblemError:
             raise TaskNotFoundError from None
         if str(parsed) != text:
             raise TaskNotFoundError

@@ -47,7 +47,7 @@ def without_unread_values(body: bytes) -> bytes:
         if message is None:
             message = message_to_read(_decode_messages(request.messages), request.message_id)
         message.parts = _decode_parts(message.parts)
-    except (msgspec.DecodeError, UnicodeDecodeError, IndexError):
+    except msgspec.DecodeError, UnicodeDecodeError, IndexError:
         return body
     for part in message.parts:
         if part.output and not is_question(part):

@@ -5,9 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Generic, TypeVar
-
-from typing_extensions import assert_never
+from typing import assert_never
 
 from zmqagents.conversations import CustomEvent, ReasoningDelta, TextDelta, ToolCall, ToolResult
 from zmqagents.conversations.messages import TurnPart
@@ -16,10 +14,8 @@ from zmqagents.http.threads.thread import Card, Text, Thread
 from zmqagents.http.turns import part_of
 from zmqagents.runtime.api.jobs import Job, JobPart, JobStatus
 
-ThreadT = TypeVar("ThreadT", bound=Thread)
 
-
-class ThreadStream(ABC, Generic[ThreadT]):
+class ThreadStream[ThreadT: Thread](ABC):
     """The base of a protocol's stream. It divides deltas into messages in the same way as the history does."""
 
     def __init__(self, thread: ThreadT) -> None:
@@ -57,7 +53,7 @@ class ThreadStream(ABC, Generic[ThreadT]):
     def _custom_event(self, event: CustomEvent) -> bytes:
         """Return the event for a value that the agent's own code has streamed."""
 
-    async def _turn_events(self, job: Job) -> AsyncGenerator[bytes, None]:
+    async def _turn_events(self, job: Job) -> AsyncGenerator[bytes]:
         """Yield a turn's events until its job has ended in any way."""
         yield await self._begin_turn(job)
         async with aclosing(follow(job)) as items:

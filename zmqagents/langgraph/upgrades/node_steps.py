@@ -191,7 +191,7 @@ def _with_ids(value: Any, holds_messages: bool) -> Any:  # noqa: FBT001
     if holds_messages and all(isinstance(item, BaseMessage | dict | tuple | str) for item in items):
         try:
             value = items = convert_to_messages(items)
-        except (ValueError, NotImplementedError):  # for example an Overwrite in the form of a dictionary
+        except ValueError, NotImplementedError:  # for example an Overwrite in the form of a dictionary
             return value
     for item in items:
         if isinstance(item, BaseMessage) and item.id is None:

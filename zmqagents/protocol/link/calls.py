@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import heapq
 from enum import IntEnum
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import Struct, field
 
@@ -32,7 +32,6 @@ class Adoption(NamedTuple):
     to: NodeId
 
 
-TokenT = TypeVar("TokenT")
 """Any object that the caller wants back with the outcome, such as a future."""
 
 
@@ -95,7 +94,7 @@ class PartsOut(Struct):
     sent_bytes: int = 0
 
 
-class Pending(Struct, Generic[TokenT]):
+class Pending[TokenT](Struct):
     """One pending call."""
 
     peer: NodeId
@@ -119,7 +118,7 @@ class _Unanswered(Struct):
     """The abandoned calls, each with the load that counts it and its weight."""
 
 
-class PendingCalls(Generic[TokenT]):
+class PendingCalls[TokenT]:
     """Calls that this node has made."""
 
     def __init__(self, limits: CallLimits | None = None) -> None:
@@ -234,7 +233,7 @@ class PendingCalls(Generic[TokenT]):
         return self._deadlines[0][0] if self._deadlines else None
 
 
-class Serving(Struct, Generic[TokenT]):
+class Serving[TokenT](Struct):
     """One call being served."""
 
     weight_bytes: int
@@ -244,7 +243,7 @@ class Serving(Struct, Generic[TokenT]):
     """The state of the streamed response, if the caller wants one."""
 
 
-class ServedCalls(Generic[TokenT]):
+class ServedCalls[TokenT]:
     """Calls that this node serves for others."""
 
     def __init__(self, limits: CallLimits | None = None) -> None:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Iterable, Mapping
-from enum import Enum
+from enum import StrEnum
 
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.protocol.wire.records import HostedType
@@ -25,7 +25,7 @@ from zmqagents.protocol.wire.records import HostedType
 MAX_ROUNDS = 1_024  # groups with a round-robin state; beyond that, the oldest is dropped
 
 
-class Policy(str, Enum):
+class Policy(StrEnum):
     """How a type's agents, or the messages to them, are spread over its hosts. The values are those in records."""
 
     BY_KEY = "by_key"

@@ -6,16 +6,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Generic, TypeVar
 from zlib import crc32
 
 MAX_UNPAGED = 64  # entries; decoding so many takes less than a millisecond
 MAX_PAGES = 256  # SPEC.md section 10; with 10,000 entries, 40 per page
 
-V = TypeVar("V")
 
-
-class MapPage(Generic[V]):
+class MapPage[V]:
     """Some entries of a map, and their encoding, which is cached on first use. The entries never change."""
 
     __slots__ = ("encoded", "entries")
@@ -25,7 +22,7 @@ class MapPage(Generic[V]):
         self.encoded = encoded
 
 
-class Pages(Mapping[str, V]):
+class Pages[V](Mapping[str, V]):
     """The union of the pages, as one map."""
 
     __slots__ = ("pages",)
@@ -46,7 +43,7 @@ class Pages(Mapping[str, V]):
         return sum(len(page.entries) for page in self.pages)
 
 
-def paged(entries: Mapping[str, V]) -> Mapping[str, V]:
+def paged[V](entries: Mapping[str, V]) -> Mapping[str, V]:
     """Divide a map into pages if it is large."""
     if isinstance(entries, Pages) or len(entries) <= MAX_UNPAGED:
         return entries
@@ -56,14 +53,14 @@ def paged(entries: Mapping[str, V]) -> Mapping[str, V]:
     return Pages(tuple(map(MapPage, pages)))
 
 
-def values_of(entries: Mapping[str, V]) -> Iterable[V]:
+def values_of[V](entries: Mapping[str, V]) -> Iterable[V]:
     """Return a map's values. ``Pages.values`` would look up each by its key."""
     if isinstance(entries, Pages):
         return (value for page in entries.pages for value in page.entries.values())
     return entries.values()
 
 
-def changed(entries: Mapping[str, V], key: str, value: V | None) -> Mapping[str, V]:
+def changed[V](entries: Mapping[str, V], key: str, value: V | None) -> Mapping[str, V]:
     """Return a copy of a result of ``paged`` in which the key has another value, or is removed for None."""
     if not isinstance(entries, Pages):
         return paged(_with(entries, key, value))
@@ -75,7 +72,7 @@ def changed(entries: Mapping[str, V], key: str, value: V | None) -> Mapping[str,
     return result
 
 
-def difference(old: Mapping[str, V], new: Mapping[str, V]) -> tuple[list[V], list[V]]:
+def difference[V](old: Mapping[str, V], new: Mapping[str, V]) -> tuple[list[V], list[V]]:
     """Return the removed and the added entries; a changed one is in both. Pages that both maps share are skipped."""
     if isinstance(old, Pages) and isinstance(new, Pages) and len(old.pages) == len(new.pages):
         pairs = [(a.entries, b.entries) for a, b in zip(old.pages, new.pages, strict=True) if a is not b]
@@ -91,7 +88,7 @@ def _page_index(key: str) -> int:
     return crc32(key.encode()) % MAX_PAGES
 
 
-def _with(entries: Mapping[str, V], key: str, value: V | None) -> dict[str, V]:
+def _with[V](entries: Mapping[str, V], key: str, value: V | None) -> dict[str, V]:
     result = dict(entries)
     if value is None:
         result.pop(key, None)

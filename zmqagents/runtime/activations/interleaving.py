@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Generato
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, TypeAlias, cast
 
 from autogen_core import Agent
 
@@ -27,7 +27,6 @@ from zmqagents.errors import SerializationError, StoreError
 from zmqagents.runtime.activations.persistence import state_of, state_version_of
 from zmqagents.runtime.serialization.state import decode_state, encode_state
 
-T = TypeVar("T")
 EndStep: TypeAlias = Callable[[], object] | None
 """An optional callback that ``Stepwise`` runs when its coroutine next pauses at an ``await`` or finishes."""
 
@@ -256,7 +255,7 @@ class OtherChanges:
         return state
 
 
-class Stepwise(Generic[T]):
+class Stepwise[T]:
     """An awaitable that calls ``begin_step`` before each step of a coroutine, and any returned callback after it."""
 
     __slots__ = ("_begin_step", "_coroutine")
@@ -307,7 +306,7 @@ def snapshot_of(agent: Agent) -> bytes | None:
     return at_once(state_of(agent))
 
 
-def at_once(saving: Coroutine[Any, Any, T]) -> T | None:
+def at_once[T](saving: Coroutine[Any, Any, T]) -> T | None:
     """Run a coroutine synchronously. Returns None if it raises, or if it has to wait, which closes it."""
     try:
         saving.send(None)

@@ -130,7 +130,7 @@ async def _state_of(agent: Agent) -> bytes | None:
     timer = None if task is None else asyncio.get_running_loop().call_later(SAVE_S, task.cancel)
     try:
         return await state_of(agent)
-    except (Exception, asyncio.CancelledError):  # noqa: BLE001 - then the handler counts as having changed it
+    except Exception, asyncio.CancelledError:  # noqa: BLE001 - then the handler counts as having changed it
         return None
     finally:
         if timer is not None:

@@ -68,6 +68,6 @@ def position_of(updated: str) -> int:
         return MAX_NUMBER
     try:
         updated_ms = round(datetime.fromisoformat(updated).timestamp() * 1_000)
-    except (ValueError, OverflowError, OSError):  # an imported state may have been edited
+    except ValueError, OverflowError, OSError:  # an imported state may have been edited
         updated_ms = 0
     return MAX_NUMBER - max(updated_ms, 1)

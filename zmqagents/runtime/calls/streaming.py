@@ -11,10 +11,9 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 from autogen_core import MessageHandlerContext
-from typing_extensions import Self
 
 from zmqagents._tasks import catch_exit, create_task, result_or_exit
 from zmqagents.driver import Driver

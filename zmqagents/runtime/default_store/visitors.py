@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeVar
 
 from zmqagents.runtime.schema import JOURNAL, MESSAGE, POSITION, backlog_of, blocked_queue_of, markers_of, queue_of
 from zmqagents.state.reads import (
@@ -19,8 +18,6 @@ from zmqagents.state.reads import (
     Read,
 )
 from zmqagents.state.records import StoredRecord, Write
-
-_Keyed = TypeVar("_Keyed", StoredRecord, QueueCursor)
 
 _VISITORS = f"{INTERNAL}visitor/"  # and a project, a slash and a record's own key or queue
 
@@ -78,7 +75,7 @@ class Prefix:
             return cursor
         return QueueCursor(self.text + cursor.queue, cursor.due_ms, self.text + cursor.key)
 
-    def strip(self, stored: _Keyed) -> _Keyed:
+    def strip[Keyed: (StoredRecord, QueueCursor)](self, stored: Keyed) -> Keyed:
         """Return a record or cursor as the visitor knows it."""
         return stored._replace(key=stored.key.removeprefix(self.text), queue=stored.queue.removeprefix(self.text))
 

@@ -114,7 +114,7 @@ def _loops_in(file: str, function: str, first_line: int) -> list[range] | None:
     """
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
-    except (SyntaxError, ValueError):  # the file has changed since its import
+    except SyntaxError, ValueError:  # the file has changed since its import
         return None
     loops = []
     is_found = function.startswith("<")  # a lambda or a comprehension has no name to look for

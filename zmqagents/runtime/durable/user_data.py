@@ -31,7 +31,6 @@ from zmqagents.runtime.durable.store.journal_records import read_all_entries
 from zmqagents.runtime.durable.store.reminder_rows import ReminderRows
 from zmqagents.runtime.durable.store.storage import (
     PAGE,
-    KeyedT,
     MessageStore,
     by_prefix,
     link_writes,
@@ -54,13 +53,14 @@ from zmqagents.runtime.schema import (
     position_of,
 )
 from zmqagents.state.group_commit import GroupCommit
-from zmqagents.state.records import RecordStore, Transaction
+from zmqagents.state.records import RecordStore, StoredRecord, Transaction
+from zmqagents.state.store import Row
 
 MAX_PASSES = 16  # each finds what handlers have written during the previous one, and another generation of children
 _LAST_CHAR = chr(0x10FFFF)
 
 
-async def _keys_with(
+async def _keys_with[KeyedT: (Row, StoredRecord)](
     read: Callable[[str, str, int], Awaitable[list[KeyedT]]], start: str, prefix: str, size: int, *, slashes: int = 1
 ) -> AsyncIterator[str]:
     """Yield the keys ``START TYPE/KEY`` whose ``KEY`` has a user's prefix. ``slashes`` is the number before ``KEY``."""

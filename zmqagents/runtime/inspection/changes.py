@@ -44,7 +44,7 @@ class ChangeWatcher:
         self._watches: dict[str, set[_Watch]] = {}
         """The watches by agent type. Each type has a task, so that one without hosts holds up no other."""
 
-    async def changes(self, agent: AgentKey) -> AsyncGenerator[None, None]:
+    async def changes(self, agent: AgentKey) -> AsyncGenerator[None]:
         """Yield once the conversation is watched, and then after its changes. A slow reader gets several as one."""
         [version] = await self._versions_of([agent])  # before the first yield, so that no later change is missed
         watch, agent_type = _Watch(agent, version), agent_type_of(agent)

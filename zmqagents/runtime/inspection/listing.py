@@ -79,7 +79,7 @@ class _Scanned(NamedTuple):
     """The summary of a message whose contents were read."""
 
 
-_Scan: TypeAlias = AsyncGenerator[_Scanned, None]
+_Scan: TypeAlias = AsyncGenerator[_Scanned]
 
 
 async def read(store: GroupCommit, request: InspectRequest) -> Inspection:
@@ -328,9 +328,7 @@ async def _pending(store: RecordStore, request: ListRequest, after: Cursor) -> _
                 yield _Scanned(cursor, message_of(record))
 
 
-async def _queues_of(
-    store: RecordStore, agent_type: str, first: str, *, with_backlogs: bool
-) -> AsyncGenerator[str, None]:
+async def _queues_of(store: RecordStore, agent_type: str, first: str, *, with_backlogs: bool) -> AsyncGenerator[str]:
     """Yield a type's queues in a stable order, from ``first`` on."""
     queues = [queue_of(agent_type), blocked_queue_of(agent_type)]
     after = ""

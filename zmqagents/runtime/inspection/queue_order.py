@@ -26,7 +26,7 @@ SHORT_QUEUE = 1_000  # records, which is half of a listing's budget
 CLOCK_ERROR_MS = 60_000  # far more than two processes' estimates of the store's clock differ
 MAX_LANES = 6  # of one queue; each may read the others' records too
 
-_Records: TypeAlias = AsyncGenerator[StoredRecord, None]
+_Records: TypeAlias = AsyncGenerator[StoredRecord]
 
 
 class Finished(NamedTuple):
@@ -40,7 +40,7 @@ class Finished(NamedTuple):
     """The lanes with which to continue. A new survey could move a message to a position that the reader has passed."""
 
 
-_Lane: TypeAlias = AsyncGenerator[Finished, None]
+_Lane: TypeAlias = AsyncGenerator[Finished]
 
 
 # -- by the time of finishing --------------------------------------------------------------------------------------

@@ -6,11 +6,10 @@ import asyncio
 from collections.abc import Awaitable
 from dataclasses import replace
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 from autogen_core import AgentId
 from opentelemetry.trace import NoOpTracerProvider
-from typing_extensions import override
 
 from zmqagents._platform import environment
 from zmqagents.config import VARIABLES, Concurrency, RuntimeConfig

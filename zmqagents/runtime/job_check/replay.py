@@ -14,10 +14,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from traceback import walk_tb
-from typing import Any, Literal, NamedTuple, NoReturn, TypeAlias
+from typing import Any, Literal, NamedTuple, NoReturn, TypeAlias, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from zmqagents._tasks import create_task
 from zmqagents.errors import JobError, SerializationError

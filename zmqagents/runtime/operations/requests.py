@@ -18,7 +18,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias, cast
 
 import msgspec
 from autogen_core.exceptions import UndeliverableException
@@ -36,10 +36,6 @@ from zmqagents.runtime.context import PartSender, current_chain
 from zmqagents.runtime.operations.flow_control import check_size
 from zmqagents.runtime.serialization.exceptions import A_PEER, UNAVAILABLE, mark_unavailable, undeliverable
 
-ArgumentT = TypeVar("ArgumentT")
-ResultT = TypeVar("ResultT")
-ResultT_contra = TypeVar("ResultT_contra", contravariant=True)
-
 UNREACHABLE = (PeerLost, UndeliverableException)
 """What asking a node raises if it is gone, is stopping, or doesn't know the operation: another may be asked."""
 
@@ -51,7 +47,7 @@ RawHandler: TypeAlias = Callable[[AgentKey, bytes], Awaitable[bytes]]
 
 
 @dataclass(frozen=True)
-class OperationSpec(Generic[ArgumentT, ResultT]):
+class OperationSpec[ArgumentT, ResultT]:
     """An operation's wire code, and the types of its argument and its result."""
 
     code: f.Operation
@@ -93,19 +89,19 @@ class OperationSpec(Generic[ArgumentT, ResultT]):
         return decoded
 
 
-class Responder(Protocol[ResultT_contra]):
+class Responder[ResultT](Protocol):
     """Ends one operation that was ``started_by`` a function. Once its caller has given up, the methods do nothing."""
 
     on_cancel: Callable[[], object] | None
     """A callback for when the caller gives up first."""
 
-    def respond(self, result: ResultT_contra) -> None:
+    def respond(self, result: ResultT) -> None:
         """End the operation with this result."""
 
     def fail(self, error: BaseException) -> None:
         """End the operation with this exception."""
 
-    def defer(self, rest: Callable[[], Awaitable[ResultT_contra]]) -> None:
+    def defer(self, rest: Callable[[], Awaitable[ResultT]]) -> None:
         """End the operation with what ``rest`` returns or raises, in a task."""
 
 
@@ -230,7 +226,7 @@ class Operations:
             raise UndeliverableException(f"{self._node.record.instance_id} has stopped")
         return encode_json(await handler.perform(handler.spec.decode_argument(payload), **sender))
 
-    async def ask(
+    async def ask[ArgumentT, ResultT](
         self,
         node_id: NodeId,
         spec: OperationSpec[ArgumentT, ResultT],
@@ -262,7 +258,7 @@ class Operations:
             mark_unavailable(error, A_PEER)
         return error
 
-    async def try_ask(
+    async def try_ask[ArgumentT, ResultT](
         self, node_id: NodeId, spec: OperationSpec[ArgumentT, ResultT], argument: ArgumentT, *, timeout_s: float
     ) -> ResultT | NoResponse:
         """Perform an operation on a node, and return ``NoResponse`` instead of raising one of ``NO_RESPONSE``."""
@@ -271,7 +267,7 @@ class Operations:
         except NO_RESPONSE as error:
             return NoResponse(error)
 
-    async def send(
+    async def send[ArgumentT](
         self,
         peer: Record,
         spec: OperationSpec[ArgumentT, Any],

@@ -123,7 +123,7 @@ def parse(payload: Attached, joiner_at: Callable[[Any, Path], Joiner | None]) ->
         found = [
             (container, path[-1], joiner_at(data, path)) for container, path in _stand_in_paths(data, (), attachments)
         ]
-    except (ValueError, RecursionError):  # reading the whole JSON raises the right error
+    except ValueError, RecursionError:  # reading the whole JSON raises the right error
         return None
     targets = [(container, key, join) for container, key, join in found if join is not None]
     if len(targets) != len(attachments):

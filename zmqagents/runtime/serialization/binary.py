@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import RootModel
 
@@ -20,14 +20,12 @@ from zmqagents.runtime.serialization.pydantic_models import restore_unset, unset
 from zmqagents.runtime.serialization.tagged.compiler import instance_of
 from zmqagents.runtime.serialization.tagged.instances import restoring
 
-T = TypeVar("T")
-
 _VALUE = "$value"
 _TYPES = "$types"
 _UNSET = "$unset"
 
 
-class MsgpackSerializer(StructuredSerializer[T]):
+class MsgpackSerializer[T](StructuredSerializer[T]):
     """MessagePack. Integers are limited to 64 bits.
 
     Args:
@@ -49,7 +47,7 @@ class MsgpackSerializer(StructuredSerializer[T]):
         self.read = _reader(cls, partial(msgpack.unpackb, strict_map_key=False, timestamp=3))
 
 
-class CborSerializer(StructuredSerializer[T]):
+class CborSerializer[T](StructuredSerializer[T]):
     """CBOR (RFC 8949).
 
     Args:

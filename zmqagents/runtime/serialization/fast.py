@@ -43,7 +43,7 @@ def msgspec_reads(cls: type[Any]) -> bool:
     try:
         root = inspect.type_info(cls)
         json.Decoder(cls)
-    except (TypeError, ValueError, NameError, AttributeError, SyntaxError):  # raised by msgspec for an unsupported type
+    except TypeError, ValueError, NameError, AttributeError, SyntaxError:  # raised by msgspec for an unsupported type
         return False
     return all(map(_is_simple, reachable(root, _children)))
 
@@ -119,7 +119,7 @@ def writer(cls: type[Any], encode: Callable[[Any], bytes]) -> Callable[[Any], by
             if type(text) is str and len(text) >= LARGE:
                 try:
                     return _write_text(to_builtins(message, str_keys=True), name, encode)
-                except (TypeError, KeyError):  # msgspec has no such text, or raises the right error
+                except TypeError, KeyError:  # msgspec has no such text, or raises the right error
                     break
         return encode(message)
 

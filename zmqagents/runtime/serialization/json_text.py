@@ -228,5 +228,5 @@ def _text(written: bytes) -> str | None:
         if b"\\" not in written or orjson.dumps(text) == written:
             return text
         return None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None

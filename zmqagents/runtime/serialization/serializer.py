@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload, Part
@@ -19,12 +19,10 @@ from zmqagents.runtime.serialization.json_text import LongText
 from zmqagents.runtime.serialization.names import describe
 from zmqagents.runtime.serialization.shape import bounded
 
-T = TypeVar("T")
-
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
-class Serializer(Generic[T]):
+class Serializer[T]:
     """Serializes one class in one content type."""
 
     cls: type[T]

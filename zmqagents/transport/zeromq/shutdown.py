@@ -87,7 +87,7 @@ def flush(context: zmq.Context[zmq.Socket[bytes]], connections: Sequence[GetConn
             while pending and _await_turns(ticks, deadline_s):
                 now = {get: _progress(get) for get in pending}
                 pending = {get: state for get, state in now.items() if state != pending[get] or not state[1]}
-    except (OSError, struct.error, zmq.ZMQError):  # no such counters, or no descriptors left
+    except OSError, struct.error, zmq.ZMQError:  # no such counters, or no descriptors left
         return False
     return True
 

@@ -169,7 +169,7 @@ def _announced_ttl_s(header: zmq.Frame) -> float:
     """Return the TTL that the sender has announced in its handshake; 0 if there is no valid one."""
     try:
         ttl_ms = int(header.get(TTL_PROPERTY))
-    except (zmq.ZMQError, ValueError):
+    except zmq.ZMQError, ValueError:
         return 0.0
     if not 0 < ttl_ms < 1 << 32:
         return 0.0

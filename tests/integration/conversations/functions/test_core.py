@@ -137,7 +137,7 @@ async def test_tool_that_has_timed_out_times_out_in_the_replay(runtime, caller_o
     async def dig():
         try:
             return await slow.timing_out(caller_of(FunctionTool(slow.dig, "Digs"))("dig", {}))
-        except asyncio.TimeoutError:
+        except TimeoutError:
             slow.release.set()
             return "too late"
 

@@ -110,7 +110,7 @@ async def test_timeout_of_the_handler_expires_again_in_a_replay(run, clerk):
         await recorded("warm-up", clerk.run, "plan")
         try:
             answer = await asyncio.wait_for(recorded("try", clerk.run, "slow"), 1)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             clerk.delays_s.clear()
             answer = await recorded("fall back", clerk.run, "fast")
         fail()

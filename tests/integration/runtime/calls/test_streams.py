@@ -110,7 +110,7 @@ class Scene:
         self.host = host
         self.caller = caller
 
-    async def parts(self, message: Any, agent_type: str = "teller", **options: Any) -> AsyncGenerator[Any, None]:
+    async def parts(self, message: Any, agent_type: str = "teller", **options: Any) -> AsyncGenerator[Any]:
         async with self.caller.stream(message, agent(agent_type), **options) as parts:
             async for part in parts:
                 yield part
@@ -234,7 +234,7 @@ async def test_stream_waits_for_the_start_of_its_runtime(cluster: Cluster) -> No
     assert await within(reading) == [Number(number) for number in range(100)]
 
 
-async def _all(parts: AsyncGenerator[Any, None]) -> list[Any]:
+async def _all(parts: AsyncGenerator[Any]) -> list[Any]:
     return [part async for part in parts]
 
 

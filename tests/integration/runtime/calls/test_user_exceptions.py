@@ -12,11 +12,10 @@ from tests.support.agents import Counter, Echo, agent
 from tests.support.clusters import eventually, within
 from tests.support.messages import Number, Text
 from zmqagents import RemoteCallError, SerializationError, StateError
-from zmqagents.runtime.tasks import HAS_TASK_CANCELLING
 
 pytestmark = pytest.mark.integration
 
-KINDS = [ToolException, SystemExit, *([asyncio.CancelledError] if HAS_TASK_CANCELLING else [])]
+KINDS = [ToolException, SystemExit, asyncio.CancelledError]
 REPORTED = (ToolException, SystemExit, RemoteCallError)
 TOPIC = TopicId("numbers", "default")
 

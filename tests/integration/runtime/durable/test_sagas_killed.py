@@ -2,7 +2,7 @@
 
 import asyncio
 import signal
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import partial
 
 import pytest
@@ -102,7 +102,7 @@ async def test_race_is_decided_by_what_came_first_while_no_worker_ran(caller, st
     await reach(decided, "waiting")
     await first.end()
     await early.signal("bid")
-    await eventually(lambda: (datetime.now(timezone.utc) - deadline).total_seconds() > 0.1)
+    await eventually(lambda: (datetime.now(UTC) - deadline).total_seconds() > 0.1)
     await late.signal("bid")
     second = await start()
     for job in jobs:

@@ -128,7 +128,7 @@ async def _contest(user, job, name):
     async def decide(decider):
         try:
             await user.persevere(job.signal, name, decider.id, signal_id=f"{name} {decider.id}", user=decider)
-        except (NotApproverError, AlreadyDecidedError, JobFinishedError):
+        except NotApproverError, AlreadyDecidedError, JobFinishedError:
             refused.append(decider.id)
 
     await _until_reached(user, job, name)

@@ -70,7 +70,7 @@ class Shop(Logging):
         self.log.append("began")
         try:
             await asyncio.wait_for(asyncio.sleep(60), 1)
-        except asyncio.TimeoutError:  # its context is a CancelledError
+        except TimeoutError:  # its context is a CancelledError
             await self.send_message("charge", STOCK, cancellation_token=token)
 
 

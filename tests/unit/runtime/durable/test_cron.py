@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -76,7 +76,7 @@ def test_host_without_the_time_zone_leaves_a_dead_letter():
 
 def test_spelling_of_a_schedule_does_not_matter():
     assert Timing.of(0, None, " 0  2 * * mon", ZoneInfo(BERLIN)) == Timing.of(0, None, "0 2 * * MON", BERLIN)
-    assert Timing.of(0, None, "0 2 * * *", timezone.utc) == Timing.of(0, None, "0 2 * * *", None)
+    assert Timing.of(0, None, "0 2 * * *", UTC) == Timing.of(0, None, "0 2 * * *", None)
 
 
 @pytest.mark.parametrize(
@@ -102,5 +102,5 @@ def test_invalid_schedule_is_refused(arguments, error, text):
 
 
 def test_reminder_still_unpacks_into_four_values():
-    name, _, every_s, message_type = Reminder("n", datetime.now(timezone.utc), None, "T")
+    name, _, every_s, message_type = Reminder("n", datetime.now(UTC), None, "T")
     assert (name, every_s, message_type) == ("n", None, "T")

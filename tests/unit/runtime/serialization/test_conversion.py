@@ -22,7 +22,7 @@ class Status(enum.Enum):
 @dataclass
 class Line:
     price: Decimal
-    more: "Line | None" = None
+    more: Line | None = None
 
 
 def received(message):

@@ -13,20 +13,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import InitVar, dataclass, field
 from decimal import Decimal
 from pathlib import PurePosixPath
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, NewType, TypeAliasType, TypedDict
 
 import pytest
 from autogen_core import Image
 from PIL import Image as PILImage
 from pydantic import BaseModel, JsonValue
 from pydantic.dataclasses import dataclass as pydantic_dataclass
-from typing_extensions import TypeAliasType
 
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.registry import PayloadRegistry
-
-T = TypeVar("T")
 
 
 class Colour(enum.Enum):
@@ -192,7 +189,7 @@ class Tree:
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     content: T
 
 
@@ -241,13 +238,12 @@ class Validated:
 
 
 Number = NewType("Number", int)
-Word = TypeVar("Word", int, str)
 Parts = TypeAliasType("Parts", list[Child | Pet] | None)
 Endless = TypeAliasType("Endless", "dict[str, Endless] | int")
 
 
 @dataclass
-class Aliases(Generic[Word]):
+class Aliases[Word: (int, str)]:
     number: Number
     word: Word
     json: JsonValue
@@ -271,7 +267,7 @@ def round_trip(message: Any) -> tuple[Any, str]:
 
 
 STANDARD = Standard(
-    when=dt.datetime(2026, 2, 3, 4, 5, 6, 7, tzinfo=dt.timezone.utc),
+    when=dt.datetime(2026, 2, 3, 4, 5, 6, 7, tzinfo=dt.UTC),
     day=dt.date(2026, 2, 3),
     time=dt.time(4, 5, 6, 7),
     span=dt.timedelta(days=-3, microseconds=1),

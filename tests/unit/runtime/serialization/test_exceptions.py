@@ -9,7 +9,7 @@ import pickle
 import sys
 import tracemalloc
 from decimal import Decimal
-from typing import Any
+from typing import Any, Self
 
 import autogen_core.exceptions
 import pytest
@@ -21,7 +21,6 @@ from autogen_core.tool_agent import (
     ToolNotFoundException,
 )
 from pydantic import TypeAdapter, ValidationError
-from typing_extensions import Self
 
 from zmqagents import errors
 from zmqagents.errors import CallTimeoutError, MessageTooLargeError, PeerLost, RemoteCallError, SerializationError

@@ -20,7 +20,7 @@ from zmqagents.runtime.serialization.sameness import forms_of
 NOON = datetime.fromisoformat("2026-01-01T12:00")
 
 
-class Colour(str, enum.Enum):
+class Colour(str, enum.Enum):  # noqa: UP042 - its str() is not its value
     RED = "red"
 
 

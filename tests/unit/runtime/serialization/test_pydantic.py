@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import pytest
@@ -32,8 +32,6 @@ from pydantic import (
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.registry import PayloadRegistry
-
-T = TypeVar("T", bound=BaseModel)
 
 
 class Mood(enum.Enum):
@@ -136,7 +134,7 @@ class Points(RootModel[list[Point]]):
     pass
 
 
-class Wrapper(BaseModel, Generic[T]):
+class Wrapper[T: BaseModel](BaseModel):
     content: T
 
 
@@ -202,7 +200,7 @@ def round_trip(message: Any) -> tuple[Any, str]:
 
 
 PLAIN = [
-    Simple(text="hällo", when=dt.datetime(2026, 1, 1, tzinfo=dt.timezone.utc), key=UUID(int=1), tags={"a": "b"}),
+    Simple(text="hällo", when=dt.datetime(2026, 1, 1, tzinfo=dt.UTC), key=UUID(int=1), tags={"a": "b"}),
     Nested(point=Point(x=1), points=[Point(x=2), Point(x=3, y=4)]),
     Numbers(one=1.5, many=[2.5]),
     Extra.model_validate({"text": "x", "more": {"a": 1}}),
@@ -220,7 +218,7 @@ TAGGED = [
     Raw(data=b"\xff\xfe", union=b"text"),
     Raw(data=b"text", union="text"),
     Aliased.model_validate({"from": "me", "figure": Square(side=1)}),
-    Strict(when=dt.datetime(2026, 1, 1, tzinfo=dt.timezone.utc), pair=(1, 2), figure=Square(side=1)),
+    Strict(when=dt.datetime(2026, 1, 1, tzinfo=dt.UTC), pair=(1, 2), figure=Square(side=1)),
     Extra.model_validate({"text": "x", "more": {"a": (1, 2)}}),
     Points([Point3(x=1, z=2)]),
     Wrapper[Point](content=Point3(x=1, z=2)),

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass, make_dataclass
 from types import ModuleType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import pytest
 from autogen_core import UnknownPayload, try_get_known_serializers_for_type
@@ -16,8 +16,6 @@ from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import CborSerializer, JsonSerializer
 from zmqagents.runtime.serialization.content_types import CBOR, JSON, TAGGED_JSON
 from zmqagents.runtime.serialization.registry import PayloadRegistry
-
-T = TypeVar("T")
 
 NewModule = Callable[..., Any]
 
@@ -32,7 +30,7 @@ class Farewell:
     text: str
 
 
-class Envelope(BaseModel, Generic[T]):
+class Envelope[T](BaseModel):
     content: T
 
 

@@ -10,18 +10,18 @@ in both passes of a repeated hour.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import datetime, timedelta, timezone, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 
 from msgspec import Struct
 
-UTC = "UTC"
+UTC_NAME = "UTC"
 
 
 class Cron(Struct, frozen=True, array_like=True, gc=False):
     """A schedule: a cron expression (five fields, or six with seconds first) and an IANA time zone name."""
 
     expression: str
-    timezone: str = UTC
+    timezone: str = UTC_NAME
 
     def next_ms(self, after_ms: int) -> int:
         """Return the first scheduled time after ``after_ms``, in milliseconds since the epoch.
@@ -53,13 +53,13 @@ class Cron(Struct, frozen=True, array_like=True, gc=False):
             yield occurrence
 
     def _zone(self) -> tzinfo:
-        if self.timezone == UTC:  # needs no database
-            return timezone.utc
+        if self.timezone == UTC_NAME:  # needs no database
+            return UTC
         from zoneinfo import ZoneInfo  # noqa: PLC0415
 
         try:
             return ZoneInfo(self.timezone)
-        except (KeyError, ValueError, OSError):  # a name such as "Europe" is a directory
+        except KeyError, ValueError, OSError:  # a name such as "Europe" is a directory
             raise ValueError(
                 f"timezone={self.timezone!r:.80} is unknown: write an IANA name, such as 'Europe/Berlin'. A system"
                 " without a time zone database needs `pip install tzdata`"
@@ -74,4 +74,4 @@ class Cron(Struct, frozen=True, array_like=True, gc=False):
 
 def _is_skipped(local: datetime) -> bool:
     """Return whether a local time falls in the gap left when the clocks go forward."""
-    return local.astimezone(timezone.utc).astimezone(local.tzinfo) != local
+    return local.astimezone(UTC).astimezone(local.tzinfo) != local

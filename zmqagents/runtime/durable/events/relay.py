@@ -213,7 +213,7 @@ class EventRelay:
         if swap.applied:
             try:
                 self._dead_letters.add_event(event_of(message), reason)
-            except (ValueError, DecodeError):
+            except ValueError, DecodeError:
                 self._dead_letters.add_stored(message.agent, message.kind.value, message.id, message.type_name, reason)
         return swap
 

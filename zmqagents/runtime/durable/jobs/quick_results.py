@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable
 from contextvars import Context
 from functools import partial
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.durable.core.message import DurableMessage
@@ -21,7 +21,6 @@ from zmqagents.runtime.durable.scheduler.insertion import Insertion
 from zmqagents.runtime.durable.scheduler.watchers import Watcher, Watchers
 from zmqagents.runtime.operations.requests import Responder
 
-T = TypeVar("T")
 _Held: TypeAlias = dict[Responder[Any], Watcher]
 """The watcher of each submission whose response is being delayed."""
 
@@ -31,7 +30,7 @@ MAX_BODY_BYTES = 8 << 10  # a larger result would delay the other responses of i
 MIN_PAYLOAD_BYTES = 256 << 10  # under a lower limit, the report might not fit, and so fail a successful submission
 
 
-class HeldResponses(Generic[T]):
+class HeldResponses[T]:
     """Briefly delays the response to a job submission, in order to include the job's result."""
 
     def __init__(self, watchers: Watchers, report_of: Callable[[DurableMessage], T]) -> None:
@@ -74,7 +73,7 @@ def _has_small_result(job: DurableMessage) -> bool:
     return job.status == "succeeded" and job.body is not None and len(job.body) <= MAX_BODY_BYTES
 
 
-class LatestSubmission(Generic[T]):
+class LatestSubmission[T]:
     """Remembers the last job that this process submitted, and any result that came with the response.
 
     Both last for one loop iteration, since a longer-lived cache could return a deleted job's result.

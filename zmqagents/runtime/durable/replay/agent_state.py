@@ -18,7 +18,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from autogen_core import Agent
 
@@ -30,8 +30,6 @@ from zmqagents.runtime.activations.rollback import changed_keys, members_of_stat
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.serialization.state import decode_state
 from zmqagents.state.records import Write
-
-T = TypeVar("T")
 
 MAX_RESUMPTIONS = 16  # that are observed one by one, since each costs two snapshots
 MAX_KEYS = 4  # that a warning names
@@ -208,7 +206,7 @@ class AgentState:
         finally:
             self._activation.handlers_running -= 1
 
-    def watch_replay(self, handler: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def watch_replay[T](self, handler: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Wrap a replaying handler to track its state changes until ``end_replay``."""
         watch = self.replay_watch = self.begin_watch(lambda: True)
         return Stepwise(handler, watch.begin_resumption)
@@ -253,7 +251,7 @@ class AgentState:
         while self._activation.saving is not None and not self._activation.ended:
             await self._states.wait_for_snapshot(self._activation)
 
-    async def without_snapshots(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def without_snapshots[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run ``work`` with commits blocked, so that a handler's changes wait until its job is known to succeed."""
         await self._until_no_snapshot()
         with self._states.snapshots_held(self._activation):
@@ -265,7 +263,7 @@ class AgentState:
         except Exception as error:
             raise StateError(f"save_state() of {self._activation.key} failed: {error!r}") from error
 
-    async def change(self, function: Callable[[], Any], encode: Callable[[Any], T]) -> tuple[Any, T, bytes]:
+    async def change[T](self, function: Callable[[], Any], encode: Callable[[Any], T]) -> tuple[Any, T, bytes]:
         """Call ``function`` to change the state, and return (its result, ``encode(result)``, the encoded state).
 
         Pass the state to ``commit`` before yielding to the event loop. The old state is restored if the function

@@ -83,7 +83,7 @@ def plain_digest(call: partial[Any], digest: Callable[[bytes], bytes] = digest_o
     if call.args and not call.keywords and PLAIN.issuperset(map(type, call.args)):
         try:
             return digest(_encode(call.args))
-        except (OverflowError, UnicodeEncodeError):  # a huge integer, or a lone surrogate
+        except OverflowError, UnicodeEncodeError:  # a huge integer, or a lone surrogate
             pass
     return b""
 

@@ -75,7 +75,7 @@ def reported_in(message: DurableMessage, body: Body) -> Reported | None:
         return None
     try:  # only Python's parser takes a lone surrogate
         reported = msgspec.convert(json.loads(simplified(*body.message[1:])[1]), Reported)
-    except (ValueError, msgspec.ValidationError):  # an application's class with the same name
+    except ValueError, msgspec.ValidationError:  # an application's class with the same name
         return None
     # Such a class may also have these members, with a text that is unfit for a key.
     if body.event is None or reported.key == body.event.topic_source:

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from zmqagents._logging import Log
 from zmqagents.errors import StoreError
 
 logger = Log()
-T = TypeVar("T")
 
 RETRY_S = 0.5
 REPAIR_S = 10.0  # between the tries of a rejected request that can't be given up
@@ -21,7 +19,7 @@ def pause_after(error: Exception, usual_s: float) -> float:
     return REPAIR_S if isinstance(error, StoreError) and error.is_permanent else usual_s
 
 
-async def retrying(
+async def retrying[T](
     request: Callable[[], Awaitable[T]],
     should_retry: Callable[[Exception], bool] = lambda _: True,
     *,

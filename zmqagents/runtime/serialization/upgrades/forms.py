@@ -114,7 +114,7 @@ def _in_form(data: bytes, codec: Any, classes: list[_OwnClass], release: str, *,
         form = reduced(whole)
         if has_instance and type(form) is dict and form.keys() == {"value", "types"}:  # tagged JSON
             _drop_types(form["types"], whole["value"], form["value"])
-    except (ValueError, RecursionError):  # the payload of another serializer, or a lone surrogate
+    except ValueError, RecursionError:  # the payload of another serializer, or a lone surrogate
         return data
     # The application's data keeps its bytes, which another encoder may have written.
     return codec.encode(form) if has_instance else data

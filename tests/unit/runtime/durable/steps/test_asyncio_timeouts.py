@@ -17,7 +17,7 @@ async def find_courier(order):
 async def ship_or_refund(timeout_s, order="tea"):
     try:
         return await asyncio.wait_for(step(f"ship {order}", find_courier, order), timeout_s)
-    except asyncio.TimeoutError:
+    except TimeoutError:
         return "refunded"
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import linecache
-import sys
 from itertools import product
 from pathlib import Path
 
@@ -16,9 +15,6 @@ from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, calls, flak
 from zmqagents import JobFailedError, RemoteCallError, Retry, durable_sleep, step, wait_for_job, wait_for_signal
 from zmqagents.runtime.dispatch import failures
 from zmqagents.runtime.durable import introspection
-
-if sys.version_info < (3, 11):
-    from exceptiongroup import ExceptionGroup
 
 AGAIN = Retry(attempts=6, on=(ConnectionError, asyncio.TimeoutError), backoff_s=0)
 
@@ -53,7 +49,7 @@ def batch_of(failings, then, charge=charge_by_item):
             try:
                 await charge(item, failing)
                 outcomes.append(await then(agent, item))
-            except (ConnectionError, asyncio.TimeoutError) as error:
+            except (TimeoutError, ConnectionError) as error:
                 errors.append(error)
         if errors:
             raise ExceptionGroup("items have failed", errors)

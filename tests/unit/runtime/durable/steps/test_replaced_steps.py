@@ -93,7 +93,7 @@ async def with_retries(agent):
 async def under_a_timeout(agent):
     try:
         await asyncio.wait_for(run("charge"), 0.001)
-    except asyncio.TimeoutError:
+    except TimeoutError:
         await run("refund")
 
 

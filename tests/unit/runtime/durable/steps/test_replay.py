@@ -10,7 +10,7 @@ import types
 from collections import namedtuple
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import NamedTuple
 from urllib.error import HTTPError, URLError
@@ -38,7 +38,7 @@ def _pause_briefly(monkeypatch):
 async def caught(work):
     try:
         return await work
-    except (OSError, asyncio.TimeoutError) as error:
+    except (TimeoutError, OSError) as error:
         return repr(error)
 
 
@@ -523,7 +523,7 @@ async def test_results_and_exceptions_survive_a_renamed_module(host, start_host,
 
 async def test_time_that_has_passed_means_now(host):
     async def late(_):
-        await sleep_until("past", datetime(1950, 1, 1, tzinfo=timezone.utc))
+        await sleep_until("past", datetime(1950, 1, 1, tzinfo=UTC))
         await durable_sleep("negative", -5)
         return await caught(wait_for_signal("never", timeout_s=-0.001))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from contextlib import suppress
 from unittest.mock import Mock
 
@@ -35,9 +34,6 @@ from zmqagents import (
 )
 from zmqagents.runtime.dispatch import failures
 from zmqagents.runtime.durable.replay import order
-
-if sys.version_info < (3, 11):
-    from exceptiongroup import ExceptionGroup
 
 AGAIN = Retry(attempts=3, on=ConnectionError, backoff_s=0)
 
@@ -246,7 +242,7 @@ async def test_new_outcome_of_a_released_step_waits_for_nothing_that_followed_th
             return await asyncio.wait_for(
                 asyncio.ensure_future(step("pay", pay)), 0.05 if calls["cashier"] == 1 else 30
             )
-        except asyncio.TimeoutError:
+        except TimeoutError:
             await step("alert", paid, "alert")
             raise
 

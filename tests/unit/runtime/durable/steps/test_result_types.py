@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass
-from datetime import datetime, time, timedelta, timezone, tzinfo
+from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
 from http import HTTPStatus
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
@@ -101,7 +101,7 @@ async def test_replay_warns_of_what_could_not_be_stored(host, value, loss):
 
 
 async def test_value_that_behaves_the_same_gives_no_warning(host):
-    zones = [None, timezone.utc, ZoneInfo("UTC"), timezone(timedelta(hours=2))]
+    zones = [None, UTC, ZoneInfo("UTC"), timezone(timedelta(hours=2))]
     job = await replayed(
         host, [Row(Text("a")), Row({1.5, (1, 2)}), *(Booking(at=NINE.replace(tzinfo=z)) for z in zones)]
     )

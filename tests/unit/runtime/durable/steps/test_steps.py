@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from decimal import Decimal
 from uuid import uuid4
 
@@ -66,7 +66,7 @@ async def test_retry_gets_the_stored_results_whatever_the_arguments(caller):
     ]
 
 
-@pytest.mark.parametrize("value", [datetime.now(timezone.utc), Decimal("1.10"), uuid4(), {1, 2}, [uuid4()]])
+@pytest.mark.parametrize("value", [datetime.now(UTC), Decimal("1.10"), uuid4(), {1, 2}, [uuid4()]])
 async def test_result_that_is_no_message_is_replayed(caller, value):
     async def varying(_):
         result = await step("value", paid, "a", value)
