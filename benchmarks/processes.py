@@ -63,14 +63,10 @@ class Worker:
 
     async def answer(self, command: str, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
         """Its next output, which is the response to ``command``. Raises BenchError as ``ask`` does."""
-        coming = asyncio.ensure_future(self._answers.get())
-        try:  # before Python 3.12, asyncio.wait_for loses a cancellation that coincides with the response
-            await asyncio.wait({coming}, timeout=timeout_s)
-            if not coming.done():
-                raise BenchError(f"{self.name} did not answer {command!r} within {timeout_s:g} s{self._said()}")
-            answer = coming.result()
-        finally:
-            coming.cancel()
+        try:
+            answer = await asyncio.wait_for(self._answers.get(), timeout_s)
+        except TimeoutError:
+            raise BenchError(f"{self.name} did not answer {command!r} within {timeout_s:g} s{self._said()}") from None
         if answer is None:
             self._answers.put_nowait(None)
             await asyncio.wait({self._reader}, timeout=1.0)  # its last output and its exit status follow

@@ -41,7 +41,7 @@ async def serve(
     finally:
         pipe.close()
         reading.cancel()
-        while not working.done():  # before Python 3.12, asyncio.wait_for could lose a cancellation
+        while not working.done():  # a contender's library may swallow a cancellation
             working.cancel()
             await asyncio.wait({working}, timeout=0.1)
         if started.is_set():

@@ -78,7 +78,7 @@ class _GuardedCoroutine(Coroutine[Any, Any, Any]):
         return getattr(self._coroutine, name)
 
     def __bool__(self) -> bool:
-        """Raise TypeError, except for a task's ``repr``, which tests its coroutine for truth since Python 3.12."""
+        """Raise TypeError, except for a task's ``repr``, which tests its coroutine for truth."""
         if sys._getframe(1).f_globals.get("__name__") == "asyncio.base_tasks":  # noqa: SLF001, TID251
             return True
         raise self._mistake()

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
-
-MIN_PYTHON = {"agent-framework": (3, 11)}
-"""The extras that need a newer Python than this package. On an older one, pip installs nothing for them."""
 
 
 def _origin() -> dict[str, Any]:
@@ -43,13 +39,8 @@ def _install_command(extras: str) -> str:
 
 
 def install_hint(*extras: str) -> str:
-    """Return advice on how to install these extras on this Python."""
-    command = _install_command(",".join(extras))
-    for extra in extras:
-        if sys.version_info < (needed := MIN_PYTHON.get(extra, (3,))):
-            wanted, running = (".".join(map(str, version[:2])) for version in (needed, sys.version_info))
-            return f"the extra {extra} needs Python {wanted} or later, and this is {running}; there, run: {command}"
-    return f"install it: {command}"
+    """Return advice on how to install these extras."""
+    return f"install it: {_install_command(','.join(extras))}"
 
 
 @contextmanager

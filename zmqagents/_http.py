@@ -74,7 +74,7 @@ class HttpServer:
             oldest.cancel()
         self._serving[task] = None
         try:
-            with contextlib.suppress(asyncio.TimeoutError, OSError):  # too slow, or disconnected
+            with contextlib.suppress(OSError):  # too slow, or disconnected
                 await asyncio.wait_for(self._serve(reader, writer), _REQUEST_S)
         finally:
             self._serving.pop(task, None)

@@ -11,7 +11,7 @@ from tests.integration.conversations.conformance.script import Log
 from zmqagents.http import create_app
 
 OPTIONAL = {"openai_agents": "agents", "agent_framework": "agent_framework"}
-"""The packages of the frameworks that need Python 3.11."""
+"""The packages of the frameworks that a test may lack."""
 
 
 def installed(*frameworks):

@@ -49,7 +49,7 @@ OPTIONAL = {
     "zmqagents.migration": "agent_framework",
     "zmqagents.openai_agents": "agents",
 }
-"""The modules whose framework needs Python 3.11."""
+"""The modules whose framework may be missing."""
 SPECIAL_METHODS = {"__aenter__", "__aexit__", "__aiter__", "__anext__", "__await__", "__enter__", "__exit__"}
 CREATED_BY_THE_RUNTIME = {"BlockingJob", "BlockingStream", "Job", "Stream"}
 

@@ -156,7 +156,7 @@ async def test_self_cancelled_handler_fails_the_call_without_cancelling_the_call
 async def test_timeout_error_raised_by_the_handler_reaches_the_caller_unchanged(bench: Bench) -> None:
     await SelfCancelling.register(bench.host, "giving-up", SelfCancelling)
     await bench.start("giving-up")
-    with pytest.raises(asyncio.TimeoutError):
+    with pytest.raises(TimeoutError):
         await bench.call(Text("timeout"), "giving-up")
     await bench.idle()
 

@@ -300,7 +300,7 @@ def tool_whose_agent_times_out(probe):
             yield await asyncio.Event().wait()
 
     async def research() -> str:
-        with pytest.raises(asyncio.TimeoutError):
+        with pytest.raises(TimeoutError):
             await asyncio.wait_for(Agent(Silent(probe)).run("Quick"), 0.01)
         return (await agent("scout", probe, {"buy": {}}, tools=[action(probe, "buy")]).run("Slow")).text
 

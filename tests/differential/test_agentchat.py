@@ -415,7 +415,7 @@ def fallback_after_a_timeout(probe):
             await asyncio.Event().wait()
 
     async def respond(client):
-        with pytest.raises(asyncio.TimeoutError):
+        with pytest.raises(TimeoutError):
             await asyncio.wait_for(Silent(probe).create(said("Hi")), 0.01)
         return (await client.create(said((await client.create(said("Hi"))).content))).content
 

@@ -1,6 +1,5 @@
 """A factory's tools share a list in a closure, unhosted and hosted."""
 
-import sys
 from importlib import import_module
 
 import pytest
@@ -41,8 +40,6 @@ def agent_framework(module, probe):
 
 @pytest.mark.parametrize("build", [pydantic_ai, langchain, agentchat, agent_framework])
 async def test_state_of_a_factory_is_as_unhosted_also_through_lost_attempts(build):
-    if build is langchain and sys.version_info < (3, 11):
-        pytest.skip("LangGraph passes no config to async code before 3.11")
     module = import_module(f"tests.differential.test_{build.__name__}")
     patterns = Patterns(module.patterns[0].adapter, module.unhosted)
 

@@ -1,6 +1,5 @@
 """A graph that relies on the defaults of its context, as LangGraph's project templates do."""
 
-import sys
 from dataclasses import dataclass, field
 
 import pytest
@@ -10,10 +9,7 @@ from tests.differential.graphs import USAGE, model, unhosted
 from tests.differential.harness import Patterns, Say, compare
 from zmqagents.langgraph import LangGraphAdapter
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config to async code before 3.11"),
-]
+pytestmark = pytest.mark.integration
 
 
 @dataclass

@@ -5,7 +5,6 @@ As in those templates, no router, grader or planner is tagged ``nostream``.
 
 import json
 import operator
-import sys
 from typing import Annotated
 
 import pytest
@@ -27,10 +26,7 @@ from zmqagents.conversations import host
 from zmqagents.http import create_app
 from zmqagents.langgraph import LangGraphAdapter
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config to async code before 3.11"),
-]
+pytestmark = pytest.mark.integration
 
 patterns = Patterns(LangGraphAdapter, unhosted, usage_per_call=USAGE, compares_history=True)
 

@@ -1,6 +1,5 @@
 """The patterns in the manuals of LangChain's agents, of its multi-agent libraries, and of deepagents."""
 
-import sys
 from dataclasses import dataclass
 from importlib.metadata import version
 from typing import Annotated
@@ -33,10 +32,7 @@ from tests.differential.killing import compare_killed
 from zmqagents.conversations import File, TextDelta, ToolCall
 from zmqagents.langgraph import LangGraphAdapter
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config to async code before 3.11"),
-]
+pytestmark = pytest.mark.integration
 
 patterns = Patterns(LangGraphAdapter, unhosted, usage_per_call=USAGE)
 AS_A_WHOLE = "persists a node or a task only as a whole"

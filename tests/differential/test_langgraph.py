@@ -2,7 +2,6 @@
 
 import asyncio
 import operator
-import sys
 import time
 from dataclasses import dataclass
 from typing import Annotated
@@ -30,10 +29,7 @@ from tests.differential.killing import compare_killed
 from zmqagents.conversations import CustomEvent, TextDelta
 from zmqagents.langgraph import LangGraphAdapter
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config to async code before 3.11"),
-]
+pytestmark = pytest.mark.integration
 
 patterns = Patterns(LangGraphAdapter, unhosted, usage_per_call=USAGE)
 NOTES = Say(data={"notes": ["start"]})

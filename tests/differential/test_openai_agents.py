@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-agents = pytest.importorskip("agents", reason="is installed only from Python 3.11")
+agents = pytest.importorskip("agents")
 
 from agents import Agent, GuardrailFunctionOutput, ModelSettings, RunConfig, RunContextWrapper, Runner, function_tool
 from agents import ToolGuardrailFunctionOutput as ToolVerdict

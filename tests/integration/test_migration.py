@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("agent_framework_orchestrations", reason="needs Python 3.11 and the extra agent-framework")
+pytest.importorskip("agent_framework_orchestrations")
 
 from agent_framework import Agent, AgentResponseUpdate, AgentSession, ChatResponse, Content, SupportsAgentRun
 from agent_framework.orchestrations import SequentialBuilder

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-pytest.importorskip("agent_framework_orchestrations", reason="needs Python 3.11 and the extra agent-framework")
+pytest.importorskip("agent_framework_orchestrations")
 
 from zmqagents.agent_framework.sessions import apply_changes, changes_between, read_state, snapshot, write_state
 

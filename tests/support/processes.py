@@ -117,7 +117,6 @@ class Program:
 
     async def exit_code(self, deadline_s: float = DEADLINE_S) -> int:
         """Its exit status. AssertionError if it keeps running."""
-        # Before Python 3.12, ``wait_for`` would swallow a cancellation that coincides with the exit.
         await asyncio.wait([self._reader], timeout=deadline_s)
         assert self._reader.done(), f"{self} still runs after {deadline_s:g} s{self._so_far()}"
         self._reader.result()

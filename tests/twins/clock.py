@@ -92,7 +92,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self._skipper.wait_for_thread(super().run_in_executor(executor, func, *args))
 
     async def shutdown_default_executor(self, *timeout):
-        # Since Python 3.13, a timer of the loop bounds this wait for a thread.
+        # A timer of the loop bounds this wait for a thread.
         await self._skipper.wait_for_thread(self.create_task(super().shutdown_default_executor(*timeout)))
 
     def close(self):

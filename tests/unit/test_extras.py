@@ -59,10 +59,3 @@ def test_hint_tells_an_install_from_an_index_from_a_clone_on_the_path(monkeypatc
         (tmp_path / name).write_text("zmqagents")
     monkeypatch.setattr(metadata, "distributions", lambda **_: [metadata.PathDistribution(tmp_path)])
     assert _extras.install_hint("http") == f"install it: pip install '{source}[http]'"
-
-
-def test_extra_that_needs_a_newer_python_says_so(monkeypatch):
-    monkeypatch.setitem(_extras.MIN_PYTHON, "future", (9, 1))
-    message = r"'absent_package'; the extra future needs Python 9\.1 or later, and this is 3\.\d+;.*\[mcp,future\]"
-    with pytest.raises(ModuleNotFoundError, match=message), _extras.importing_extra("mcp", "future"):
-        __import__("absent_package")

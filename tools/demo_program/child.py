@@ -64,10 +64,9 @@ async def _part(runtime: ZmqAgentRuntime, register: Step, play: Step) -> None:
 
 
 async def _end(task: asyncio.Task[None]) -> None:
-    """Cancel ``task`` until it has ended: before Python 3.12, asyncio.wait_for could lose a cancellation."""
-    while not task.done():
-        task.cancel()
-        await asyncio.wait({task}, timeout=0.1)
+    """Cancel ``task``, and wait until it has ended."""
+    task.cancel()
+    await asyncio.wait({task})
 
 
 async def _end_of_input() -> None:

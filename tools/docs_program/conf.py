@@ -1,7 +1,6 @@
 """Sphinx configuration."""
 
 from base64 import b64encode
-from importlib.util import find_spec
 from pathlib import Path
 
 from sphinx.application import Sphinx
@@ -26,7 +25,6 @@ autoclass_content = "both"
 autodoc_default_options = {"undoc-members": True, "show-inheritance": True}
 autodoc_inherit_docstrings = False
 autodoc_member_order = "bysource"
-autodoc_mock_imports = [] if find_spec("agent_framework") else ["agent_framework"]  # it needs Python 3.11
 maximum_signature_line_length = 90
 
 html_theme = "furo"

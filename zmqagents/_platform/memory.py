@@ -1,8 +1,4 @@
-"""How much memory a process uses, and whether the garbage collector is ours to configure.
-
-Only fixed settings are safe. Before Python 3.12, a function in ``gc.callbacks`` lets threads switch within any
-allocation, so that ``list(d.items())`` is no longer atomic.
-"""
+"""How much memory a process uses, and whether the garbage collector is ours to configure."""
 
 from __future__ import annotations
 
@@ -11,17 +7,15 @@ import ctypes
 import gc
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
-_DEFAULT_THRESHOLDS = {(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)}  # until 3.12, since 3.13, and incremental
+_DEFAULT_THRESHOLDS = (2_000, 10, 10)
 _BRIEF_YOUNG_OBJECTS = 200_000  # more than a command's imports leave; a long export still collects its garbage
 
 
 def has_default_collector() -> bool:
     """Return whether the application has left the garbage collector at its defaults."""
-    return gc.isenabled() and gc.get_threshold() in _DEFAULT_THRESHOLDS
+    return gc.isenabled() and gc.get_threshold() == _DEFAULT_THRESHOLDS
 
 
 def freeze_imports() -> None:
@@ -50,23 +44,6 @@ def release_free_memory() -> None:
     """Return the free pages of glibc's heaps to the kernel. By itself, glibc returns only those at a heap's end."""
     if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(ctypes.c_size_t(0))
-
-
-@contextmanager
-def reading_other_stacks() -> Iterator[None]:
-    """Make it safe to walk the stack of another thread, by postponing garbage collection on Python 3.11.
-
-    That version allocates a frame object when ``f_back`` is read. If the allocation starts a collection whose
-    finalizers let the other thread return from the frame, the interpreter crashes.
-    """
-    must_pause = sys.version_info[:2] == (3, 11) and gc.isenabled()
-    if must_pause:
-        gc.disable()
-    try:
-        yield
-    finally:
-        if must_pause:
-            gc.enable()
 
 
 def memory_bytes(pid: int | None = None) -> int:

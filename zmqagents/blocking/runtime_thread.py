@@ -106,7 +106,7 @@ class RuntimeThread:
     def _run_loop(self) -> None:
         """Run the event loop until the runtime has stopped.
 
-        ``asyncio.run`` may start a thread at its end, which Python 3.12 refuses during exit.
+        ``asyncio.run`` may start a thread at its end, which Python refuses during exit.
         """
         at_child_exit = Finalize(None, self.close, exitpriority=0)  # children of multiprocessing skip atexit
         with closing(self._loop):

@@ -23,7 +23,7 @@ def hint_at_stream(error: BaseException, way_out: str) -> None:
     if turn is not None and not turn.is_streaming and may_require_stream(error):
         hint = f"this turn doesn't make its model stream; if the provider accepts nothing else, {way_out}"
         vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), hint]
-        turn.warn_once("stream only", hint, name="model-may-require-stream")  # Python 3.10 doesn't print notes
+        turn.warn_once("stream only", hint, name="model-may-require-stream")
 
 
 def warn_of_missing_usage(turn: TurnContext, way_out: str = _NO_FORCED_STREAM) -> None:

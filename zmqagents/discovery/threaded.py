@@ -176,7 +176,7 @@ class _Thread(threading.Thread):
         try:
             await self._finder.start(own, lambda peer: self._notify(ThreadedDiscovery.peer_discovered, peer))
             self._notify(ThreadedDiscovery.has_started, None)
-            if not self._cancelled:  # before Python 3.12, ``wait_for`` may swallow a cancellation
+            if not self._cancelled:  # the start may have swallowed the cancellation
                 await asyncio.Event().wait()
         except Exception as error:  # noqa: BLE001 - ``start`` raises it
             self._notify(ThreadedDiscovery.has_started, error)

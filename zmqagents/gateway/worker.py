@@ -307,7 +307,7 @@ class GrpcWorker:
     async def depart(self) -> None:
         """End all calls to and from a disconnected worker, publish its remaining events, and leave the cluster."""
         self._end_calls()
-        with suppress(asyncio.TimeoutError):
+        with suppress(TimeoutError):
             await asyncio.wait_for(self._events.below(1), DELIVERY_S)
         lost = self._late_events + len(self._events)
         if lost:
@@ -335,7 +335,7 @@ class GrpcWorker:
         for call in self._calls:  # all have started: none arrived since it left
             call.cancel()
         await self._wait_until_quiet("request")  # what it has sent by now would never be answered
-        with suppress(asyncio.TimeoutError):
+        with suppress(TimeoutError):
             await asyncio.wait_for(self._send_queue.below(1), FLUSH_S)
 
     async def _wait_until_quiet(self, kind: str) -> None:

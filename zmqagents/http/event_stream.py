@@ -64,7 +64,7 @@ class EventStream(Response):
         self._ping_s = IDLE_PING_S if is_mostly_idle else PING_S
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Send the response. Raises ``asyncio.TimeoutError`` if its reader stalls."""
+        """Send the response. Raises ``TimeoutError`` if its reader stalls."""
         now_s = asyncio.get_running_loop().time
         head = {"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers}
         await until(now_s() + SEND_TIMEOUT_S, send(head))
@@ -111,7 +111,7 @@ class _Transmission:
             await self._cancel_tasks()
 
     async def _cancel_tasks(self) -> None:
-        while self._tasks:  # before Python 3.12, `asyncio.wait_for` may swallow a cancellation
+        while self._tasks:  # the source of the events may swallow a cancellation
             for task in self._tasks:
                 task.cancel()
             await asyncio.wait(self._tasks, timeout=STOP_CHECK_S)

@@ -70,7 +70,7 @@ def _as_type(key: str, value: Any, hint: Any) -> Any:
     try:
         try:
             return TypeAdapter(hint).validate_python(value)
-        except PydanticUserError:  # before Python 3.12, it refuses the TypedDict from `typing`
+        except PydanticUserError:  # it has no schema for this class, such as a msgspec Struct
             return msgspec.convert(value, hint, dec_hook=lambda cls, data: TypeAdapter(cls).validate_python(data))
     except ValidationError as error:
         raise refusal(error.errors(), key) from None

@@ -189,7 +189,7 @@ class WorkerProcess:
         return None
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer), suppress(OSError, ValueError, asyncio.TimeoutError, msgspec.DecodeError):
+        with closing(writer), suppress(OSError, ValueError, msgspec.DecodeError):
             token = await asyncio.wait_for(reader.readline(), UNRESPONSIVE_S)
             if self._writer is not None or not secrets.compare_digest(token.strip(), self._token.encode()):
                 return

@@ -206,8 +206,5 @@ class Supervisor:
             await self._changed.wait()
 
     async def _until_at_most(self, condition: Callable[[], bool], timeout_s: float) -> None:
-        waiting = create_task(self._until(condition))
-        try:  # before Python 3.12, wait_for can swallow the cancellation that stands for SIGTERM
-            await asyncio.wait([waiting], timeout=timeout_s)
-        finally:
-            waiting.cancel()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._until(condition), timeout_s)

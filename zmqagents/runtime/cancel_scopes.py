@@ -6,7 +6,7 @@ scope cancels every later ``await`` in that task, including the one that stores 
 anyio is no dependency: a scope can exist only if the application has already loaded it.
 
 *Rejected:* a further task for each handler, which changes the order of their starts. Counting a task's cancellations,
-which Python 3.10 doesn't do, and which misses a connection that fails during the commit.
+which misses a connection that fails during the commit.
 """
 
 from __future__ import annotations

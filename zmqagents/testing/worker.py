@@ -26,7 +26,6 @@ from typing import Any
 from unittest import mock
 
 from zmqagents._inheritance import inherited
-from zmqagents._platform.memory import reading_other_stacks
 from zmqagents._tasks import cancel_and_wait, create_task, setting
 from zmqagents.runner.loading import enter_setup
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
@@ -97,7 +96,6 @@ class Worker:
         self.is_dead = True
         await cancel_and_wait(*(task for task in self._tasks if not task.done()))
 
-    @reading_other_stacks()
     def frames(self) -> list[FrameType]:
         """Return the frames of the worker's tasks and then of all threads, outermost first, for display.
 

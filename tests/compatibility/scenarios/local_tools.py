@@ -9,7 +9,7 @@ RELEASES = ("0.8.0",)
 
 async def answer_twice(scene, commands):
     """The model asks for these commands, and "b" is denied. Returns the text, the commands run, and the warnings."""
-    pytest.importorskip("agents", reason="is installed only from Python 3.11")
+    pytest.importorskip("agents")
     from tests.integration.openai_agents.coder import Coder, local
 
     coder, warnings, runtime = Coder(), [], scene.runtime()

@@ -26,7 +26,7 @@ def example_adapter():
 @contextlib.asynccontextmanager
 async def shop_of(scene, replies, **options):
     """Yields a conversation for each story, and the model's prompts. The clerk can hand off to billing, which pays."""
-    agents = pytest.importorskip("agents", reason="is installed only from Python 3.11")
+    agents = pytest.importorskip("agents")
     from tests.support.openai_provider import Provider
 
     agents.set_tracing_disabled(disabled=True)

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import sys
 from collections import Counter, defaultdict
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
@@ -61,7 +60,7 @@ async def begin(scene):
     for name in ("poll", "interrupt"):
         await reach(await runtime.submit(name, AgentId("editor", name), job_id=name), "waiting")
     # Only with ``Task.cancelling`` can a journal note that the step has outlasted its cancellation.
-    is_noted = sys.version_info >= (3, 11) and not scene.is_from_before("0.9.0")
+    is_noted = not scene.is_from_before("0.9.0")
     (scene.folder / "draft").write_text("half a draft" if is_noted else "cancelled")
 
 

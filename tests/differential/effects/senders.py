@@ -3,7 +3,6 @@
 import asyncio
 import json
 import operator
-import sys
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -44,7 +43,6 @@ class Sender:
     """Whether a retry asks its model again for the first act."""
     is_job: bool = False
     has_threads: bool = False
-    is_supported: bool = True
 
 
 SENDERS = {}
@@ -91,7 +89,7 @@ def pydantic_ai_output(story):
 
 @sender()
 def openai_agents_tools(story):
-    agents = pytest.importorskip("agents", reason="is installed only from Python 3.11")
+    agents = pytest.importorskip("agents")
     from agents.testing import assistant_message, function_call
     from openai.types.responses import Response, ResponseCompletedEvent
 
@@ -173,8 +171,7 @@ def agent_framework_workflow(story):
 
 # -- graphs
 
-# Before Python 3.11, LangGraph doesn't pass its config on to an async node's tasks, subgraphs and interrupts.
-graph = partial(sender, acts_in_step=False, is_supported=sys.version_info >= (3, 11))
+graph = partial(sender, acts_in_step=False)
 
 
 class GraphModel(BaseChatModel):

@@ -174,7 +174,5 @@ ALWAYS = {
 
 @pytest.mark.parametrize(("sender", "halt", "work"), table())
 def test_halted_job_becomes_a_dead_letter_and_begins_nothing(sender, halt, work):
-    if not SENDERS[sender].is_supported:
-        pytest.skip("needs Python 3.11")
     with Runner(loop_factory=asyncio.new_event_loop if SENDERS[sender].has_threads else VirtualLoop) as runner:
         runner.run(play(sender, halt, work))

@@ -114,8 +114,6 @@ def fault_of(run, way, expected, outcome):
 
 @pytest.mark.parametrize("run", table())
 def test_messages_arrive_as_in_an_undisturbed_run(run):
-    if not SENDERS[run.sender].is_supported:
-        pytest.skip("needs Python 3.11")
     expected = undisturbed(run.sender, run.messages, run.order)
     outcome = play(run)
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-pytest.importorskip("agent_framework", reason="needs Python 3.11 and the extra agent-framework")
+pytest.importorskip("agent_framework")
 
 from agent_framework.exceptions import ChatClientException
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-pytest.importorskip("agent_framework_orchestrations", reason="needs Python 3.11 and the extra agent-framework")
+pytest.importorskip("agent_framework_orchestrations")
 
 from agent_framework import (
     AgentResponse,

@@ -6,7 +6,7 @@ from threading import Lock
 
 import pytest
 
-pytest.importorskip("agent_framework_orchestrations", reason="needs Python 3.11 and the extra agent-framework")
+pytest.importorskip("agent_framework_orchestrations")
 
 from agent_framework import (
     Agent,

@@ -6,7 +6,7 @@ import datetime as dt
 import pytest
 from pydantic import BaseModel, Field
 
-pytest.importorskip("agent_framework_orchestrations", reason="needs Python 3.11 and the extra agent-framework")
+pytest.importorskip("agent_framework_orchestrations")
 
 from agent_framework import Agent, Content, Message, tool
 from agent_framework.orchestrations import SequentialBuilder

@@ -278,7 +278,7 @@ async def test_team_runs_again_after_a_timeout(runtime, probe, slow, is_reset):
     async def handle():
         clerk = assistant("clerk", probe, lambda prompt: {"dig": {}} if "Dig" in prompt[-1] else "ok", tools=[slow.dig])
         team = RoundRobinGroupChat([clerk, assistant("critic", probe, "fine")], max_turns=2)
-        with pytest.raises(asyncio.TimeoutError):
+        with pytest.raises(TimeoutError):
             await slow.timing_out(recorded("dig", team.run, task="Dig"))
         if is_reset:
             await team.reset()

@@ -1,6 +1,5 @@
 """Users and approvers in each framework, with the scripted models of the conformance tests."""
 
-import sys
 from importlib import import_module
 
 import pytest
@@ -26,8 +25,6 @@ def _log_in_a_folder(tmp_path, monkeypatch):
 
 
 def scripted(framework):
-    if framework == "agent_framework" and sys.version_info < (3, 11):
-        pytest.skip("needs Python 3.11")
     return import_module(f"tests.integration.conversations.conformance.with_{framework}")
 
 

@@ -6,7 +6,7 @@ from contextlib import aclosing, suppress
 import openai
 import pytest
 
-pytest.importorskip("agent_framework", reason="needs Python 3.11 and the extra agent-framework")
+pytest.importorskip("agent_framework")
 
 
 from tests.integration.conversations import real_clients

@@ -1,7 +1,5 @@
 """Libraries that instrument a framework copy and wrap what the adapters rely on. A replay must still skip its calls."""
 
-import sys
-
 import pytest
 
 from tests.integration.conversations import metered
@@ -31,8 +29,6 @@ SOAKS = [
 async def test_approval_crash_and_retry_repeat_no_finished_call(
     *, library, framework, variant, cluster, launch, store, tmp_path
 ):
-    if sys.version_info < (3, 11) and framework in ("agent_framework", "openai_agents"):
-        pytest.skip("needs Python 3.11")
     prefix = () if library == "sentry" else ["env", f"PYTHONPATH={instrumentation()}"]
     forker = await launch(
         "instrumented_hosts",

@@ -80,7 +80,7 @@ def graph(url):
 
 
 def openai_agent(url):
-    agents = pytest.importorskip("agents", reason="is installed only from Python 3.11")
+    agents = pytest.importorskip("agents")
     agents.set_tracing_disabled(disabled=True)
     return agents.Agent("clerk", model=agents.OpenAIResponsesModel("m", client_of(url)))
 

@@ -1,6 +1,5 @@
 """A tool pays, and then fails its turn. It refuses nothing, but the model or the operator learns of it."""
 
-import asyncio
 from contextlib import suppress
 
 import pytest
@@ -274,7 +273,7 @@ async def test_tool_that_raises_after_a_question_is_kept_as_in_doubt(there):
     await host(there, shops.pydantic_ai([refund]), name="shop")
     chat = Conversation(there, "shop", "ann")
     [request] = (await shops.as_job(chat, plan("refund", [call("refund")]))).requests
-    with pytest.raises(asyncio.TimeoutError):
+    with pytest.raises(TimeoutError):
         await shops.as_job(chat, answers={request.id: "Mine."})
     await chat.dismiss(keep=True)
     assert RAISED_CLOSING in str(await chat.export_messages())

@@ -71,7 +71,7 @@ async def test_message_leaves_an_open_request_until_its_turn_is_cancelled(here, 
 
 
 async def test_agent_framework_answers_an_approval_only_with_its_own_response(here, there):
-    framework = pytest.importorskip("agent_framework", reason="needs Python 3.11 and the extra agent-framework")
+    framework = pytest.importorskip("agent_framework")
     from examples.agent_framework_workflow.scripted import ScriptedClient
     from zmqagents.agent_framework import RemoteAgent, host
 
@@ -88,7 +88,7 @@ async def test_agent_framework_answers_an_approval_only_with_its_own_response(he
 
 
 async def test_failure_after_agent_frameworks_own_approval_is_reported(here, there, caplog):
-    framework = pytest.importorskip("agent_framework", reason="needs Python 3.11 and the extra agent-framework")
+    framework = pytest.importorskip("agent_framework")
     from examples.agent_framework_workflow.scripted import ScriptedClient
     from zmqagents.agent_framework import RemoteAgent, host
 

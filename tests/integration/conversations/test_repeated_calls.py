@@ -680,7 +680,7 @@ async def test_callees_own_timeout_expires_again_without_a_warning(shop):
     async def handle():
         slow = asyncio.create_task(pydantic_ai.Agent(pydantic_ai.models.function.FunctionModel(hang)).run("Go"))
         await is_asked.wait()
-        with contextlib.suppress(asyncio.TimeoutError):
+        with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(slow, 0.2)
         return await run()
 

@@ -21,7 +21,7 @@ from zmqagents import BlockingClient, JobConflictError, MessageTooLargeError, Re
 from zmqagents.conversations import Conversation, host
 from zmqagents.http import create_app, user_key
 
-pai = pytest.importorskip("pydantic_ai", reason="needs Python 3.11")
+pai = pytest.importorskip("pydantic_ai")
 sdk = pytest.importorskip("agents")
 lc = pytest.importorskip("langchain_core.messages")
 lg = pytest.importorskip("langgraph.graph")

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import re
-import sys
 import uuid
 from pathlib import Path
 
@@ -18,7 +17,6 @@ from tests.support.browsers import launch_chromium
 from tests.support.timeouts import DEADLINE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
-needs_agent_framework = pytest.mark.skipif(sys.version_info < (3, 11), reason="Agent Framework needs Python 3.11")
 
 MARKDOWN = """# Stock
 > Two **sea stories** &amp; `one` [atlas](https://example.test/a)
@@ -122,9 +120,9 @@ CLERK = ["clerk", "Let me count.", "count", "We have 3."]
             "poets",
             ["writer", "Roses are red.", "critic", "Too plain.", "writer", "Roses are blue.", "critic", "APPROVE"],
         ),
-        pytest.param("clerk", CLERK, marks=needs_agent_framework),
-        pytest.param("sequence", [*CLERK, "buyer", "Order more."], marks=needs_agent_framework),
-        pytest.param("reverse", ["buyer", "Order more.", *CLERK], marks=needs_agent_framework),
+        ("clerk", CLERK),
+        ("sequence", [*CLERK, "buyer", "Order more."]),
+        ("reverse", ["buyer", "Order more.", *CLERK]),
     ],
 )
 async def test_all_that_was_said_stays_and_the_server_has_it_after_a_reload(reader, name, lines):
@@ -213,7 +211,6 @@ async def test_page_stores_no_transcript(reader):
     assert await reader.page.evaluate("Object.keys(localStorage)") == []
 
 
-@needs_agent_framework
 @pytest.mark.parametrize("name", ["panel", "meeting"])
 async def test_each_agent_of_an_orchestration_is_shown_once(reader, name):
     await reader.open(name)

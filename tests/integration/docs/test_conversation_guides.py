@@ -13,8 +13,8 @@ from tests.support.sampling import kill_points
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.testing import crash_test, effect
 
-agent_framework = pytest.importorskip("agent_framework", reason="needs Python 3.11")
-pydantic_ai = pytest.importorskip("pydantic_ai", reason="needs Python 3.11")
+agent_framework = pytest.importorskip("agent_framework")
+pydantic_ai = pytest.importorskip("pydantic_ai")
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 pytest_plugins = ["zmqagents.testing"]

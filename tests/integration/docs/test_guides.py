@@ -72,7 +72,7 @@ async def test_block_of_a_guide_runs_as_a_file(
     assert not re.search(r"^(from|import) examples\b", code, flags=re.MULTILINE), "the wheel has no examples"
     for package in ("agent_framework_orchestrations", "agents", "pydantic_ai"):
         if f"from {package.removesuffix('_orchestrations')} import" in code:
-            pytest.importorskip(package, reason="needs Python 3.11")
+            pytest.importorskip(package)
     for name, value in agent_cluster.environment.items():
         monkeypatch.setenv(name, value)
     monkeypatch.chdir(tmp_path)

@@ -25,7 +25,7 @@ from zmqagents.conversations import Conversation, host
 from zmqagents.http import create_app
 from zmqagents.testing import AgentCluster
 
-pydantic_ai = pytest.importorskip("pydantic_ai", reason="needs Python 3.11")
+pydantic_ai = pytest.importorskip("pydantic_ai")
 
 pytestmark = pytest.mark.integration
 pytest_plugins = ["zmqagents.testing"]
@@ -96,7 +96,6 @@ async def test_stream_has_the_events_of_the_sample(web: httpx.AsyncClient) -> No
 async def test_error_is_the_sample(web: httpx.AsyncClient) -> None:
     refused = (await web.put(TURN, json={"text": 7})).json()
     sample = json.loads(block("http.md", "json"))
-    assert refused.pop("title") in {sample.pop("title"), "Unprocessable Content"}  # renamed in Python 3.13
     assert refused == sample
 
 

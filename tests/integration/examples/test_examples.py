@@ -25,12 +25,11 @@ pytestmark = pytest.mark.integration
 EXAMPLES = ROOT / "examples"
 GUIDE = (EXAMPLES / "README.md").read_text(encoding="utf-8")
 FOLDERS = {path.parent.name for path in EXAMPLES.glob("*/*.py")}
-NEEDS_3_11 = pytest.mark.skipif(sys.version_info < (3, 11), reason="the framework is installed only from Python 3.11")
-APPS = ["pydantic_ai_app", "langgraph_app", pytest.param("openai_agents_app", marks=NEEDS_3_11)]
+APPS = ["pydantic_ai_app", "langgraph_app", "openai_agents_app"]
 ONE_APP = [
     "langgraph_app",
     *soak("pydantic_ai_app"),
-    pytest.param("openai_agents_app", marks=[NEEDS_3_11, pytest.mark.soak]),
+    pytest.param("openai_agents_app", marks=pytest.mark.soak),
 ]
 TEAM_OUTPUT = [
     "---------- TextMessage (user) ----------",
@@ -171,7 +170,6 @@ def test_team_streams_from_other_processes_and_its_watcher_receives_everything(s
         host.stop()
 
 
-@NEEDS_3_11
 def test_team_migrates_to_agent_framework_one_agent_at_a_time(stage: Stage) -> None:
     names = ("agentchat_team.writer", "agentchat_team.watcher", "agent_framework_workflow.editor")
     hosts = [stage.start(name) for name in names]

@@ -12,7 +12,7 @@ from tests.support.sampling import kill_points
 from zmqagents.conversations import Conversation
 from zmqagents.testing import crash_test
 
-pytest.importorskip("pydantic_ai", reason="needs Python 3.11")
+pytest.importorskip("pydantic_ai")
 
 pytestmark = [
     pytest.mark.integration,

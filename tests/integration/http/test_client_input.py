@@ -176,7 +176,7 @@ async def test_input_keys_are_refused_for_an_agent_without_keys(worker):
 
 @pytest.mark.parametrize("is_nested", [False, True])
 async def test_answer_to_a_workflow_has_only_messages_of_the_user(served, python, is_nested):
-    framework = pytest.importorskip("agent_framework", reason="needs Python 3.11")
+    framework = pytest.importorskip("agent_framework")
     from agent_framework_orchestrations import AgentRequestInfoResponse
 
     expected = AgentRequestInfoResponse if is_nested else list[framework.Message]

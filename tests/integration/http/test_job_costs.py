@@ -1,7 +1,6 @@
 """What the server spends on a job over HTTP. Counts, unlike times, don't depend on the machine."""
 
 import asyncio
-import sys
 from unittest.mock import patch
 
 import pytest
@@ -15,7 +14,6 @@ pytestmark = pytest.mark.integration
 JOBS = 20
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="a timeout needs a task before 3.11")
 async def test_job_takes_two_peer_requests_and_no_task_besides_that_of_its_request(client):
     async def run_job(number):
         headers = {"idempotency-key": str(number)}

@@ -4,7 +4,6 @@ import asyncio
 import re
 import subprocess
 import sys
-from importlib.util import find_spec
 
 import pytest
 
@@ -62,7 +61,6 @@ async def test_document_has_exactly_the_routes_of_the_app(serve):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.version_info < (3, 11) and not find_spec("schemathesis"), reason="needs Python 3.11")
 @pytest.mark.parametrize(
     ("examples", "phases"), [(10, "fuzzing"), pytest.param(100, "coverage,fuzzing,stateful", marks=pytest.mark.soak)]
 )

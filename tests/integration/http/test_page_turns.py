@@ -499,7 +499,7 @@ async def test_keys_of_an_input_method_neither_stop_nor_send_nor_cancel(worker, 
 
 
 async def test_review_of_a_workflow_shows_its_plan_and_takes_feedback_or_an_approval(worker, visit):
-    teams = pytest.importorskip("tests.integration.agent_framework.asking_teams", reason="needs Python 3.11")
+    teams = pytest.importorskip("tests.integration.agent_framework.asking_teams")
     await host(worker, teams.factory(teams.magentic), name="cashier")
     page = await visit()
     await say(page, "Plan my trip")

@@ -304,7 +304,7 @@ async def test_page_for_nextjs_returns_to_a_running_answer_more_often_than_a_bro
 
 @version_6_in_soaks
 async def test_example_outlasts_reloads_and_failures_and_pays_once(site, ann, gate):
-    pytest.importorskip("pydantic_ai", reason="needs Python 3.11")
+    pytest.importorskip("pydantic_ai")
     # One story, because each worker takes seconds to start.
     async with programs() as launch:
 

@@ -12,7 +12,7 @@ from tests.integration.http.ai_sdk_clients import chat_request
 from tests.support.clusters import within
 from zmqagents.http import create_app
 
-pytest.importorskip("pydantic_ai", reason="needs Python 3.11")
+pytest.importorskip("pydantic_ai")
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 SLOTS = 2

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import operator
-import sys
 from functools import partial
 from typing import Annotated, TypedDict
 
@@ -31,8 +30,6 @@ from zmqagents.errors import ConfigError
 from zmqagents.http.access import user_key
 
 pytestmark = pytest.mark.integration
-
-needs_3_11 = pytest.mark.skipif(sys.version_info < (3, 11), reason="needs Python 3.11")
 
 
 @pytest.fixture
@@ -155,7 +152,6 @@ def graph(schema=Pantry):
     return StateGraph(schema).add_sequence([season, confirm]).add_edge(START, "season").compile()
 
 
-@needs_3_11
 @pytest.mark.parametrize("schema", [Pantry, PantryModel])
 async def test_page_replaces_a_reduced_key_of_a_graph_and_writes_no_other(worker, run, schema):
     await host(worker, graph(schema), name="cook", shared_state=["items"])
@@ -194,7 +190,6 @@ async def test_message_after_a_kept_failure_leaves_that_turns_changes(worker, ru
     assert (await run(add=say("look")))["state"] == {"items": ["rice", "salt"]}
 
 
-@needs_3_11
 async def test_dismissing_the_first_turn_rolls_the_page_back(worker, run):
     await host(worker, graph(), name="cook", shared_state=["items"])
     [request] = (await run(open="c", add=say("confirm")))["interrupts"]
@@ -288,7 +283,6 @@ async def test_fields_are_shared_by_their_aliases(worker):
     assert await ann.shared_state() == {"mainGuest": {"firstName": "Ann!"}}
 
 
-@needs_3_11
 async def test_key_that_is_no_input_is_read_only_and_a_commands_message_is_its_result(worker):
     todos = [{"content": "Shop", "status": "pending"}]
     model = Model(responses=[calling("write_todos", todos=todos), AIMessage("Planned"), AIMessage("Hello")])
@@ -327,7 +321,6 @@ async def test_invalid_value_is_refused_before_the_turn_begins(worker, client, m
         await Conversation(worker, "cook", "bob").send("look", context={"state": state})
 
 
-@needs_3_11
 async def test_agent_framework_shares_keys_of_its_session(worker, run):
     import agent_framework as af
 

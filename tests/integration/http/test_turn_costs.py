@@ -1,7 +1,6 @@
 """What a turn over HTTP asks of peers and of the store. Counts, unlike times, don't depend on the machine."""
 
 import secrets
-import sys
 from collections import Counter
 
 import pytest
@@ -149,7 +148,6 @@ async def test_turn_takes_few_requests_and_round_trips_and_a_first_one_two_more(
         assert costs["bytes"] < 20_000
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config to async code before 3.11")
 @pytest.mark.parametrize("make_agent", [pydantic_agent, graph])
 async def test_long_history_costs_only_what_has_changed_also_in_place_or_after_a_reload(
     start, worker, costs, make_agent

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import operator
-import sys
 import weakref
 from base64 import b64encode
 from dataclasses import dataclass
@@ -22,10 +21,7 @@ from zmqagents import Retry
 from zmqagents.conversations import Conversation, TurnContext, ask, host
 from zmqagents.langgraph import LangGraphAdapter
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config to async code before 3.11"),
-]
+pytestmark = pytest.mark.integration
 
 ROUNDS = 4
 PAGE_CHARS = 6_000

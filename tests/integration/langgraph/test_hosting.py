@@ -38,7 +38,6 @@ from zmqagents.langgraph import LangGraphAdapter, internals
 from zmqagents.langgraph.saver import TurnSaver
 
 pytestmark = pytest.mark.integration
-needs_config = pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config to async code")
 
 
 async def test_saver_passes_the_conformance_suite_of_langgraph():
@@ -394,7 +393,6 @@ async def test_text_for_a_graph_whose_input_has_no_messages_is_refused(hosted):
         await (await hosted(graph)).send("Hello")
 
 
-@needs_config
 @pytest.mark.parametrize(("method", "is_streamed"), [("send", False), ("submit", True)])
 async def test_model_streams_only_for_a_reader(hosted, ran, method, is_streamed):
     class Watched(FakeListChatModel):
@@ -410,7 +408,6 @@ async def test_model_streams_only_for_a_reader(hosted, ran, method, is_streamed)
     assert bool(ran) == is_streamed
 
 
-@needs_config
 async def test_tokens_reach_the_reader_and_a_nodes_own_stream_but_not_the_hosted_graphs(hosted, ran, monkeypatch):
     async def respond(state):
         return {"messages": [await FakeListChatModel(responses=["ok"]).ainvoke("Hi")]}
@@ -458,7 +455,6 @@ async def test_output_type_names_the_member_of_a_union(hosted):
     assert (await chat.send("Find it")).output_type == "Invoice"
 
 
-@needs_config
 @pytest.mark.parametrize("mode", ["batched", "per_call"])
 async def test_edit_that_the_review_does_not_allow_is_refused(hosted, mode):
     review = HumanInTheLoopMiddleware({"refund": {"allowed_decisions": ["approve", "reject"]}}, interrupt_mode=mode)

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import sys
 import threading
 from typing import Annotated, Any
 
@@ -31,10 +30,7 @@ from zmqagents import Retry, step, wait_for_signal
 from zmqagents.conversations import Conversation, File, ask, host
 from zmqagents.langgraph import LangGraphAdapter
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config to async code before 3.11"),
-]
+pytestmark = pytest.mark.integration
 
 
 # -- steps and questions in nodes --------------------------------------------------------------------------------

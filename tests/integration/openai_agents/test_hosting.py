@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-agents = pytest.importorskip("agents", reason="is installed only from Python 3.11")
+agents = pytest.importorskip("agents")
 
 import httpx
 import openai

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-agents = pytest.importorskip("agents", reason="is installed only from Python 3.11")
+agents = pytest.importorskip("agents")
 
 from tests.integration.conversations.histories import chat_with
 from tests.integration.openai_agents.coder import KINDS, Coder, local

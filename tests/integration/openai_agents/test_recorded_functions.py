@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-agents = pytest.importorskip("agents", reason="is installed only from Python 3.11")
+agents = pytest.importorskip("agents")
 
 from agents import Agent, GuardrailFunctionOutput, Runner, RunState
 from agents.mcp import MCPServerStdio
@@ -336,7 +336,7 @@ async def test_timeout_expires_again_in_a_replay(runtime, desk, slow, is_inside)
 
     async def handle():
         await recorded("warm-up", Runner.run, desk.agent("first"), "Go")
-        with pytest.raises(asyncio.TimeoutError):
+        with pytest.raises(TimeoutError):
             await (
                 recorded("try", lambda: asyncio.wait_for(run(), 1))
                 if is_inside

@@ -61,9 +61,7 @@ async def main() -> None:
     await Echo.register(runtime, "echo", Echo)
     await runtime.start()
     unstarted = ZmqAgentRuntime(**{**SETTINGS, "instance_id": ""})
-    warnings.simplefilter(
-        "ignore", DeprecationWarning
-    )  # Python 3.12 warns of any fork beside threads, such as libzmq's
+    warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of any fork beside threads, such as libzmq's
     pid = os.fork()
     if pid == 0:
         asyncio.run(child(runtime, unstarted))

@@ -45,7 +45,7 @@ class Flood:
         self.most = max(self.most, self._open)
         try:
             writer.write(garbage)
-            with contextlib.suppress(asyncio.TimeoutError):
+            with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(reader.read(), max(0.0, min(_STAYS_S, self._until_s - self._loop.time())))
         finally:
             self._open -= 1

@@ -257,7 +257,7 @@ async def test_timeout_expires_again_in_a_replay(runtime, desk, slow, is_inside)
 
     async def handle():
         await desk.write()
-        with pytest.raises(asyncio.TimeoutError):
+        with pytest.raises(TimeoutError):
             await (
                 recorded("try", lambda: asyncio.wait_for(run(), 1))
                 if is_inside

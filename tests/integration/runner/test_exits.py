@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import shlex
 import signal
-import sys
 
 import psutil
 import pytest
@@ -104,8 +103,6 @@ async def check_exits_fail_only_their_turns(runtime, folder, printed, *, meanwhi
 
 @pytest.mark.parametrize(("framework", "wrapper"), HOSTED)
 async def test_tool_that_exits_fails_only_its_own_turn(run, caller, tmp_path, framework, wrapper):
-    if sys.version_info < (3, 11) and framework in ("agent_framework", "openai_agents"):
-        pytest.skip("needs Python 3.11")
     runner = run(app=TOOLS, FRAMEWORK=framework, WITHIN=wrapper, PYDANTIC_AI_NO_VERSION_CHECK="1")
     await runner.ready()
 
@@ -250,7 +247,6 @@ async def setup(runtime):
     assert await runner.exit_status() == 1
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
 async def test_exit_in_a_task_group_of_setup_blames_no_mcp_client(run, tmp_path):
     setup = """
 async def setup(runtime):

@@ -50,9 +50,9 @@ def payments():
 def clerk(framework, payments, *, has_key):
     """Return the setup of an agent whose blocking tool pays over HTTP after an approval."""
     if framework == "agent_framework":
-        pytest.importorskip(framework, reason="needs Python 3.11")
+        pytest.importorskip(framework)
     if framework == "openai_agents":
-        pytest.importorskip("agents", reason="is installed only from Python 3.11")
+        pytest.importorskip("agents")
     build, _ = import_module(f"zmqagents.cli.checks.probes.{framework}").TURNS["approval"]
 
     def pay() -> str:

@@ -325,7 +325,7 @@ async def test_timeline_shows_how_each_step_and_job_has_ended(host):
         with suppress(ConnectionError):
             await step.options(retry=Retry(2, backoff_s=0.001))("ship", ship)
         await step.options(retry=Retry(2, backoff_s=0.001))("flaky", flaky)
-        with suppress(asyncio.TimeoutError):
+        with suppress(TimeoutError):
             await asyncio.wait_for(step("slow", asyncio.sleep, NEVER_S), 0.05)
         child = await agent.runtime.submit(script(quick), OTHER, job_id="quick")
         await wait_for_job(child)

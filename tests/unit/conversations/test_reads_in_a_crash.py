@@ -54,7 +54,7 @@ async def test_next_host_responds_as_the_lost_one_would_have(wired, kill_first_r
 
 @pytest.mark.slow
 async def test_next_host_exports_what_the_lost_one_would_have(wired, kill_first_reader):
-    pydantic_ai = pytest.importorskip("pydantic_ai", reason="needs Python 3.11")
+    pydantic_ai = pytest.importorskip("pydantic_ai")
     chat = await begun_chat(wired, pydantic_ai.Agent("test"), hosts=2)
     undisturbed, asked = await chat.export_messages(), kill_first_reader()
 

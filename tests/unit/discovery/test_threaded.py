@@ -119,7 +119,7 @@ async def test_error_of_the_start_is_raised_and_ends_the_thread() -> None:
 
 async def test_start_that_is_cancelled_ends_the_thread_though_the_finder_swallows_the_cancellation() -> None:
     class Swallowing(Finder):
-        """As ``asyncio.wait_for`` does before Python 3.12, if what it waits for has just come."""
+        """Swallows a cancellation, as a library may."""
 
         async def start(self, own: Advertisement, found: Found) -> None:
             await super().start(own, found)

@@ -89,7 +89,7 @@ async def test_stalled_reader_is_disconnected_and_holds_one_event(client, events
     client.reading.clear()
     for _ in range(events):
         client.events.put_nowait(b"event")
-    with pytest.raises(asyncio.TimeoutError):
+    with pytest.raises(TimeoutError):
         await client.request()
     assert SEND_TIMEOUT_S <= asyncio.get_running_loop().time() - client.times_s[-1] <= SEND_TIMEOUT_S + 2 * PING_S
     assert (client.events.qsize(), client.is_source_closed) == (max(events - 1, 0), True)

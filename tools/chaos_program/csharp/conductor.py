@@ -73,7 +73,7 @@ class BankConductor(Conductor):
                 start_new_session=True,  # Ctrl-C reaches the conductor alone
             )
         self.hosts.append(host)
-        with suppress(asyncio.TimeoutError):
+        with suppress(TimeoutError):
             if await asyncio.wait_for(cast("asyncio.StreamReader", host.stdout).readline(), START_S):
                 return
         raise ChaosError(f"{name} did not start")

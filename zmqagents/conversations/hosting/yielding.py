@@ -66,7 +66,6 @@ async def run_with[T](returned: Any, turn: TurnContext, work: Callable[[], Await
 
 async def _enter(stack: AsyncExitStack, returned: Any) -> Any:
     if isinstance(returned, AsyncGenerator):
-        stack.push_async_callback(returned.aclose)  # Python 3.10 leaves it open if it yields again
         return await stack.enter_async_context(asynccontextmanager(lambda: returned)())
     if isinstance(returned, AbstractAsyncContextManager):
         return await stack.enter_async_context(returned)

@@ -196,7 +196,7 @@ class TimedWait(NamedTuple):
         return None
 
     def wraps(self, task: asyncio.Task[Any] | None) -> bool:
-        """Return whether this is a ``wait_for`` that runs its coroutine in ``task``, as before Python 3.12."""
+        """Return whether this is a ``wait_for`` that was given ``task``."""
         return self.call.cr_frame is not None and self.call.cr_frame.f_locals.get("fut") is task
 
     @property
@@ -206,7 +206,7 @@ class TimedWait(NamedTuple):
 
 
 def acting_task(owner: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
-    """Return the current task, or ``owner`` if its ``wait_for`` created that task, as before Python 3.12."""
+    """Return the current task, or ``owner`` if its ``wait_for`` waits for that task."""
     task = asyncio.current_task()
     is_wrapped = task is not owner and (wait := TimedWait.of(owner)) is not None and wait.wraps(task)
     return owner if is_wrapped else task

@@ -102,7 +102,7 @@ def _pending_tasks(values: Iterable[object]) -> Iterator[asyncio.Task[Any]]:
 def _shielded(future: asyncio.Future[Any]) -> list[object]:
     """Return the task behind a ``shield``.
 
-    Only asyncio's own callbacks refer to it, since Python 3.14 also to its waiter.
+    Only asyncio's own callbacks refer to it, and to its waiter.
     """
     callbacks = [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
     functions = [
@@ -123,8 +123,7 @@ def _is_asyncio(frame: FrameType) -> bool:
 def _describe(frame: FrameType) -> StackFrame:
     file = frame.f_code.co_filename
     code = abridged(linecache.getline(file, frame.f_lineno).strip(), MAX_CODE_CHARS)
-    function = getattr(frame.f_code, "co_qualname", frame.f_code.co_name)  # Python 3.11 and later
-    return StackFrame(function, printable(file), frame.f_lineno, printable(code), is_library_file(file))
+    return StackFrame(frame.f_code.co_qualname, printable(file), frame.f_lineno, printable(code), is_library_file(file))
 
 
 # -- inspector -----------------------------------------------------------------------------------------------------

@@ -22,7 +22,6 @@ from types import FrameType
 import autogen_core
 
 from zmqagents._logging import Log
-from zmqagents._platform.memory import reading_other_stacks
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.telemetry.stats import Held
 
@@ -121,9 +120,8 @@ class Watchdog:
     def _on_blocked(self) -> None:
         """Find out which handler blocks the loop, and for how long."""
         since_s = self._ticked_s
-        with reading_other_stacks():
-            frame = sys._current_frames().get(self._loop_thread)  # noqa: SLF001 - there is no other way
-            held = None if frame is None else _blocker(frame)
+        frame = sys._current_frames().get(self._loop_thread)  # noqa: SLF001 - there is no other way
+        held = None if frame is None else _blocker(frame)
         if held is None:  # the runtime itself is busy, or the loop is just resuming
             return
         # Wait for the next tick, to report the whole duration. A handler may never return, so also report at REPORT_S.

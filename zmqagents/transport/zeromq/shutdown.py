@@ -51,7 +51,7 @@ class ContextShutdown:
         self._thread = threading.Thread(target=self._run, name="zmqagents-transport-end", daemon=True)
         try:
             self._thread.start()
-        except RuntimeError:  # Python 3.12 starts no threads during exit
+        except RuntimeError:  # Python starts no threads during exit
             self._run()
 
     async def wait(self, linger_s: float) -> None:

@@ -62,8 +62,6 @@ class Deployment:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=FRAMEWORKS)
 async def forker(request):
-    if sys.version_info < (3, 11) and request.param in ("agent_framework", "openai_agents"):
-        pytest.skip("needs Python 3.11")
     # Agent Framework's MCP tools need SDK 2, and AutoGen's need SDK 1.
     prefix = ["env", f"PYTHONPATH={mcp_2()}"] if request.param == "agent_framework" else ()
     async with programs() as launch:

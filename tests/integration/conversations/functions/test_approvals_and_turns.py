@@ -25,7 +25,7 @@ SOAK = pytest.mark.soak
 
 def new_desk(framework):
     if framework == "openai_agents":
-        pytest.importorskip("agents", reason="is installed only from Python 3.11")
+        pytest.importorskip("agents")
     return import_module(f"tests.integration.conversations.functions.with_{framework}").Desk()
 
 

@@ -130,7 +130,7 @@ async def test_timeout_during_the_first_imports_expires_again_in_a_replay(run, c
         return await hook_in(name)
 
     async def handle():
-        with pytest.raises(asyncio.TimeoutError):
+        with pytest.raises(TimeoutError):
             await asyncio.wait_for(recorded("try", clerk.run, "plan"), 1)
         await step("give up", print)
         fail()

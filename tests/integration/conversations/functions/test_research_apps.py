@@ -67,7 +67,7 @@ async def provider():
 
 @pytest.fixture
 async def undisturbed(app, provider, cluster, tmp_path):
-    pytest.importorskip(PACKAGES[app], reason="needs Python 3.11")
+    pytest.importorskip(PACKAGES[app])
     outcome = await Run(provider, tmp_path / "undisturbed", app).finish(cluster)
     assert (outcome.prompts.total(), outcome.tool_calls.total()) == CALL_COUNTS[app]
     assert outcome.warnings == []

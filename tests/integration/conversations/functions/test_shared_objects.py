@@ -10,7 +10,7 @@ from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents.conversations import recorded
 from zmqagents.runtime.durable.attempt.handler import current_attempt
 
-pydantic_ai = pytest.importorskip("pydantic_ai", reason="needs Python 3.11")
+pydantic_ai = pytest.importorskip("pydantic_ai")
 
 pytestmark = pytest.mark.integration
 

@@ -124,7 +124,7 @@ async def test_cancelled_task_of_the_caller_ends_the_handler(scene: Scene) -> No
 
 async def test_wait_for_of_the_caller_ends_the_handler(scene: Scene) -> None:
     call = scene.caller.send_message(Text("?"), agent("patient"))
-    with pytest.raises(asyncio.TimeoutError):
+    with pytest.raises(TimeoutError):
         await asyncio.wait_for(call, TIMEOUT_S)
     await ended(await scene.patient())
 

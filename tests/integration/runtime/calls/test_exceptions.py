@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import sys
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -80,7 +79,7 @@ RAISED: dict[str, Callable[[], BaseException]] = {
     "caused": caused,
     "unsendable": lambda: ValueError(object()),
     "cancelled": asyncio.CancelledError,
-    "timeout": asyncio.TimeoutError,
+    "timeout": TimeoutError,
     "stop_iteration": lambda: StopIteration(1),
 }
 
@@ -115,9 +114,8 @@ async def raised(caller: ZmqAgentRuntime, what: str) -> BaseException:
 
 
 def shown(error: BaseException) -> str:
-    """All that Python prints of an exception that nobody catches; before 3.11 it left the notes out."""
-    printed = "".join(traceback.format_exception(type(error), error, error.__traceback__))
-    return printed if sys.version_info >= (3, 11) else printed + "".join(vars(error).get("__notes__", ()))
+    """All that Python prints of an exception that nobody catches."""
+    return "".join(traceback.format_exception(type(error), error, error.__traceback__))
 
 
 @pytest.mark.parametrize(
@@ -131,7 +129,7 @@ def shown(error: BaseException) -> str:
         ("unicode", UnicodeDecodeError, ("utf-8", b"a\xff", 1, 2, "invalid start byte"), str(undecodable())),
         ("syntax", SyntaxError, None, "bad (<text>, line 1)"),
         ("cant_handle", CantHandleException, ("not me",), "not me"),
-        ("timeout", asyncio.TimeoutError, (), ""),
+        ("timeout", TimeoutError, (), ""),
     ],
 )
 async def test_exception_of_python_or_autogen_keeps_its_class_arguments_and_text(

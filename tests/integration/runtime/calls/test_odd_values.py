@@ -38,7 +38,7 @@ TEXTS = st.sampled_from(
     ["", "echo", "a/b", "line\nbreak", "\x1b[2J", "lone \ud800", "x" * 1_020, "ü" * 70_000, Sly("s")]
 )
 BYTES = st.sampled_from([b"", b"\xff", bytearray(b"{}"), memoryview(b"{}")])
-BYTES |= st.builds(memoryview(b"12345678").cast, st.just("I"))  # Hypothesis for Python 3.10 can't sample it
+BYTES |= st.builds(memoryview(b"12345678").cast, st.just("I"))
 OTHERS = st.sampled_from(
     [None, 7, -1, 1 << 70, float("nan"), float("inf"), object(), ValueError(), [], [[]], {"a": {1}}]
 )

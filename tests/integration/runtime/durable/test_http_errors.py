@@ -194,7 +194,6 @@ def test_cause_keeps_its_response_and_its_secrets_are_masked_in_the_wrapper(serv
     assert replayed(wrapper).__cause__.response.content == BODY
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="no exception groups")
 @pytest.mark.parametrize("client", [with_httpx, with_urllib, pytest.param(with_aiohttp, marks=needs_aiohttp)])
 def test_member_of_a_group_keeps_its_class_and_headers(server, client):
     first, wrapper = server.error_of(client), ValueError()

@@ -32,7 +32,7 @@ async def test_wait_for_and_task_cancel_and_token_each_end_the_handler_in_anothe
     for give_up in ("wait_for", "cancel", "token"):
         if give_up == "wait_for":
             waiting = asyncio.ensure_future(asyncio.wait_for(call(give_up), 0.3))
-            expected: type[BaseException] = asyncio.TimeoutError
+            expected: type[BaseException] = TimeoutError
         else:
             waiting = asyncio.ensure_future(call(give_up))
             expected = asyncio.CancelledError

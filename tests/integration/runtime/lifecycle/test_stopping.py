@@ -216,7 +216,7 @@ async def test_start_that_is_not_awaited_starts(cluster: Cluster) -> None:
 async def test_start_continues_when_its_caller_is_cancelled(cluster: Cluster) -> None:
     runtime = cluster.make(discovery="mdns")
     await Echo.register(runtime, "echo", Echo)
-    with pytest.raises(asyncio.TimeoutError):
+    with pytest.raises(TimeoutError):
         await asyncio.wait_for(runtime.start(), 0.001)
     assert await within(runtime.send_message(Text("hi"), agent("echo"))) == Text("hi")
 

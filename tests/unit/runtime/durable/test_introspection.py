@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import asyncio
 import re
-import sys
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from pathlib import Path
@@ -176,7 +175,6 @@ async def test_sleep_is_a_timer_of_its_owner():
     assert await timers_of(inner) == [(1, False)]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="asyncio.timeout")
 async def test_timeout_is_told_from_other_timers():
     async def limited():
         async with asyncio.timeout(7_200):

@@ -132,7 +132,6 @@ def test_class_that_cannot_be_rebuilt_arrives_as_remote_call_error() -> None:
     assert isinstance(round_trip(error, PickyError), RemoteCallError)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="ExceptionGroup is Python 3.11's")
 def test_exception_group_arrives_with_the_tracebacks_of_its_members() -> None:
     group: Any = vars(builtins)["ExceptionGroup"]
     error = round_trip(group("several", [ValueError("one"), KeyError("two")]))
@@ -140,7 +139,6 @@ def test_exception_group_arrives_with_the_tracebacks_of_its_members() -> None:
     assert "ValueError: one" in (error.remote_traceback or "")
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="notes are Python 3.11's")
 def test_notes_are_preserved() -> None:
     error: Any = ValueError("x")
     error.add_note("look here")
@@ -240,7 +238,6 @@ class TestBaseClasses:
         sent.args = ("x",)
         assert isinstance(relayed(sent, relays, PickyError), ValueError)
 
-    @pytest.mark.skipif(sys.version_info < (3, 11), reason="ExceptionGroup is Python 3.11's")
     def test_group_keeps_its_members(self, relays):
         group = vars(builtins)["ExceptionGroup"]
         error = relayed(group("several", [ValueError("one"), group("inner", [SoldOutError("two")])]), relays)

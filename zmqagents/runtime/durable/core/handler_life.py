@@ -73,8 +73,6 @@ TABLE: dict[HandlerPhase, dict[HandlerEvent, HandlerPhase]] = {
     P.DRAINING: {E.END: P.DRAINED},
     P.DRAINING_CANCELLED: {E.DELIVER_CANCEL: P.DRAINING_CLEANUP, E.END: P.CANCEL_MISSED},
     P.DRAINING_CLEANUP: {E.END: P.CLEANED_UP},
-    # Before Python 3.12, wait_for can swallow the cancellation of the task that delivers, which then arrives late.
-    P.CANCEL_MISSED: {E.DELIVER_CANCEL: P.CLEANED_UP},
 }
 
 UNSTARTED = frozenset([P.NEW, P.QUEUED, P.STARTING])

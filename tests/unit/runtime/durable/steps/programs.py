@@ -400,7 +400,7 @@ class Run:
     async def _asyncio_timer(self, name, _place, value, is_timeout):
         """No signal comes, so the job hangs if it is suspended."""
         if is_timeout:
-            with suppress(asyncio.TimeoutError):
+            with suppress(TimeoutError):
                 await asyncio.wait_for(wait_for_signal(name), TIMER_S)
             return value
         tasks = [asyncio.ensure_future(one) for one in (wait_for_signal(name), asyncio.sleep(TIMER_S))]

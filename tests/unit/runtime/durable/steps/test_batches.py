@@ -16,7 +16,7 @@ from zmqagents import JobFailedError, RemoteCallError, Retry, durable_sleep, ste
 from zmqagents.runtime.dispatch import failures
 from zmqagents.runtime.durable import introspection
 
-AGAIN = Retry(attempts=6, on=(ConnectionError, asyncio.TimeoutError), backoff_s=0)
+AGAIN = Retry(attempts=6, on=(ConnectionError, TimeoutError), backoff_s=0)
 
 
 @pytest.fixture(autouse=True)

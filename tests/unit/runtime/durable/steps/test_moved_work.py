@@ -1,7 +1,6 @@
 """Work that a graph's retry begins anew may get another place, and still sends an equal message once."""
 
 import asyncio
-import sys
 import uuid
 
 import pytest
@@ -14,10 +13,7 @@ from tests.differential.effects.story import host_ledgers, lines_of
 from tests.unit.runtime.durable.steps.scripts import calls, flaky, reach
 from zmqagents import Retry, conversations
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config on to an async node's subgraphs"),
-]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -97,7 +97,7 @@ async def under_a_timeout(agent):
         await run("refund")
 
 
-async def under_a_timeout_in_its_own_task(agent):  # like asyncio.timeout, and wait_for from Python 3.12 on
+async def under_a_timeout_in_its_own_task(agent):  # like asyncio.timeout and wait_for
     timer = asyncio.get_running_loop().call_later(0.001, asyncio.current_task().cancel)
     try:
         await run("charge")

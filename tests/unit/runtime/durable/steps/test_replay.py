@@ -86,7 +86,7 @@ async def test_replayed_exception_of_urllib_takes_the_same_branch(host, error):
             await step("get", fetch)
         except URLError as raised:
             if isinstance(raised, HTTPError):
-                raised.close()  # it is also a response, and Python 3.14 warns of one that is left open
+                raised.close()  # it is also a response, and Python warns of one that is left open
             return type(raised), str(raised), repr(raised.reason)
 
     first, replayed = await after_a_wait(host, get)
@@ -117,7 +117,6 @@ async def test_job_that_fails_with_an_http_error_stores_no_credentials(host, dat
     assert "hunter2" not in repr(data.records)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="no task groups")
 async def test_retry_covers_an_exception_in_a_task_group(host):
     async def grouped(_):
         async with asyncio.TaskGroup() as group:
@@ -178,7 +177,6 @@ async def test_failures_of_a_fan_out_are_released_although_their_siblings_have_f
     assert await (await host.submit(script(fan_out), ACTOR, retry=AGAIN)).result() == repr(["a 2", "b 1", "c 2"])
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
 async def test_step_that_a_task_group_cancelled_runs_in_the_retry(host, monkeypatch):
     async def slow():
         if calls["group"] == 1:
@@ -304,7 +302,6 @@ async def test_step_that_timed_out_in_the_handler_neither_runs_nor_ends_in_a_rep
     assert (first, replayed, calls["slow"]) == (("TimeoutError()", "fallback 1"), first, 1)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs Task.cancelling")
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("outcome", ["half a draft", "ConnectionError('closing')"])
 async def test_step_that_catches_its_cancellation_has_the_same_outcome_in_a_replay(host, outcome, is_nested):

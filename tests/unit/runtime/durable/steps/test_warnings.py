@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -236,10 +235,7 @@ def under_wait_for(timeout_s):
     return asyncio.wait_for(wait_for_signal("go"), timeout_s)
 
 
-needs_timeout = pytest.mark.skipif(sys.version_info < (3, 11), reason="needs asyncio.timeout")
-
-
-@pytest.mark.parametrize("wait", [pytest.param(under_timeout, marks=needs_timeout), beside_a_sleep, under_wait_for])
+@pytest.mark.parametrize("wait", [under_timeout, beside_a_sleep, under_wait_for])
 async def test_suspension_under_a_timer_gets_a_warning(host, wait):
     async def offer(_):
         await wait(3_600)
@@ -249,7 +245,6 @@ async def test_suspension_under_a_timer_gets_a_warning(host, wait):
     assert "suspended at wait 'go' under a timeout or timer" in warning
 
 
-@needs_timeout
 async def test_brief_timeout_around_a_wait_expires(host):
     async def offer(_):
         with suppress(TimeoutError):
