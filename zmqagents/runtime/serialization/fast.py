@@ -45,6 +45,8 @@ def msgspec_reads(cls: type[Any]) -> bool:
         json.Decoder(cls)
     except TypeError, ValueError, NameError, AttributeError, SyntaxError:  # raised by msgspec for an unsupported type
         return False
+    except RecursionError:  # a recursive `type` statement
+        return False
     return all(map(_is_simple, reachable(root, _children)))
 
 

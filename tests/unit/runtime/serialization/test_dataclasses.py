@@ -428,3 +428,27 @@ def test_local_classes_with_postponed_annotations_keep_their_classes() -> None:
 
     message = Outer(Inner(1), [Inner(2)])
     assert round_trip(message)[0] == message
+
+
+type Nested = int | list[Nested]
+
+
+@dataclass
+class WithNested:
+    tree: Nested
+
+
+def test_recursive_type_statement_arrives_equal():
+    assert round_trip(WithNested([1, [2, []]]))[0] == WithNested([1, [2, []]])
+
+
+@dataclass
+class WithFrozenDicts:
+    typed: frozendict[int, dt.date]
+    untyped: dict[str, Any]
+
+
+def test_frozendict_keeps_its_keys_and_values():
+    message = WithFrozenDicts(frozendict({1: dt.date(2026, 2, 3)}), {"inner": frozendict({"pair": (1, 2), 3: b"x"})})
+    arrived, _ = round_trip(message)
+    assert (arrived, type(arrived.typed)) == (message, frozendict)
