@@ -23,7 +23,8 @@ async def status(address: str, **headers: str) -> int:
             with urllib.request.urlopen(urllib.request.Request(address, headers=headers), timeout=DEADLINE_S) as answer:
                 return int(answer.status)
         except urllib.error.HTTPError as error:
-            return error.code
+            with error:
+                return error.code
 
     return await asyncio.to_thread(get)
 

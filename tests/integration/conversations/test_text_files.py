@@ -47,7 +47,8 @@ async def open_shop(runtime, provider, framework, api, **fields):
 
 def text_in(prompt):
     """Returns a request's strings, and its Base64 parts as a provider would read them."""
-    parts = [base64.urlsafe_b64decode(found) for found in re.findall(r'(?:base64,|"data": ?")([\w+/=-]+)"', prompt)]
+    encoded = re.findall(r'(?:base64,|"data": ?")([\w+/=-]+)"', prompt)
+    parts = [base64.b64decode(text.replace("-", "+").replace("_", "/")) for text in encoded]
     texts = [part.decode(errors="replace") for part in parts]
     return " ".join([json.dumps(json.loads(prompt), ensure_ascii=False).replace("\\r\\n", "\r\n"), *texts])
 

@@ -55,7 +55,7 @@ def _file_of(part: dict[str, Any]) -> File:
     media_type = _string(part, "mediaType") or _string(part, "media_type") or "application/octet-stream"
     raw = _string(part, "raw")
     try:
-        content = None if raw is None else base64.urlsafe_b64decode(raw + "==")
+        content = None if raw is None else base64.b64decode(raw.replace("-", "+").replace("_", "/"), padded=False)
     except ValueError:
         raise InvalidParamsError("a part's field 'raw' must be Base64") from None
     return File(media_type, content, _string(part, "url"), _string(part, "filename") or None)

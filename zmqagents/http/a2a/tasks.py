@@ -56,7 +56,8 @@ class TaskId(NamedTuple):
     def parse(cls, text: str) -> TaskId:
         """Parse a task's id. Raises TaskNotFoundError."""
         try:
-            context, _, turn = base64.urlsafe_b64decode(text + "==").decode().partition("/")
+            decoded = base64.b64decode(text, altchars=b"-_", padded=False, ignorechars=b"")
+            context, _, turn = decoded.decode().partition("/")
             parsed = cls(check_id("context", context), check_id("turn", turn))
         except ValueError, ProblemError:
             raise TaskNotFoundError from None
