@@ -17,6 +17,8 @@ from tests.support import real_model
 from tests.support.cache import cached, uv
 
 CONVERTER_PACKAGES = ["gguf<=0.19.0", "huggingface-hub<=2.8.0", "ml-dtypes<=0.7.0", "safetensors<=0.8.0"]
+# A mirror of the hub may come with a timeout of decades. httpcore2 raises OverflowError for one above 24 days.
+MAX_ETAG_TIMEOUT_S = 86_400
 
 
 def _build_model(folder: Path) -> None:
@@ -24,8 +26,10 @@ def _build_model(folder: Path) -> None:
     print(f"downloading and converting {real_model.NAME} into {folder}", file=sys.stderr)
     packages = [f"--with={package}" for package in CONVERTER_PACKAGES]
     program = (Path(__file__).with_name("convert.py"), real_model.NAME, real_model.WEIGHTS, real_model.REFUSAL)
-    quiet = {"HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
-    uv("run", "--no-project", "--isolated", "--python", sys.executable, *packages, *program, env=os.environ | quiet)
+    environment = os.environ | {"HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
+    if timeout_s := environment.get("HF_HUB_ETAG_TIMEOUT"):
+        environment["HF_HUB_ETAG_TIMEOUT"] = str(min(int(timeout_s), MAX_ETAG_TIMEOUT_S))
+    uv("run", "--no-project", "--isolated", "--python", sys.executable, *packages, *program, env=environment)
 
 
 def _install_server(folder: Path) -> None:
