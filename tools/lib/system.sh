@@ -1,15 +1,10 @@
 # shellcheck shell=bash
-# Sourced after run.sh: the Debian packages that the project's scripts and tests need, and their installation.
-
-# What ./tools/demo and ./tools/test need to start at all.
-# shellcheck disable=SC2034 # read by the scripts that source this
-BASE_PACKAGES=(python3 python3-venv)
+# Sourced after run.sh: the packages from Debian and conda-forge that scripts and tests need, and their installation.
 
 # Needed by some tests, which are otherwise skipped, or fail under ZMQAGENTS_REQUIRE_ALL=1. If Debian starts the
 # servers among them, they listen on loopback only; the tests don't use those, but start their own.
 # shellcheck disable=SC2034 # read by .ci/run
 TEST_PACKAGES=(chromium iproute2 libzmq5 mono-mcs nats-server nftables openssl pgbouncer postgresql redis-server shellcheck)
-command -v npm >/dev/null 2>&1 || TEST_PACKAGES+=(nodejs npm) # for chat clients; Debian's may conflict with another
 TEST_PACKAGES+=(binutils-mingw-w64-x86-64 wine wine64) # for tests/windows
 TEST_PACKAGES+=(chromium-headless-shell) # faster than chromium, where a test drives a page
 TEST_PACKAGES+=(protobuf-compiler) # generates the classes that Python and C# share
@@ -72,50 +67,50 @@ install_packages() {
   if [[ " ${missing[*]} " == *" prometheus "* ]]; then run_quietly disable_prometheus; fi
 }
 
-# provide_dotnet: puts the .NET SDK on the PATH, which Debian doesn't have. Where it is missing, micromamba installs it
-# from conda-forge with the ASP.NET Core runtime, once: 0.7 GB on disk.
-provide_dotnet() {
-  local folder=${XDG_CACHE_HOME:-~/.cache}/zmqagents/dotnet-10
-  have dotnet && return
-  if [[ ! -d $folder ]]; then
-    have micromamba || return 0
-    say "installing the .NET SDK from conda-forge into $folder"
-    rm -rf -- "$folder.new" # left by an interrupted run
-    run_quietly micromamba create --yes --prefix "$folder.new" --override-channels --channel conda-forge \
-      'dotnet-sdk=10.*' 'dotnet-aspnetcore=10.*' || return
-    mv -- "$folder.new" "$folder"
-  fi
-  PATH=$folder/lib/dotnet:$PATH
-}
+# Where programs from conda-forge go. tests/support/cache.py uses the same folder.
+CACHE=${XDG_CACHE_HOME:-~/.cache}/zmqagents
 
-# Where provide_fast_python installs. tests/installation uses the same folder.
-FAST_PYTHON_FOLDER=${XDG_CACHE_HOME:-~/.cache}/zmqagents/python-3.15
+is_cached() { [[ -e $CACHE/$1/.complete ]]; }
 
-# provide_fast_python: installs conda-forge's Python 3.15 with micromamba, once, unless the caller has chosen a Python or
-# python3 is an optimized build.
-provide_fast_python() {
-  local folder=$FAST_PYTHON_FOLDER
-  if [[ -n ${PYTHON:-} || -e $folder/.complete ]] || ! have micromamba || is_optimized python3; then
+# install_from_conda_forge NAME PACKAGE...: installs them into $CACHE/NAME, once. Does nothing without micromamba.
+install_from_conda_forge() {
+  local folder=$CACHE/$1
+  if is_cached "$1" || ! have micromamba; then
     return 0
   fi
-  say "installing Python 3.15 from conda-forge into $folder"
+  shift
+  say "installing $* from conda-forge into $folder"
   rm -rf -- "$folder" # left by an interrupted run
-  run_quietly micromamba create --yes --prefix "$folder" --override-channels --channel conda-forge python=3.15 || return
+  run_quietly micromamba create --yes --prefix "$folder" --override-channels --channel conda-forge "$@" || return
   touch -- "$folder/.complete"
 }
 
-# preferred_python: prints $PYTHON; else python3, unless that is a slow build and provide_fast_python has installed
-# another. The tests spend most of their time in the interpreter, and pyenv, for example, builds it without
-# profile-guided optimization. Every tool must choose alike, or they would rebuild each other's environment.
-preferred_python() {
-  if [[ -z ${PYTHON:-} && -e $FAST_PYTHON_FOLDER/.complete ]] && ! is_optimized python3 2>/dev/null; then
-    say "$FAST_PYTHON_FOLDER/bin/python"
-  else
-    say "${PYTHON:-python3}"
-  fi
+# provide_dotnet: puts the .NET SDK and the ASP.NET Core runtime on the PATH, which Debian doesn't have: 0.7 GB on disk.
+provide_dotnet() {
+  have dotnet && return
+  install_from_conda_forge dotnet-10 'dotnet-sdk=10.*' 'dotnet-aspnetcore=10.*' || return
+  PATH=$CACHE/dotnet-10/lib/dotnet:$PATH
 }
 
-# is_optimized PYTHON: whether it was configured with profile-guided optimization.
-is_optimized() {
-  [[ $("$1" -c 'import sysconfig; print(sysconfig.get_config_var("CONFIG_ARGS"))') == *--enable-optimizations* ]]
+NODE_MINIMUM=26
+
+# provide_node: puts Node.js and npm on the PATH, for the chat clients. Debian's are too old.
+provide_node() {
+  have npm && node -e "process.exit(parseInt(process.versions.node) < $NODE_MINIMUM ? 1 : 0)" 2>/dev/null && return
+  install_from_conda_forge "nodejs-$NODE_MINIMUM" "nodejs=$NODE_MINIMUM.*" || return
+  PATH=$CACHE/nodejs-$NODE_MINIMUM/bin:$PATH
+}
+
+# lacks_cargo: whether installers must build orjson here, because its wheels need glibc 2.39, and have no Rust for that.
+lacks_cargo() {
+  local glibc
+  glibc=$(getconf GNU_LIBC_VERSION 2>/dev/null) || return 1
+  [[ $glibc =~ ^glibc\ 2\.([0-9]+) ]] && ((BASH_REMATCH[1] < 39)) && ! have cargo
+}
+
+# provide_cargo: puts cargo on the PATH where orjson needs it. Debian's is too old.
+provide_cargo() {
+  lacks_cargo || return 0
+  install_from_conda_forge rust rust || return
+  PATH=$CACHE/rust/bin:$PATH
 }

@@ -8,33 +8,47 @@
 PYTHON_MINIMUM="3.15"
 CONSTRAINED=yes # empty: ignore tools/constraints.txt
 
+# is_new_enough PYTHON: whether it runs, and has at least the version PYTHON_MINIMUM.
+is_new_enough() { "$1" -c "import sys; sys.exit(sys.version_info < (${PYTHON_MINIMUM/./, }))" >/dev/null 2>&1; }
+
+# preferred_python: prints $PYTHON, or else the first Python that is new enough, or else python3. Every tool must choose
+# alike, or they would rebuild each other's environment.
+preferred_python() {
+  local python
+  if [[ -z ${PYTHON:-} ]]; then
+    for python in python3 "python$PYTHON_MINIMUM" "$CACHE/python-$PYTHON_MINIMUM/bin/python"; do
+      if is_new_enough "$python"; then
+        say "$python"
+        return
+      fi
+    done
+  fi
+  say "${PYTHON:-python3}"
+}
+
+# provide_python: installs conda-forge's Python, unless the caller has named one or one is new enough.
+provide_python() {
+  if [[ -z ${PYTHON:-} ]] && ! is_new_enough "$(preferred_python)"; then
+    install_from_conda_forge "python-$PYTHON_MINIMUM" "python=$PYTHON_MINIMUM"
+  fi
+}
+
 # find_python: prints the path of the preferred Python. Dies if it is missing or too old.
 find_python() {
-  local python version
+  local python version advice=(
+    "Install Python $PYTHON_MINIMUM (https://www.python.org/downloads/), so that python$PYTHON_MINIMUM is on the PATH,"
+    "or name one: PYTHON=/path/to/python$PYTHON_MINIMUM $0"
+  )
+  [[ -n ${PYTHON:-} ]] || advice+=("With micromamba on the PATH, this command installs conda-forge's by itself.")
   python=$(preferred_python)
-  command -v "$python" >/dev/null 2>&1 ||
-    die "No $python found. Install Python $PYTHON_MINIMUM or newer:" \
-      "  sudo apt-get install ${BASE_PACKAGES[*]}" \
-      "or name one: PYTHON=/path/to/python3.15 $0"
+  have "$python" || die "No $python found." "${advice[@]}"
   version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])') ||
-    die "$python does not run. Name another Python: PYTHON=/path/to/python3.15 $0"
-  "$python" -c "import sys; sys.exit(sys.version_info < tuple(map(int, '$PYTHON_MINIMUM'.split('.'))))" ||
-    die "$python is Python $version; zmqagents needs $PYTHON_MINIMUM or newer." \
-      "Name a newer one: PYTHON=/path/to/python3.15 $0"
+    die "$python does not run." "${advice[@]}"
+  is_new_enough "$python" || die "$python is Python $version; zmqagents needs $PYTHON_MINIMUM or newer." "${advice[@]}"
   command -v "$python"
 }
 
 has_venv_module() { "$1" -c 'import ensurepip, venv' >/dev/null 2>&1; }
-
-# provide_python: installs python3 and its venv module where Debian left them out and this user may.
-provide_python() {
-  if [[ -n ${PYTHON:-} ]] || ! can_install; then
-    return 0
-  fi
-  if ! have python3 || ! has_venv_module python3; then
-    install_packages "${BASE_PACKAGES[@]}"
-  fi
-}
 
 # definition_hash PYTHON: hashes the environment's inputs. Not the path of PYTHON: an activated environment, or a shim
 # such as pyenv's, has another path and is the same Python.
@@ -85,10 +99,11 @@ build_venv() {
 # ensure_venv EXTRA: leaves a valid environment in $VENV; exits with advice if it can't.
 ensure_venv() {
   local extra=$1 python hash
-  provide_python || die "apt-get could not install ${BASE_PACKAGES[*]}; its output is above."
+  provide_python || die "micromamba could not install Python $PYTHON_MINIMUM; its output is above."
   python=$(find_python) || exit
   has_venv_module "$python" ||
-    die "$python comes without its venv module. Install it:" "  sudo apt-get install ${BASE_PACKAGES[1]}" "and start $0 again."
+    die "$python comes without its venv module. Install it:" "  sudo apt-get install python$PYTHON_MINIMUM-venv" \
+      "and start $0 again."
   hash=$(definition_hash "$python")
   # Two commands started at once must not build one environment twice; the lock is on the tree's own folder.
   exec 9<"$ROOT"
@@ -96,8 +111,9 @@ ensure_venv() {
     say "waiting for another command that sets up $VENV"
     run_job flock 9 || say "can't lock $ROOT (a network file system?); going on without"
   fi
-  if ! venv_has "$extra" "$hash"; then
-    build_venv "$python" "$extra" "$hash" || die "The environment in $VENV could not be made; what failed is above."
+  if ! venv_has "$extra" "$hash" && ! build_venv "$python" "$extra" "$hash"; then
+    ! lacks_cargo || say "orjson's wheels need glibc 2.39. To build it here, install Rust: https://rustup.rs" >&2
+    die "The environment in $VENV could not be made; what failed is above."
   fi
   exec 9<&-
 }
