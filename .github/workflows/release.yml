@@ -18,7 +18,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - uses: actions/setup-dotnet@v5
         with:
           dotnet-version: "10.0.x"

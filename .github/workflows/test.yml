@@ -27,7 +27,6 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest]
-        python: ["3.10", "3.14"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     env:
@@ -40,7 +39,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: ./tools/test
       - name: Run the other fast tests, which no other job does on this platform
         run: >-
@@ -69,7 +68,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       # tools/test needs POSIX process groups, so these steps do its work.
       - name: Install
         run: |
@@ -89,8 +88,8 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      # .ci/run installs Debian's packages, as root. The deploy example's image has Python 3.13.
-      image: python:${{ (github.event_name == 'schedule' || inputs.newest) && '3.13' || '3.11' }}-bookworm
+      # .ci/run installs Debian's packages, as root. On this Debian, it also installs Rust to build orjson.
+      image: python:3.15-bookworm
       # The tests create network namespaces, wait for orphans to be reaped, listen on ::1, and run PostgreSQL.
       options: --privileged --init --sysctl net.ipv6.conf.all.disable_ipv6=0 --shm-size 1g
     env:
@@ -104,8 +103,8 @@ jobs:
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v6
         with:
-          node-version: 22
-      - uses: mamba-org/setup-micromamba@v3 # for .NET, actionlint and other Pythons
+          node-version: 26
+      - uses: mamba-org/setup-micromamba@v3 # for .NET, Rust, actionlint, llama.cpp and Windows' Python
         with:
           init-shell: none
           generate-run-shell: false

@@ -1,6 +1,6 @@
 # The image of the workers and the HTTP servers. From the root of the repository:
 #   docker build -f examples/deploy/Dockerfile -t zmqagents-example:1 .
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 WORKDIR /src
 # YOURS: replace these two lines with `COPY vendor .`, and ".[" below with "$(ls zmqagents-*.whl)[".
 COPY pyproject.toml setup.cfg README.md LICENSE ./
@@ -10,10 +10,10 @@ RUN python -m venv /opt/zmqagents \
     && /opt/zmqagents/bin/pip install --no-cache-dir \
         ".[http,postgresql,prometheus,redis,sealed,pydantic-ai]" "pydantic-ai-slim[openai]"
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 # The base image has no bytecode, and a read-only container would compile the standard library at every start.
 # A Compose volume inherits the owner of its folder for secrets.
-RUN python -m compileall -q -x '/(site-packages|tests?)/' /usr/local/lib/python3.13 \
+RUN python -m compileall -q -x '/(site-packages|tests?)/' /usr/local/lib/python3.15 \
     && install -d -o 10001 -g 10001 -m 700 /run/zmqagents /run/forwarder
 COPY --from=build /opt/zmqagents /opt/zmqagents
 WORKDIR /app
