@@ -4,7 +4,7 @@ import asyncio
 
 from tests.support.npm import node_modules
 
-VERSION = "4.14.1"
+VERSION = "4.14.2"
 
 
 async def contrast_violations(page):

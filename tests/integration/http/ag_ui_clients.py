@@ -2,7 +2,7 @@
 
 from tests.integration.http.node_clients import node_client
 
-VERSION = "1.0.5"
+VERSION = "1.0.7"
 COPILOTKITS_VERSION = "1.0.2"
 
 

@@ -1,5 +1,4 @@
 // Drives the class behind useChat for node_server.cjs, and reports each change of its messages, and each outcome.
-globalThis.crypto ??= require("node:crypto").webcrypto;  // Node.js 18
 const MAX_REQUESTS = 10;  // for one command; more are a loop
 
 function openChat(ai, report, {api, id, token, plain}) {

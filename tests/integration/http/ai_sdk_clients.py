@@ -8,8 +8,8 @@ import pytest
 from tests.integration.http.node_clients import node_client
 from tests.support.effort import soak
 
-OLDEST, NEWEST = "6.0.250", "7.1.5"
-BETWEEN = "6.0.347", "7.0.70"
+OLDEST, NEWEST = "6.0.250", "7.1.27"
+BETWEEN = "6.0.359", "7.0.70"
 VERSIONS = [OLDEST, NEWEST, *soak(*BETWEEN)]
 newest_in_ci = pytest.mark.parametrize("page", [NEWEST, *soak(OLDEST, *BETWEEN)], indirect=True)
 """For a test of the server's rules rather than of its chunks."""
@@ -28,7 +28,7 @@ def alternating(name, values, first=OLDEST):
 
 @contextlib.asynccontextmanager
 async def ai_sdk_page(version, url):
-    async with node_client("ai_sdk_client.cjs", f"ai-sdk-{version}", f"ai@{version}", "zod@4.6.7") as program:
+    async with node_client("ai_sdk_client.cjs", f"ai-sdk-{version}", f"ai@{version}", "zod@4.7.4") as program:
         yield Page(program, url, can_reset=not version.startswith("6."))
 
 

@@ -53,7 +53,7 @@ OVERRIDES = {
     "assistant-ag-ui": {
         "@assistant-ui/react": "0.15.37",
         "@assistant-ui/react-ag-ui": "0.1.0",
-        "@ag-ui/client": "1.0.5",
+        "@ag-ui/client": "1.0.7",
     },
 }
 RECIPES = {"assistant-ui": "useAISDKRuntime", "assistant-ag-ui": "useAgUiRuntime"}
