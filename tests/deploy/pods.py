@@ -115,7 +115,8 @@ class Site:
                 with urllib.request.urlopen(url, timeout=_PROBE_S) as answer:
                     return answer.status, answer.read().decode()
             except urllib.error.HTTPError as error:
-                return error.code, error.read().decode()
+                with error:
+                    return error.code, error.read().decode()
             except OSError:
                 return 0, ""
 
