@@ -4,35 +4,26 @@ import contextlib
 import os
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
-from tests.support.cache import cached, cached_packages, uv
+from tests.support.cache import cached_packages, uv, wheels_only
 from tests.support.clusters import new_name
 from tests.support.forwarders import clean_environment
-from tests.support.requirements import require_tool
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.keys import make_key
 
 
-def base_python(version):
-    """An interpreter to create virtual environments from."""
-
-    def install(folder):
-        create = [require_tool("micromamba"), "create", "--yes", "--override-channels", "--channel=conda-forge"]
-        subprocess.run([*create, "--prefix", folder, f"python={version}"], check=True)
-
-    return cached(f"python-{version}", install) / "bin/python"
-
-
-def environment_with(version, resolution, requirements):
+def environment_with(resolution, requirements):
     """An interpreter with these packages."""
 
     def install_packages(folder, constraints):
-        uv("venv", "--allow-existing", "--python", base_python(version), folder)
-        options = ["--only-binary=:all:", "--resolution", resolution, "--constraint", constraints]
+        uv("venv", "--allow-existing", "--python", sys.executable, folder)
+        options = [*wheels_only(), "--resolution", resolution, "--constraint", constraints]
         uv("pip", "install", "--python", folder, *options, *requirements)
 
-    return cached_packages(f"packages-{version}-{resolution}", requirements, install_packages) / "bin/python"
+    inputs = [sys.version, sys.base_prefix, *requirements]
+    return cached_packages(f"packages-{resolution}", inputs, install_packages) / "bin/python"
 
 
 def run_installed(python, wheel, tmp_path, arguments, state):

@@ -5,24 +5,25 @@ import os
 import re
 import subprocess
 import sys
+import sysconfig
 from importlib.metadata import distributions
 
 import pytest
 from packaging.requirements import Requirement
 
-from tests.installation.environments import base_python, run_program
+from tests.installation.environments import run_program
 from tests.support.cache import ROOT, upper_bounds, uv
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
-PYTHON = "3.11"
-SITE = f".venv/lib/python{PYTHON}/site-packages"
+SITE = f".venv/lib/python{sysconfig.get_python_version()}/site-packages"
+BOUNDS = upper_bounds(except_for=["mcp"])  # some need SDK 2
 # What LangGraph's templates require.
 PROJECT = """
 [project]
 name = "agent"
 version = "0.0.1"
-requires-python = ">=3.10"
+requires-python = ">=3.15"
 dependencies = ["langgraph", "python-dotenv"]
 
 [dependency-groups]
@@ -45,12 +46,15 @@ def langgraph_versions(project):
 
 def uv_in(project, *arguments):
     environment = os.environ | {"UV_PROJECT_ENVIRONMENT": str(project / ".venv")}
-    uv(*arguments, "--python", base_python(PYTHON), cwd=project, env=environment)
+    # langgraph-api pins a release that has no wheel for this Python, and is slow to compile. It still takes part in
+    # the resolution.
+    options = ["--python", sys.executable, "--no-install-package", "grpcio-tools"]
+    uv(*arguments, *options, cwd=project, env=environment)
 
 
 @pytest.fixture
 def constraints(tmp_path):
-    (tmp_path / "constraints.txt").write_text("\n".join(upper_bounds(except_for=["mcp"])))  # some need SDK 2
+    (tmp_path / "constraints.txt").write_text("\n".join(BOUNDS))
     return tmp_path / "constraints.txt"
 
 
@@ -68,7 +72,7 @@ def add_with_pip(project, requirement, constraints):
 
 @pytest.mark.parametrize("add", [add_with_uv, pytest.param(add_with_pip, marks=pytest.mark.soak)])
 def test_dev_server_works_in_a_langgraph_project(add, wheel, constraints, tmp_path):
-    (tmp_path / "pyproject.toml").write_text(PROJECT.format(bounds=json.dumps(upper_bounds())))
+    (tmp_path / "pyproject.toml").write_text(PROJECT.format(bounds=json.dumps(BOUNDS)))
     uv_in(tmp_path, "sync")
     before = langgraph_versions(tmp_path)
 
@@ -98,7 +102,7 @@ def test_companions_keep_their_versions(*, extra, companions, needs_override, wh
     overrides.write_text(documented("troubleshooting.md", r"echo '(.*)' > overrides.txt"))
 
     def resolved(requirements, *options):
-        command = ["pip", "compile", "-", "--python", base_python(PYTHON), "--constraint", constraints, *options]
+        command = ["pip", "compile", "-", "--python", sys.executable, "--constraint", constraints, *options]
         pins = uv(*command, input="\n".join(requirements), stdout=subprocess.PIPE, text=True).stdout
         versions = dict(re.findall(r"^(\S+)==(\S+)", pins, re.MULTILINE))
         return {name: versions[name] for name in names}

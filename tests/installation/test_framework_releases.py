@@ -43,8 +43,7 @@ def doctor(python, path, *options):
 @pytest.mark.parametrize("resolution", ["lowest-direct", "highest"])
 @pytest.mark.parametrize("extra", EXTRAS)
 def test_doctor_passes_with_only_the_extra_installed(extra, resolution):
-    oldest = "3.11" if extra == "agent-framework" else "3.10"
-    finding = doctor(python_with("3.14" if resolution == "highest" else oldest, resolution, [extra]), ROOT)
+    finding = doctor(python_with(resolution, [extra]), ROOT)
     assert (finding["check"], finding["status"]) == (extra, "ok"), finding
 
 

@@ -11,7 +11,6 @@ from tests.support.effort import soak
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(3600)]
 
-PYTHON = "3.11"  # the oldest that all frameworks support
 INDIRECT = [
     "langchain-core",
     "langgraph-checkpoint",
@@ -45,8 +44,8 @@ def run_pytest(python, arguments, tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize("suite", SUITES)
 def test_suite_passes(suite, tmp_path):
-    requirements = [*declared_requirements(["test", "langgraph"], python_version=PYTHON), *INDIRECT]
-    python = environment_with(PYTHON, "lowest-direct", requirements)
+    requirements = [*declared_requirements(["test", "langgraph"]), *INDIRECT]
+    python = environment_with("lowest-direct", requirements)
     options = ["-W", "ignore:unclosed <socket:ResourceWarning"]  # redis 5.0 leaks one when it fails to connect
     options += ["-W", "ignore:'click.:DeprecationWarning"]  # an old typer imports what a new click deprecates
     run_pytest(python, [*options, *SUITES[suite]], tmp_path)
@@ -56,7 +55,7 @@ def test_suite_passes(suite, tmp_path):
 @pytest.mark.parametrize("kind", ["single", *soak("pair")])
 def test_runtime_conforms_on_the_lowest_autogen(kind, tmp_path):
     """The other suites can't show that, because AgentChat pins the newest AutoGen Core. So this omits its teams."""
-    exact = [line.replace(">=", "==") for line in declared_requirements([], python_version="3.10")]
-    python = environment_with("3.10", "highest", [*exact, *TEST_TOOLS, "opentelemetry-sdk"])
+    exact = [line.replace(">=", "==") for line in declared_requirements([])]
+    python = environment_with("highest", [*exact, *TEST_TOOLS, "opentelemetry-sdk"])
     options = ["--confcutdir=tests/conformance", "--ignore-glob=*/test_team_*", "-p", "tests.installation.old_autogen"]
     run_pytest(python, [*options, "-k", kind, "tests/conformance"], tmp_path)

@@ -23,7 +23,7 @@ FOLDERS = "tests/property tests/unit/protocol tests/conformance"
 @pytest.fixture(scope="module")
 def run():
     """Runs a command in the clone, as if that environment were active. Returns its output."""
-    python = environment_with("3.11", "highest", declared_requirements(["protocol-tests"], python_version="3.11"))
+    python = environment_with("highest", declared_requirements(["protocol-tests"]))
     environment = clean_environment() | {"PYTHONPATH": str(ROOT), "ZMQAGENTS_REQUIRE_ALL": "0"}
     environment["PATH"] = f"{python.parent}:{environment['PATH']}"
     environment = {name: value for name, value in environment.items() if not name.startswith("PYTEST_")}

@@ -11,14 +11,12 @@ from readme_renderer.markdown import render
 
 from tests.support.cache import ROOT, cached, declared_requirements, upper_bounds, uv
 from tests.support.requirements import require_tool
-from tests.support.sampling import reduced
 from tools.lib import release
 from zmqagents import __version__
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 WORKFLOWS = [ROOT / ".github/workflows" / name for name in ("test.yml", "release.yml")]
-PYTHONS = re.findall(r"Python :: (3\.\d+)", (ROOT / "setup.cfg").read_text())
 
 
 def assert_succeeds(*command):
@@ -78,12 +76,19 @@ def test_only_an_intel_mac_is_kept_on_the_cbor2_that_has_a_wheel_for_it():
     assert "cbor2<6" not in declared_requirements((), sys_platform="darwin", platform_machine="arm64")
 
 
-@pytest.mark.parametrize("python", reduced(PYTHONS, to=[PYTHONS[0], PYTHONS[-1]]))
-def test_dependencies_of_the_tests_resolve_for_each_supported_python(python, tmp_path):
-    requirements = declared_requirements(["test"], python_version=python, python_full_version=f"{python}.0")
+@pytest.mark.parametrize(
+    ("target", "system", "machine"),
+    [
+        ("x86_64-manylinux_2_39", "linux", "x86_64"),
+        ("aarch64-apple-darwin", "darwin", "arm64"),
+        ("x86_64-pc-windows-msvc", "win32", "AMD64"),
+    ],
+)
+def test_dependencies_of_the_tests_have_wheels_for_each_platform_of_the_workflows(target, system, machine, tmp_path):
+    requirements = declared_requirements(["test"], sys_platform=system, platform_machine=machine)
     (tmp_path / "requirements.txt").write_text("\n".join(requirements))
     (tmp_path / "constraints.txt").write_text("\n".join(upper_bounds()))
-    options = ["--constraint=constraints.txt", "--no-build", "--python", sys.executable, "--python-version", python]
+    options = ["--constraint=constraints.txt", "--no-build", "--python", sys.executable, "--python-platform", target]
     uv("pip", "compile", "requirements.txt", *options, "--output-file=resolved.txt", cwd=tmp_path)
     assert "pytest==" in (tmp_path / "resolved.txt").read_text()
 

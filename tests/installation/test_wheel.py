@@ -1,4 +1,4 @@
-"""The built wheel, on the oldest Python with the lowest declared versions, and on the newest with the highest."""
+"""The built wheel, with the lowest declared versions of its dependencies, and with the highest."""
 
 import zipfile
 
@@ -7,20 +7,20 @@ import pytest
 from tests.installation.environments import environment_with, run_installed
 from tests.support.cache import declared_requirements
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]  # the first run installs Pythons
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]  # the first run installs packages
 
 EXTRAS = (
-    "agentchat", "dashboard", "dev-server", "http", "mcp", "otel", "postgresql", "prometheus", "redis", "sealed",
-    "uvloop",
+    "agentchat", "dashboard", "dev-server", "grpc", "http", "mcp", "otel", "postgresql", "prometheus", "redis",
+    "sealed", "uvloop",
 )  # fmt: skip
 
 
-def python_with(version, resolution, extras):
+def python_with(resolution, extras):
     """An interpreter with the dependencies. Extras raise some versions; without any, each is exactly its bound."""
-    requirements = declared_requirements(extras, python_version=version)
+    requirements = declared_requirements(extras)
     if resolution == "lowest-direct" and not extras:
         requirements = [line.replace(">=", "==") for line in requirements]
-    return environment_with(version, resolution, requirements)
+    return environment_with(resolution, requirements)
 
 
 def test_wheel_carries_every_module_and_data_file(wheel):
@@ -32,21 +32,19 @@ def test_wheel_carries_every_module_and_data_file(wheel):
 
 
 @pytest.mark.parametrize(
-    ("version", "resolution", "extras", "server"),
+    ("resolution", "extras", "server"),
     [
-        pytest.param("3.10", "lowest-direct", (), None, id="lowest"),
-        pytest.param("3.10", "lowest-direct", (*EXTRAS, "grpc"), "redis_server", id="lowest extras"),
+        pytest.param("lowest-direct", (), None, id="lowest"),
+        pytest.param("lowest-direct", EXTRAS, "redis_server", id="lowest extras"),
         pytest.param(
-            "3.10", "lowest-direct", ("langgraph", "pydantic-ai"), None, id="lowest frameworks", marks=pytest.mark.soak
+            "lowest-direct", ("langgraph", "pydantic-ai"), None, id="lowest frameworks", marks=pytest.mark.soak
         ),
-        pytest.param("3.10", "lowest-direct", ("openai-agents",), None, id="lowest openai", marks=pytest.mark.soak),
-        pytest.param("3.14", "highest", (), None, id="newest"),
-        # AutoGen pins a grpcio that has no wheel for Python 3.14.
+        pytest.param("lowest-direct", ("openai-agents",), None, id="lowest openai", marks=pytest.mark.soak),
+        pytest.param("highest", (), None, id="newest"),
         pytest.param(
-            "3.14", "highest", (*EXTRAS, "agent-framework"), "redis_server", id="newest extras", marks=pytest.mark.soak
+            "highest", (*EXTRAS, "agent-framework"), "redis_server", id="newest extras", marks=pytest.mark.soak
         ),
         pytest.param(
-            "3.11",
             "lowest-direct",
             ("agent-framework", "postgresql"),
             "postgresql_server",
@@ -55,6 +53,6 @@ def test_wheel_carries_every_module_and_data_file(wheel):
         ),
     ],
 )
-def test_installed_wheel_works(*, version, resolution, extras, server, wheel, tmp_path, request):
+def test_installed_wheel_works(*, resolution, extras, server, wheel, tmp_path, request):
     state = request.getfixturevalue(server).fresh_url() if server else "sqlite:state.db"
-    run_installed(python_with(version, resolution, extras), wheel, tmp_path, ["smoke.py", *extras], state)
+    run_installed(python_with(resolution, extras), wheel, tmp_path, ["smoke.py", *extras], state)

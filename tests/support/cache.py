@@ -4,6 +4,7 @@ import configparser
 import contextlib
 import hashlib
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from packaging.requirements import Requirement
+from packaging.version import Version
 
 from zmqagents._platform.locks import FileLock
 
@@ -41,6 +43,14 @@ def cached(name: str, build: Callable[[Path], object]) -> Path:
 
 def uv(*arguments: str | Path, **options: Any) -> subprocess.CompletedProcess[Any]:
     return subprocess.run([sys.executable, "-m", "uv", "--quiet", *arguments], check=True, **options)
+
+
+def wheels_only() -> list[str]:
+    """uv's options to build nothing from source, except orjson where its wheels need a newer glibc."""
+    library, version = platform.libc_ver()
+    if library == "glibc" and Version(version) < Version("2.39"):
+        return ["--only-binary=:all:", "--no-binary=orjson"]
+    return ["--only-binary=:all:"]
 
 
 def upper_bounds(*, except_for: Sequence[str] = ()) -> list[str]:
@@ -91,7 +101,7 @@ def instrumentation() -> Path:
     return cached_packages("instrumentation", [sys.version, *requirements, absent], install)
 
 
-def declared_requirements(extras: Sequence[str], **platform: str) -> list[str]:
+def declared_requirements(extras: Sequence[str], **values: str) -> list[str]:
     """What setup.cfg requires where the environment markers have these values."""
     metadata = configparser.ConfigParser()
     metadata.read(ROOT / "setup.cfg")
@@ -104,4 +114,4 @@ def declared_requirements(extras: Sequence[str], **platform: str) -> list[str]:
                 lists.extend(metadata["options.extras_require"][name] for name in sorted(requirement.extras))
             else:
                 markers[line] = requirement.marker
-    return [line.partition(";")[0] for line, marker in markers.items() if marker is None or marker.evaluate(platform)]
+    return [line.partition(";")[0] for line, marker in markers.items() if marker is None or marker.evaluate(values)]

@@ -19,7 +19,7 @@ from tests.support.timeouts import DEADLINE_S
 
 WINE = Path("/usr/lib/wine/wine64")  # Debian's wrapper script asks for 32-bit Wine
 SERVER = WINE.with_name("wineserver")
-VERSION = "3.12"
+VERSION = "3.14"  # the newest that conda-forge has for Windows
 EXTRAS = ("postgresql", "redis")
 # With the mount manager, each stat() is a round trip to another process, which slows down imports.
 _DISABLED = "mountmgr.sys,mshtml,winemenubuilder.exe,winedbg.exe"
