@@ -20,6 +20,7 @@ from tests.support.timeouts import DEADLINE_S
 WINE = Path("/usr/lib/wine/wine64")  # Debian's wrapper script asks for 32-bit Wine
 SERVER = WINE.with_name("wineserver")
 VERSION = "3.14"  # the newest that conda-forge has for Windows
+STARTUP = Path(__file__).with_name("startup")  # makes up for that; delete it when VERSION is 3.15
 EXTRAS = ("postgresql", "redis")
 # With the mount manager, each stat() is a round trip to another process, which slows down imports.
 _DISABLED = "mountmgr.sys,mshtml,winemenubuilder.exe,winedbg.exe"
@@ -97,7 +98,7 @@ def windows_python(wine):
     requirements = declared_requirements(EXTRAS, sys_platform="win32", python_version=VERSION)
     python = cached(f"windows-python-{VERSION}", _install_python)
     packages = cached_packages("windows-packages", [VERSION, *requirements], partial(_install_packages, requirements))
-    paths = f"WINEPATH=Z:{python}/Library/bin", f"PYTHONPATH=Z:{ROOT};Z:{packages}"
+    paths = f"WINEPATH=Z:{python}/Library/bin", f"PYTHONPATH=Z:{STARTUP};Z:{ROOT};Z:{packages}"
     return [*wine.command(*paths, "PYTHONDONTWRITEBYTECODE="), str(python / "python.exe")]
 
 
