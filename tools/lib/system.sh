@@ -114,3 +114,10 @@ provide_cargo() {
   install_from_conda_forge rust rust || return
   PATH=$CACHE/rust/bin:$PATH
 }
+
+# provide_fallback_python: puts python3.14 on the PATH, for tools/build_forwarder where 3.15 has no shared library.
+provide_fallback_python() {
+  python3.14 -c '' 2>/dev/null && return
+  install_from_conda_forge python-3.14 python=3.14 libpython=3.14 || return
+  PATH=$PATH:$CACHE/python-3.14/bin
+}
