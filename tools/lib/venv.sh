@@ -89,6 +89,7 @@ install_project() {
 build_venv() {
   local python=$1 extra=$2 hash=$3
   if ! venv_has "" "$hash"; then
+    [[ $python != "$VENV"/* ]] || python=$("$python" -c 'import sys; print(sys._base_executable)') # it is activated
     rm -rf -- "$VENV"
     run_quietly "$python" -m venv "$VENV" || return
   fi
