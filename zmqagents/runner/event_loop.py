@@ -26,15 +26,19 @@ logger = Log()
 _Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
+async def _running_loop() -> asyncio.AbstractEventLoop:
+    return asyncio.get_running_loop()
+
+
 @contextmanager
 def _open_loop(main: Coroutine[Any, Any, None]) -> Iterator[_Run]:
     """Yield a function that runs the loop that ``asyncio.run`` would use for ``main``, and then clean up."""
-    if not getattr(asyncio, "_nest_patched", False):
+    # nest_asyncio2's `run` keeps to one loop, on which the application may have opened connections during its import.
+    loop = asyncio.run(_running_loop()) if getattr(asyncio, "_nest_patched", False) else None
+    if loop is None or loop.is_closed():  # as with its option run_close_loop
         with asyncio.Runner() as runner:
             yield runner.run
         return
-    # nest_asyncio's `run` keeps to one loop, on which the application may have opened connections during its import.
-    loop = asyncio.get_event_loop()
     try:
         yield loop.run_until_complete
     finally:

@@ -4,7 +4,7 @@ import asyncio
 import sys
 
 import autogen_core
-import nest_asyncio
+import nest_asyncio2
 import sentry_sdk
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from sentry_sdk.integrations.asyncio import AsyncioIntegration
@@ -63,5 +63,5 @@ async def main():
         report("nested", value="".join(nested))
 
 
-nest_asyncio.apply()
+nest_asyncio2.apply()
 asyncio.run(main())

@@ -157,10 +157,10 @@ async def test_worker_drains_and_cleans_up_on_the_loop_of_its_policy(run, caller
 
 
 async def test_worker_keeps_the_loop_that_nest_asyncio_has_used_on_import(run, caller, tmp_path):
-    pytest.importorskip("nest_asyncio")
+    pytest.importorskip("nest_asyncio2")
     app = """
-import nest_asyncio
-nest_asyncio.apply()
+import nest_asyncio2
+nest_asyncio2.apply()
 
 async def connect():
     return asyncio.get_running_loop()
@@ -186,10 +186,10 @@ async def setup(runtime):
 
 
 async def test_worker_with_nest_asyncio_stops_although_a_task_ignores_cancellation(run):
-    pytest.importorskip("nest_asyncio")
+    pytest.importorskip("nest_asyncio2")
     app = """
-import contextlib, nest_asyncio
-nest_asyncio.apply()
+import contextlib, nest_asyncio2
+nest_asyncio2.apply()
 
 async def poll():
     while True:
