@@ -6,7 +6,6 @@ import asyncio
 import sys
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from os.path import commonprefix
 from typing import NamedTuple
 
 from msgspec import to_builtins
@@ -15,7 +14,7 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from zmqagents._text import counted, printable
+from zmqagents._text import common_prefix_length, counted, printable
 from zmqagents.admin.hosts import describe_lags
 from zmqagents.admin.monitor import (
     ClusterMonitor,
@@ -193,7 +192,7 @@ def _labels(names: Iterable[str], chars: int) -> dict[str, str]:
         if len(group) == 1:
             labels[group[0]] = label
         else:
-            start = len(commonprefix(group))  # noqa: RUF071 - names, not paths
+            start = common_prefix_length(group)
             rests = _labels([name[start:] for name in group], chars - 1) if start else {name: name for name in group}
             labels.update({name: f"…{rests[name[start:]]}" for name in group})
     return labels

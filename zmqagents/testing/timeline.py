@@ -11,6 +11,7 @@ from datetime import timedelta
 from pathlib import Path
 from types import FrameType
 
+from zmqagents._text import common_prefix_length
 from zmqagents.runtime.api.monitoring import is_library_file
 from zmqagents.state.clock import SkippedTime
 from zmqagents.testing.outcomes import Difference, masked
@@ -81,7 +82,7 @@ def times(count: int) -> str:
 def _contrast(*values: object) -> list[str]:
     """Return a line for the expected value and one for the actual. Long ones start shortly before they diverge."""
     texts = ["(missing)" if value is ... else repr(value) for value in values]
-    start = max(len(os.path.commonprefix(texts)) - 60, 0)  # noqa: RUF071 - these are no paths
+    start = max(common_prefix_length(texts) - 60, 0)
     expected, actual = ("..." * (start > 0) + text[start:][:200] + "..." * (len(text) > start + 200) for text in texts)
     return [f"  undisturbed: {expected}", f"  this run:    {actual}"]
 
