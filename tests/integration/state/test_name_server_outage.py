@@ -90,7 +90,7 @@ async def test_primary_whose_replica_has_left_goes_on_only_if_the_sentinels_are_
         running(TcpRedis("--replicaof", "127.0.0.1", str(primary.port))) as replica,
         running(Sentinel(primary)) as sentinel,
     ):
-        await eventually(replica.is_replicating)
+        await eventually(lambda: primary.ask("ROLE")[2])  # it lists a replica a moment after that one has its data
         async with opened(f"redis+sentinel://{NAME}:{sentinel.port}/shop") as store:
             await store.transact([insert("before")])
             names.fail(fault)

@@ -528,7 +528,6 @@ async def test_cancellation_that_comes_together_with_a_response_is_not_lost(work
         await asyncio.sleep(0)
 
     worker._answers.put_nowait({"value": 1})
-    await asyncio.sleep(0)  # the answer is taken out, and who asked is about to be told
     asking.cancel()
 
     with pytest.raises(asyncio.CancelledError):
