@@ -47,5 +47,5 @@ def _autogen_row(row_name: str, name: str, *, must: float, aim: float) -> Row:
 
 MESSAGE_ROWS = (
     _autogen_row("chat-calls", "chat", must=1.1, aim=0.8),
-    _autogen_row("embedding-calls", "vectors", must=0.6, aim=0.33),
+    _autogen_row("embedding-calls", "vectors", must=0.5, aim=0.33),
 )
