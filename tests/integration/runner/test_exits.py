@@ -185,6 +185,17 @@ async def setup(runtime):
     await runner.logs("restarting worker 1")
 
 
+async def test_worker_starts_if_nest_asyncio_closes_its_loops(run):
+    pytest.importorskip("nest_asyncio2")
+    app = "import nest_asyncio2\nnest_asyncio2.apply(run_close_loop=True)\nsetup = register\n"
+    runner = run(app=CLERK_APP + app)
+    await runner.ready()
+
+    runner.process.send_signal(signal.SIGTERM)
+
+    assert await runner.exit_status() == 0
+
+
 async def test_worker_with_nest_asyncio_stops_although_a_task_ignores_cancellation(run):
     pytest.importorskip("nest_asyncio2")
     app = """

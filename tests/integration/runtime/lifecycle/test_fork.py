@@ -26,5 +26,4 @@ async def test_forked_child_that_exits_the_parents_runtime_ends_silently(launch:
     assert (await unwinder.report("child ended"))["code"] == 0
     assert await unwinder.exit_code() == 0
     assert "leaves the cluster" not in unwinder.stderr
-    # asyncio.run reports each task that it can't cancel in a child, also in a program without a runtime.
-    assert unwinder.stderr.count("Traceback") == unwinder.stderr.count("is not the running loop")
+    assert "Traceback" not in unwinder.stderr
