@@ -12,6 +12,7 @@ from decimal import Decimal
 from typing import Any, Self
 
 import autogen_core.exceptions
+import msgspec
 import pytest
 from autogen_core.exceptions import CantHandleException, MessageDroppedException, UndeliverableException
 from autogen_core.tool_agent import (
@@ -365,3 +366,12 @@ def test_exception_whose_text_needs_a_lost_value_prints_the_senders_text(error):
 def test_replayed_exception_keeps_its_class_if_its_text_needs_a_stored_value():
     replayed = load_failure(dump_failure(OverdrawnError(Decimal("1.50"))))
     assert (type(replayed), str(replayed)) == (OverdrawnError, "1.50 is missing")
+
+
+def test_group_of_the_backport_to_python_3_10_arrives_as_the_built_in_one():
+    backported = type("ExceptionGroup", (ExceptionGroup,), {"__module__": "exceptiongroup"})
+    frame = ExceptionRegistry().encode(1, ErrorCode.RAISED, backported("several", [KeyError("two")]))
+    detail = json.loads(frame.payload) | {"classes": ["exceptiongroup.ExceptionGroup", "Exception"]}
+    error = ExceptionRegistry().decode(msgspec.structs.replace(frame, payload=json.dumps(detail).encode()), "peer")
+    assert isinstance(error, ExceptionGroup)
+    assert list(map(repr, error.exceptions)) == ["KeyError('two')"]
