@@ -95,6 +95,8 @@ class OtherChanges:
         self._position = position
         self._ticket_id = ticket_id
         self.has_warned = False
+        self.is_holder_given_up: Callable[[], bool] = lambda: False
+        """A function that returns whether the holder is a call whose caller has given up."""
         self.start_from(None)
 
     def start_from(self, base: bytes | None) -> None:
@@ -124,6 +126,10 @@ class OtherChanges:
         with suppress(_ConflictError):
             return self._applied(self._settled, self._changes)
         return None
+
+    def rolls_back_with_holder(self, lineage: Collection[int]) -> bool:
+        """Return whether a call with this lineage is part of a holder that is about to be rolled back."""
+        return self._ticket_id in lineage and self.is_holder_given_up()
 
     # -- observing ---------------------------------------------------------------------------------------------
 

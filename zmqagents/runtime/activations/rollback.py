@@ -5,9 +5,9 @@ the state that it had before the handler, plus the changes of other handlers tha
 (``interleaving.py``). If the handler has changed nothing, the instance is retained, including the attributes that
 ``save_state`` doesn't save.
 
-If the failed handler's changes can't be separated from the others', all changes are committed and a warning is logged.
-That is the lesser harm: a caller that got a response relies on its change, whereas a caller that got an error knows
-that its handler may have run.
+If the failed handler's changes can't be separated from the others', all changes are committed, and its retry is
+refused. That is the lesser harm: a caller that got a response relies on its change, whereas a caller that got an error
+knows that its handler may have run.
 
 *Rejected:* calling ``load_state`` on the same instance, which wouldn't undo changes to unsaved attributes; and waiting
 for running interleaved handlers to finish, since they may themselves be waiting for the retry.
@@ -44,11 +44,11 @@ class Rollbacks:
         self._states = states
         self._log = Log()
 
-    async def undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> None:
+    async def undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> bool:
         """Undo a failed or interrupted handler's changes, but keep those in ``others``, even if this is cancelled.
 
         ``what`` tells the log what happened, such as "was cut off". Unless the activation has ended afterwards, nothing
-        was undone, and the caller must commit the state.
+        was undone, and the caller must commit the state. Returns False if changes of the handler stay in that state.
         """
         with self._states.lock_extended(activation):
             undoing = create_task(self._undo(activation, others, message_class, what))
@@ -56,27 +56,27 @@ class Rollbacks:
             while not undoing.done():
                 with suppress(asyncio.CancelledError):
                     await asyncio.wait([undoing])
-            undoing.result()
+            return undoing.result()
 
-    async def _undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> None:
+    async def _undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> bool:
         agent = activation.agent
         await self._states.wait_for_snapshot(activation)  # of an earlier call, whose caller still waits
         if others.base is None:
             current = await _state_of(agent)
             matches_store = current is not None and hash(current) == activation.digest
             if matches_store and others.state is None:
-                return
+                return True
             await others.load_base()
         current = await _state_of(agent)
         # Nothing suspends from here until the instance is dropped, so no further handler can respond from it.
         restored = others.state or others.base
         keys = changed_keys(others.with_running() or restored, current)
         if activation.ended or keys == []:
-            return
+            return True
         handler = f"the handler of {type(agent).__name__} for {message_class.__name__}"
         if others.is_mixed:
             _warn_of_mixed(handler, activation, what, keys)
-            return
+            return False
         classes: tuple[type, type] = type(agent), message_class
         self._log.warn_once(
             "state-rolled-back",
@@ -91,7 +91,7 @@ class Rollbacks:
         reason = f"{handler} {what}, and the agent was rolled back"
         if restored is None:  # the store or save_state() fails, and no other handler has changed anything
             self._states.discard(activation, reason)
-            return
+            return True
         try:
             await self._states.roll_back(activation, restored, reason)
         except StateError as error:
@@ -101,12 +101,13 @@ class Rollbacks:
                 printable(activation.key),
                 error,
             )
+        return True
 
 
 def _warn_of_mixed(handler: str, activation: Activation, what: str, keys: list[str] | None) -> None:
     logger.warning(
         "rollback-skipped",
-        "%s %s in %s, and is not rolled back, so a retry may repeat its changes to %s: they can't be separated from"
+        "%s %s in %s, and is not rolled back, so its retry is refused: its changes to %s can't be separated from"
         " those of an interleaved or re-entrant handler that has responded meanwhile. Change the state after the"
         " handler's last await, or write @persistent(roll_back=False) above the class if it stores its progress",
         handler,

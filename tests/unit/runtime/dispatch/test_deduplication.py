@@ -77,12 +77,6 @@ async def test_repeated_call_gets_the_first_response_also_from_the_next_process(
     assert await within(other.send_message(Number(5), CAREFUL, message_id="order-2")) == Number(10)
 
 
-async def test_other_message_with_the_same_id_is_another_call(wired: WiredCluster, store: FaultyStore) -> None:
-    host = await wired.host(Careful, state=store)
-    assert await within(host.send_message(Number(1), CAREFUL, message_id="m")) == Number(1)
-    assert await within(host.send_message(Number(2), CAREFUL, message_id="m")) == Number(3)
-
-
 async def test_repeated_call_raises_again_what_the_handler_raised(wired: WiredCluster, store: FaultyStore) -> None:
     _, caller = await wired.pair(Careful, state=store)
     for _ in range(2):

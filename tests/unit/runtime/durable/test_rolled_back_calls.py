@@ -13,8 +13,19 @@ from tests.support.clusters import eventually, instance_of, joined_peers, node_o
 from tests.support.internals import registry_of
 from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
-from tests.unit.runtime.durable.workers import gates, started
-from zmqagents import ConfigError, Retry, StateError, concurrency, idempotent, interleave, persistent, send_part
+from tests.unit.runtime.durable.workers import WORKER, Work, Worker, gates, started
+from zmqagents import (
+    ConfigError,
+    DeliveryError,
+    Retry,
+    StateError,
+    concurrency,
+    idempotent,
+    interleave,
+    persistent,
+    send_part,
+    step,
+)
 from zmqagents.runtime.durable.core.message import RetryPolicy
 from zmqagents.runtime.inspection.inspector import await_stack
 
@@ -29,6 +40,9 @@ class Deposit:
     nested: str = ""
     """The gate of a re-entrant call that it makes first."""
     swallows: bool = False
+    fails_late: bool = False
+    calls: str = ""
+    """The gate of a call to another agent."""
 
 
 @dataclass
@@ -63,6 +77,8 @@ class Account(RoutedAgent):
         self.balance += message.amount
         if message.nested:
             await self.send_message(Nested(message.nested), self.id)
+        if message.calls:
+            await self.send_message(Work("bank", gate=message.calls), WORKER)
         started.append("deposit")
         await send_part("booked")
         if started.count("deposit") <= message.failures:
@@ -73,6 +89,8 @@ class Account(RoutedAgent):
         except asyncio.CancelledError:
             if not message.swallows:
                 raise
+        if message.fails_late:
+            raise ConnectionError("the provider has refused")
         return self.balance
 
     @idempotent
@@ -226,9 +244,20 @@ async def test_repeated_cancellation_does_not_interrupt_the_rollback(bank):
     assert await retried(bank) == {"balance": 100, "notes": ["answered"]}
 
 
-async def test_call_that_nobody_repeats_keeps_its_changes(bank):
+async def test_call_without_a_message_id_is_rolled_back_too(bank):
     await cut_off(bank, await begin(bank, Deposit()))
-    assert (await bank.agent_save_state(ANN))["balance"] == 100
+    assert (await bank.agent_save_state(ANN))["balance"] == 0
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_call_whose_nested_call_reaches_the_deadline_is_rolled_back(wired, start_host, is_remote):
+    host = await start_host(Account, Worker)
+    caller = await wired.host() if is_remote else host
+    message = Deposit(gate="", calls="provider")
+    with pytest.raises(TimeoutError):
+        await caller.send_message(message, ANN, message_id="a", timeout_s=0.2)
+    assert await caller.send_message(Deposit(0, gate=""), ANN) == 0
+    assert await retried(caller, message) == {"balance": 100, "notes": []}
 
 
 async def test_call_that_raises_keeps_its_changes_and_its_exception(bank):
@@ -393,12 +422,34 @@ async def test_running_interleaved_call_that_only_reads_gets_its_response(start_
         (Note("in a task", in_task=True), {"balance": 100, "notes": ["in a task"]}),
     ],
 )
-async def test_changes_that_cannot_be_separated_all_stay_with_a_warning(bank, caplog, note, state):
+async def test_changes_that_cannot_be_separated_all_stay_and_the_retry_is_refused(bank, caplog, note, state):
     call = await begin(bank, Deposit(), message_id="a")
     await bank.send_message(note, ANN)
     await cut_off(bank, call)
+    with pytest.raises(DeliveryError, match="is not run again") as refusal:
+        await retried(bank)
+    assert refusal.value.executed is True
     assert await bank.agent_save_state(ANN) == state
     assert warnings_with(caplog, "in account/ann, and is not rolled back")
+
+
+async def test_step_does_not_evade_a_refused_retry_with_a_new_id(start_host):
+    class Shop(RoutedAgent):
+        def __init__(self):
+            super().__init__("Deposits in a step")
+
+        @rpc
+        async def on_order(self, message: str, ctx: MessageContext) -> int:
+            deposit = step.options(retry=Retry(attempts=4, backoff_s=1))
+            return await deposit("deposit", self.runtime.send_message, Deposit(), ANN, timeout_s=5)
+
+    host = await start_host(Account, Shop)
+    job = await host.submit("order", AgentId("shop", "1"))
+    await eventually(lambda: "deposit" in started)
+    await host.send_message(Note(bonus=5), ANN)
+    with pytest.raises(DeliveryError, match="is not run again"):
+        await job.result()
+    assert started.count("deposit") == 1
 
 
 # -- reminders -----------------------------------------------------------------------------------------------------
@@ -407,6 +458,14 @@ async def test_changes_that_cannot_be_separated_all_stay_with_a_warning(bank, ca
 async def test_reminder_that_raises_changes_the_state_once(bank, caplog):
     assert await reminded(bank, Deposit(failures=2, gate="")) == {"balance": 100, "notes": []}
     assert len(warnings_with(caplog, "its changes to 'balance' were discarded")) == 1
+
+
+async def test_reminder_whose_changes_cannot_be_separated_is_not_run_again(bank):
+    ended = asyncio.ensure_future(reminded(bank, Deposit(gate="provider", fails_late=True)))
+    await eventually(lambda: "deposit" in started)
+    await bank.send_message(Note(bonus=5), ANN)
+    gates["provider"].set()
+    assert await ended == {"balance": 105, "notes": []}
 
 
 async def test_reminder_in_a_row_changes_the_state_once(wired):
