@@ -466,6 +466,7 @@ async def test_reminder_whose_changes_cannot_be_separated_is_not_run_again(bank)
     await bank.send_message(Note(bonus=5), ANN)
     gates["provider"].set()
     assert await ended == {"balance": 105, "notes": []}
+    assert started.count("deposit") == 1
 
 
 async def test_reminder_in_a_row_changes_the_state_once(wired):

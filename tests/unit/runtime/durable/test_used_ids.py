@@ -168,15 +168,11 @@ async def test_local_message_that_cannot_be_compared_is_not_applied_twice(start_
 
 
 async def test_retry_is_recognized_after_its_class_has_gained_a_field(start_host):
-    def release(*fields):
-        class Till(globals()["Till"]):
-            async def on_message_impl(self, message, ctx):
-                self.charges += 1
-                return self.charges
+    async def on_any(self, message, ctx):
+        self.charges += 1
+        return self.charges
 
-        return Till, make_dataclass("Payment", [("euros", int), *fields])
-
-    for till, payment in (release(), release(("note", str, field(default="")))):
-        host = await start_host(till)
-        assert await charge(host, payment(10)) == 1
+    for added in ([], [("note", str, field(default=""))]):
+        host = await start_host(type("Till", (Till,), {"on_message_impl": on_any}))
+        assert await charge(host, make_dataclass("Payment", [("euros", int), *added])(10)) == 1
         await host.stop()
