@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from zmqagents.runtime.activations.activation import Activation
-from zmqagents.runtime.activations.interleaving import snapshot_of
+from zmqagents.runtime.activations.interleaving import at_once
 
 MAX_COMPARED_BYTES = 16 << 10
 """Only a call with a deadline encodes a larger state as it begins: a burst of calls shares one snapshot otherwise."""
@@ -66,9 +66,12 @@ def count_changes(activation: Activation, *, at_any_size: bool = False) -> int:
     digest = None
     if not activation.handlers_running and activation.is_stored:
         digest = activation.digest
-    elif at_any_size or activation.stored_bytes <= MAX_COMPARED_BYTES:
-        state = snapshot_of(activation.agent)
-        digest = None if state is None else hash(state)
+        activation.seen_bytes = 0
+    elif at_any_size or max(activation.stored_bytes, activation.seen_bytes) <= MAX_COMPARED_BYTES:
+        state = at_once(activation.encoded_state())
+        if state is not None:
+            digest = hash(state)
+            activation.seen_bytes = len(state)
     if digest is None or digest != activation.seen_digest:
         activation.seen_changes += 1
     activation.seen_digest = digest
