@@ -318,7 +318,9 @@ def at_once[T](saving: Coroutine[Any, Any, T]) -> T | None:
         saving.send(None)
     except StopIteration as finished:
         return cast("T", finished.value)
-    except Exception:  # noqa: BLE001 - the holder's own commit reports it, if it lasts
+    except KeyboardInterrupt:
+        raise
+    except BaseException:  # noqa: BLE001 - the handler's own commit reports it, if it lasts
         return None
     saving.close()
     return None

@@ -189,7 +189,8 @@ async def test_interleaved_handler_skips_the_queue_and_persists_no_half_turn(sce
     await scene.reaches(started=1, queued=1)
     assert await within(scene.caller.send_message(Status(), AgentId("a", "1"))) == "began x"
     assert succeeded(await scene.finish(*calls))
-    assert [log[-1] for log in scene.snapshots] == ["ended x", "ended y"]
+    before, *after = scene.snapshots  # the first is the state that a rollback would return to
+    assert (before, [log[-1] for log in after]) == ([], ["ended x", "ended y"])
 
 
 async def test_full_queue_refuses_a_call_but_not_an_event(scene):

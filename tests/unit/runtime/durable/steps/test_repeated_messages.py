@@ -11,7 +11,7 @@ from autogen_core import type_subscription as subscription
 from pydantic import BaseModel, Field
 
 from tests.unit.runtime.durable.steps.scripts import Actor, calls, paid, signalled, warnings_of
-from zmqagents import idempotent, step, wait_for_signal
+from zmqagents import JobConflictError, idempotent, step, wait_for_signal
 
 TILL, TOPIC, NIGHTLY = AgentId("till", "ann"), TopicId("charges", "ann"), "0 2 * * *"
 
@@ -137,11 +137,13 @@ async def test_concurrent_duplicates_with_a_set_in_two_orders_run_once(wired, ho
     assert await host.send_message("applied", TILL) == "order"
 
 
-async def test_calls_with_one_id_that_differ_in_the_new_field_are_both_applied(wired, host):
+async def test_calls_with_one_id_that_differ_in_the_new_field_are_a_conflict(wired, host):
     caller = await wired.host()
-    for message in (sent("Charge", euros=20), Charge(20), Charge(20, "fee")):
+    for message in (sent("Charge", euros=20), Charge(20)):
         await caller.send_message(message, TILL, message_id="17")
-    assert await host.send_message("applied", TILL) == "sale fee"
+    with pytest.raises(JobConflictError):
+        await caller.send_message(Charge(20, "fee"), TILL, message_id="17")
+    assert await host.send_message("applied", TILL) == "sale"
 
 
 # -- unnamed cron reminders ----------------------------------------------------------------------------------------

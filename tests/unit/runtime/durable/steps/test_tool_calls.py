@@ -1,5 +1,7 @@
 """A hosted agent's tool calls a persisted agent, and its worker ends before the tool's result is stored."""
 
+from contextlib import suppress
+
 import pytest
 
 from tests.integration.conversations import shops
@@ -7,7 +9,7 @@ from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.support.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import SOLOIST, Actor, Soloist, calls, paid, script
 from tests.unit.runtime.durable.workers import gates
-from zmqagents import step
+from zmqagents import JobConflictError, step
 from zmqagents.conversations import Conversation, host, tool_call_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("framework", [*shops.FRAMEWORKS, shops.openai_agents])]
@@ -75,7 +77,15 @@ async def test_job_with_the_key_of_the_tool_call_is_applied_once_despite_a_new_f
     assert await deploy(by_job, "euros", "euros note") == (1, ())
 
 
-@pytest.mark.parametrize("send", [by_call, by_named_call])
-async def test_call_with_a_new_field_gets_a_warning_that_names_the_way_out(deploy, send):
-    _, [warning] = await deploy(send, "euros", "euros note")
+async def test_call_with_the_key_of_the_tool_call_is_refused_if_it_has_a_new_field(deploy):
+    async def by_named_call_or_conflict(runtime, message):
+        with suppress(JobConflictError):
+            await by_named_call(runtime, message)
+
+    payments, _ = await deploy(by_named_call_or_conflict, "euros", "euros note")
+    assert payments == 1
+
+
+async def test_call_with_a_new_field_gets_a_warning_that_names_the_way_out(deploy):
+    _, [warning] = await deploy(by_call, "euros", "euros note")
     assert "job_id=tool_call_key()" in warning
