@@ -29,6 +29,8 @@ from zmqagents import (
 )
 from zmqagents.protocol.connections.features import FEATURES
 from zmqagents.protocol.wire.records import LINEAGE
+from zmqagents.runtime.serialization.state import decode_state
+from zmqagents.state.sqlite import SqliteStore
 
 
 @dataclass
@@ -67,7 +69,6 @@ class Worker(RoutedAgent):
         return ", ".join(self.log)
 
     async def save_state(self):
-        self.scene.snapshots.append(list(self.log))
         return {"log": self.log}
 
     async def load_state(self, state):
@@ -77,7 +78,7 @@ class Worker(RoutedAgent):
 class Scene:
     def __init__(self, cluster):
         self.cluster = cluster
-        self.started, self.snapshots, self.hosts = [], [], []
+        self.started, self.hosts = [], []
         self.gates = defaultdict(asyncio.Event)
         self.caller = None
 
@@ -183,14 +184,20 @@ async def test_job_that_waits_for_the_rate_stays_queued_also_after_a_restart(sce
     assert (status.state, status.attempts) == ("queued", 0)
 
 
-async def test_interleaved_handler_skips_the_queue_and_persists_no_half_turn(scene, tmp_path):
+async def test_interleaved_handler_skips_the_queue_and_persists_no_half_turn(scene, tmp_path, monkeypatch):
+    committed, transact = [], SqliteStore.transact
+
+    def record(store, transactions, *others, **options):
+        committed.extend(change for one in transactions for change in one.changes if change.key == "a/1")
+        return transact(store, transactions, *others, **options)
+
+    monkeypatch.setattr(SqliteStore, "transact", record)
     await scene.host("a", f"sqlite:///{tmp_path}/state.db", per_agent=1, per_process=1, max_queued=1)
     calls = [scene.call("a/1", name, "a/1") for name in "xy"]
     await scene.reaches(started=1, queued=1)
     assert await within(scene.caller.send_message(Status(), AgentId("a", "1"))) == "began x"
     assert succeeded(await scene.finish(*calls))
-    before, *after = scene.snapshots  # the first is the state that a rollback would return to
-    assert (before, [log[-1] for log in after]) == ([], ["ended x", "ended y"])
+    assert [decode_state(change.value)["log"][-1] for change in committed if change.value] == ["ended x", "ended y"]
 
 
 async def test_full_queue_refuses_a_call_but_not_an_event(scene):
