@@ -27,3 +27,17 @@ def test_generated_messages_keep_their_payloads_and_identities(previous, monkeyp
         assert own == other
     kinds = Counter(kind for message in ours["messages"] for kind in message["kinds"])
     assert min(kinds[kind] for kind in ("plain", "unset", "types", "sorted", "refused")) > count / 100
+
+
+@pytest.mark.slow
+@pytest.mark.real_start
+def test_previous_release_ignores_zones_and_reads_results_with_validators(previous, monkeypatch, tmp_path):
+    monkeypatch.setenv("PYTHONHASHSEED", "1")
+    program, path = ("-m", "tests.compatibility.zones"), str(tmp_path / "payloads")
+    run_python(ROOT, *program, "write", path)
+    theirs, ours = (run_python(source, *program, "read", path) for source in (previous, ROOT))
+
+    assert theirs == ours
+    *messages, results = theirs.splitlines()
+    assert all(line.startswith("True") for line in messages)
+    assert (results.count("=500)"), results.count("Europe/Berlin")) == (2, 1)

@@ -9,6 +9,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from tests.integration.http.servers import ASYNC, all_events, problem, stream
 from tests.integration.http.shop import SECRET, Order, Shop
 from tests.support.clusters import eventually
+from tests.unit.runtime.serialization.test_validators import Fee, Price
 from zmqagents.http import user_key
 from zmqagents.runtime.serialization import registry, serializer
 from zmqagents.runtime.serialization.serializer import unreadable
@@ -40,6 +41,29 @@ async def test_validator_of_the_host_gives_a_422(client, monkeypatch, headers):
     response = await client.post(f"{SHOP}/calls/Coupon", json={"code": "expired"}, headers=headers)
     assert problem(response) == (422, "invalid-request")
     assert response.json()["detail"].endswith("this coupon has expired")
+
+
+class Till(RoutedAgent):
+    def __init__(self):
+        super().__init__("Takes euros, and counts cents")
+
+    @rpc
+    async def on_price(self, message: Price, ctx: MessageContext) -> int:
+        return message.amount
+
+    @rpc
+    async def on_fee(self, message: Fee, ctx: MessageContext) -> Fee:
+        return message
+
+
+@pytest.mark.parametrize("is_host", [False, True])
+async def test_validator_changes_a_value_once(serve, worker, is_host):
+    await Till.register(worker, "till", Till)
+    client = await serve(worker if is_host else None, agents=["till"])
+    for headers in ({}, {"idempotency-key": '"1"'}):
+        assert (await client.post("/agents/till/k/calls/Price", json={"amount": 5}, headers=headers)).json() == 500
+    echo = await client.post("/agents/till/k/calls/Fee", json={"amount": 5})
+    assert echo.json() == {"amount": 500} if is_host else echo.status_code == 500
 
 
 async def test_invalid_message_names_its_field_and_stores_nothing(client, stored):

@@ -92,9 +92,9 @@ class CallIdentity:
         if not set(own.digests).isdisjoint(earlier.digests):
             return True
         with suppress(SerializationError):  # its class may have gained fields since the first call
-            type_name, content_type, payload = self._payloads.encode(self._message, {})
-            forms = sameness.earlier_forms(self._message, (type_name, content_type, bytes(payload)), self._payloads)
-            return any(_digest(type_name, form) in earlier.digests for form in forms)
+            payload = self._payloads.form_of(self._message)
+            forms = sameness.earlier_forms(self._message, payload, self._payloads)
+            return any(_digest(payload[0], form) in earlier.digests for form in forms)
         return False
 
 

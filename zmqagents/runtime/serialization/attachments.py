@@ -41,6 +41,10 @@ class _Writing(threading.local):
     """None unless the message may have attachments."""
     has_large_bytes = False
     """Whether the check for a fit has met any. A second search would slow down small messages."""
+    needs_review = False
+    """Whether the writer has met a validator, a row or a time zone; see ``review``."""
+    is_form = False
+    """Whether the payload won't be decoded, and so is never reviewed; see ``PayloadRegistry.form_of``."""
 
 
 writing = _Writing()
@@ -66,7 +70,7 @@ def write(encode: Callable[[Any], Encoded], message: Any) -> Encoded:
     return Attached([first, *(text[_INDEX_DIGITS:] for text in others)], [[attachments[index]] for index in indexes])
 
 
-def write_into(attachments: list[Part] | None, encode: Callable[[Any], Encoded], message: Any) -> Encoded:
+def write_into[T](attachments: list[Part] | None, encode: Callable[[Any], T], message: Any) -> T:
     """Return ``encode(message)``, with stand-ins for what it adds to ``attachments``; with None, it has none."""
     outer = writing.attachments  # the code of a message that is being written may serialize another
     writing.attachments = attachments

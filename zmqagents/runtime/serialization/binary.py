@@ -16,9 +16,10 @@ from pydantic import RootModel
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.json_codecs import StructuredSerializer
-from zmqagents.runtime.serialization.pydantic_models import restore_unset, unset_tree
+from zmqagents.runtime.serialization.pydantic_models import restored, unset_tree
 from zmqagents.runtime.serialization.tagged.compiler import instance_of
 from zmqagents.runtime.serialization.tagged.instances import restoring
+from zmqagents.runtime.serialization.zones import ZONES
 
 _VALUE = "$value"
 _TYPES = "$types"
@@ -42,7 +43,7 @@ class MsgpackSerializer[T](StructuredSerializer[T]):
         import msgpack  # noqa: PLC0415 - few processes use it
 
         super().__init__(cls, type_name=type_name)
-        self.write = _writer(cls, msgpack.packb)
+        self.write = self.write_zoned = _writer(cls, msgpack.packb)
         # With timestamp=3, a timestamp becomes a datetime.
         self.read = _reader(cls, partial(msgpack.unpackb, strict_map_key=False, timestamp=3))
 
@@ -64,7 +65,7 @@ class CborSerializer[T](StructuredSerializer[T]):
         import cbor2  # noqa: PLC0415 - few processes use it
 
         super().__init__(cls, type_name=type_name)
-        self.write = _writer(cls, cbor2.dumps)
+        self.write = self.write_zoned = _writer(cls, cbor2.dumps)
         self.read = _reader(cls, cbor2.loads)
 
 
@@ -72,14 +73,16 @@ def _ignores_unknown_fields(cls: type[Any]) -> bool:
     return not issubclass(cls, RootModel) and getattr(cls, "model_config", {}).get("extra") in {None, "ignore"}
 
 
-def _writer(cls: type[Any], pack: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
+def _writer(cls: type[Any], pack: Callable[[Any], bytes]) -> Callable[..., bytes]:
     instance = instance_of(cls)
     carries_unset = _ignores_unknown_fields(cls)
 
-    def write(message: Any) -> bytes:
+    def write(message: Any, zones: Any = None) -> bytes:
         data, tables = instance.dump(message, binary=True)
         if carries_unset and (unset := unset_tree(message)):
             data[_UNSET] = unset
+        if carries_unset and zones:
+            data.setdefault(_UNSET, {})[ZONES] = zones
         return pack({_VALUE: data, _TYPES: tables} if tables else data)
 
     return write
@@ -98,7 +101,6 @@ def _reader(cls: type[Any], unpack: Callable[[Part], Any]) -> Callable[[Part], A
         unset = data.pop(_UNSET, None) if carries_unset and isinstance(data, dict) else None
         with restoring():
             message = instance.load(data, tables)
-        restore_unset(message, unset)
-        return message
+        return restored(message, unset)
 
     return read

@@ -15,6 +15,9 @@ CBOR = "application/cbor"
 PROTOBUF = PROTOBUF_DATA_CONTENT_TYPE
 OCTETS = "application/octet-stream"
 
+OF_AUTOGEN = JSON, PROTOBUF
+"""What a gateway announces for a Python worker of AutoGen's, which reads a model's bytes as text."""
+
 
 def read_as(readable: Mapping[str, Sequence[str]], type_name: str) -> Sequence[str]:
     """Return the content types in which a process's record says it reads a message type; empty if unspecified."""

@@ -1,7 +1,8 @@
 """Finds what a value has lost in serialization, although its decoded copy compares equal.
 
-A ``Counter`` equals a ``dict``, and a time in Berlin equals one with a fixed offset, but they add up differently. That
-matters for a step's result, since the first run goes on with the original, and a replay with the copy.
+A ``Counter`` equals a ``dict``, and a time in a zone of dateutil's equals one with a fixed offset, but they add up
+differently. That matters for a step's result, since the first run goes on with the original, and a replay with the
+copy.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def _lost_trait(value: Any, copy: Any) -> str:
     """Name what the object itself has lost, apart from its members."""
     if type(value) is not type(copy) and not _is_plain_scalar(value, copy):
         return f"class {type(value).__name__}"
-    # A zone that knows its offset without a date, such as UTC, has no rules to lose.
+    # A zone that knows its offset without a date, such as UTC, has no rules to lose. A ``ZoneInfo`` travels.
     if isinstance(value, (dt.datetime, dt.time)) and value.tzinfo and value.tzinfo.utcoffset(None) is None:
         return "" if str(value.tzinfo) == str(copy.tzinfo) else "time zone"
     if isinstance(value, defaultdict) and value.default_factory is not copy.default_factory:

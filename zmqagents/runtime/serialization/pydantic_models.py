@@ -29,6 +29,7 @@ from zmqagents.runtime.serialization.annotations import (
     sent_fields,
 )
 from zmqagents.runtime.serialization.plain_data import SCALARS, has_only_scalars
+from zmqagents.runtime.serialization.zones import ZONES, with_zones
 
 # -- secrets, and lone surrogates in keys, which pydantic replaces in JSON -----------------------------------------
 
@@ -138,7 +139,16 @@ def _tree(value: Any) -> dict[str, Any]:
     return tree
 
 
-def restore_unset(value: Any, tree: Any) -> None:
+def restored(message: Any, tree: Any) -> Any:
+    """Return a decoded message with what its unset tree holds: the unset fields, and the time zones."""
+    if not tree:
+        return message
+    zones = tree.pop(ZONES, None)
+    _restore_unset(message, tree)
+    return message if zones is None else with_zones(message, zones)
+
+
+def _restore_unset(value: Any, tree: Any) -> None:
     """Mark the fields as unset again. Members that the receiver's classes don't have are skipped."""
     if not tree:
         return
@@ -151,7 +161,7 @@ def restore_unset(value: Any, tree: Any) -> None:
         if key != _HERE:
             subtree = tree.get(str(key))
             if subtree:
-                restore_unset(child, subtree)
+                _restore_unset(child, subtree)
 
 
 def _members(value: Any) -> Iterable[tuple[Any, Any]]:
@@ -204,6 +214,11 @@ def has_shadowing_alias(cls: type[BaseModel]) -> bool:
         if any(isinstance(alias, str) and alias != name and alias in cls.model_fields for alias in aliases):
             return True
     return False
+
+
+def excludes_required_field(cls: type[Any]) -> bool:
+    """Return whether it is a model that can't be built from the fields that it sends."""
+    return issubclass(cls, BaseModel) and any(info.exclude and info.is_required() for info in cls.model_fields.values())
 
 
 def reads_own_json(cls: type[BaseModel]) -> bool:

@@ -6,12 +6,15 @@ from JSON, which would turn the application's ``parsed`` model into a dictionary
 
 So each SDK model is *unpacked* into its class key and its field values, which tagged JSON can store. The application's
 own classes, inside a response or around it, are still validated.
+
+The same form keeps a result whose validators would change it again, and which would be refused as a message.
 """
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import partial
 from typing import Any
 
@@ -27,7 +30,11 @@ from zmqagents.runtime.serialization.names import (
     may_have_moved,
     subclasses,
 )
-from zmqagents.runtime.serialization.shape import bounded
+from zmqagents.runtime.serialization.pydantic_models import excludes_required_field
+from zmqagents.runtime.serialization.review import check_unchanged
+from zmqagents.runtime.serialization.rows import is_table
+from zmqagents.runtime.serialization.shape import UnfitError, bounded
+from zmqagents.runtime.serialization.validators import holds_validators
 
 _construct = vars(BaseModel)["model_construct"].__func__  # the SDKs' override would convert the values again
 
@@ -41,6 +48,17 @@ class UnpackedModel:
     extra: dict[str, Any]
     fields_set: list[str]
     is_of_sdk: bool
+    """Whether it is built without validation."""
+
+
+class Unpacking(Enum):
+    """What ``unpack`` applies to. Each choice keeps more values as they are, but checks fewer against a new class."""
+
+    SDK_MODELS = auto()
+    ALL = auto()
+    """All models and dataclasses. They are validated, and then get their stored values back."""
+    ALL_UNVALIDATED = auto()
+    """The same, for validators that reject their own results, and for root models."""
 
 
 def is_sdk_class(cls: type[Any]) -> bool:
@@ -73,13 +91,28 @@ def has_lost_parsed_output(value: Any, decoded: Any) -> bool:
         return False
 
 
-def unpack(value: Any, *, is_deep: bool = False) -> Any:
-    """Return ``value`` with an ``UnpackedModel`` in place of each SDK model, and of each object around one.
+def unpackings_for(value: Any) -> list[Unpacking]:
+    """Return the choices to try for a value, in order."""
+    return list(Unpacking) if holds_validators(value) else [Unpacking.SDK_MODELS, Unpacking.ALL]
 
-    With ``is_deep``, all other models and dataclasses are unpacked too, so that no validator can change their values.
-    """
-    cls, inner = type(value), partial(unpack, is_deep=is_deep)
-    if not is_structured(cls) or isinstance(value, RootModel) or not (is_deep or holds_sdk_model(value)):
+
+def check_repacked(value: Any, decoded: Any, unpacking: Unpacking) -> None:
+    """Raise SerializationError if ``decoded``, which a replay would get, isn't what was unpacked."""
+    if has_lost_parsed_output(value, decoded):  # ``unpack`` skips subclasses of ``dict``
+        raise SerializationError("a response would lose its parsed output, unless it is in a list, tuple or dict")
+    if unpacking is Unpacking.SDK_MODELS and decoded != value:  # as when a serializer of ``parsed`` omits something
+        raise SerializationError("a replay would get another value")
+    if holds_validators(value):
+        try:
+            check_unchanged(value, decoded)
+        except UnfitError as error:
+            raise SerializationError(str(error)) from None
+
+
+def unpack(value: Any, unpacking: Unpacking) -> Any:
+    """Return ``value`` with an ``UnpackedModel`` in place of each chosen object, and of each object around one."""
+    cls, inner = type(value), partial(unpack, unpacking=unpacking)
+    if not _is_unpacked(value, unpacking):
         return _map_items(inner, value)
     if not isinstance(value, BaseModel):
         return UnpackedModel(class_key(cls), inner(dict(children(value))), {}, [], is_of_sdk=False)
@@ -87,7 +120,18 @@ def unpack(value: Any, *, is_deep: bool = False) -> Any:
     key = class_key(cls).partition("[")[0]
     fields = {name: item for name, item in children(value) if name in cls.model_fields} | _parsed_fields(value)
     extra = value.model_extra or {}
-    return UnpackedModel(key, inner(fields), inner(extra), sorted(value.model_fields_set), is_sdk_class(cls))
+    skips_validation = is_sdk_class(cls) or unpacking is Unpacking.ALL_UNVALIDATED
+    return UnpackedModel(key, inner(fields), inner(extra), sorted(value.model_fields_set), skips_validation)
+
+
+def _is_unpacked(value: Any, unpacking: Unpacking) -> bool:
+    if not is_structured(type(value)) or is_table(type(value)):  # unpacked, a row's expired fields would become None
+        return False
+    if unpacking is Unpacking.ALL_UNVALIDATED and excludes_required_field(type(value)):  # a replay would lack it
+        return is_sdk_class(type(value))
+    if isinstance(value, RootModel):
+        return unpacking is Unpacking.ALL_UNVALIDATED
+    return unpacking is not Unpacking.SDK_MODELS or holds_sdk_model(value)
 
 
 def repack(value: Any) -> Any:

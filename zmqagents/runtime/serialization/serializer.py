@@ -9,15 +9,21 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload, Part
+from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.annotations import find
-from zmqagents.runtime.serialization.attachments import write_into
+from zmqagents.runtime.serialization.attachments import write_into, writing
 from zmqagents.runtime.serialization.json_text import LongText
 from zmqagents.runtime.serialization.names import describe
+from zmqagents.runtime.serialization.review import check_validators, tagged_with_zones
+from zmqagents.runtime.serialization.rows import check_rows
 from zmqagents.runtime.serialization.shape import bounded
+from zmqagents.runtime.serialization.validators import needs_review
+from zmqagents.runtime.serialization.zones import zone_tree
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -38,12 +44,33 @@ class Serializer[T]:
     fits: Callable[[Any], bool] | None = None
     """Whether a message is represented without loss; None if that is always so."""
 
+    write_zoned: Callable[[Any, Any], bytes] | None = None
+    """The ``write`` of a binary format, which also takes the message's zone tree."""
+
     def serialize(self, message: T) -> bytes:
         """Encode a message. Raises SerializationError."""
         try:
-            return bytes(write_into(None, self.write, message))
+            payload = bytes(write_into(None, self.write, message))
+            if (writing.needs_review or needs_review(message.__class__)) and not writing.is_form:
+                return self.review(message, payload)
+            return payload
         except Exception as error:  # noqa: BLE001 - the message class may raise anything
             raise unwritable(message, error) from bounded(error)
+
+    def review(self, message: Any, payload: bytes) -> bytes:
+        """Return what ``write`` gave, with the time zones. Raises UnfitError if the message wouldn't arrive equal."""
+        try:
+            check_rows(message)
+            zones = zone_tree(message)
+            if zones and self.write_zoned is not None:
+                payload = self.write_zoned(message, zones)
+            elif zones and self.data_content_type == content_types.TAGGED_JSON:
+                payload = bytes(tagged_with_zones(message, payload, zones, is_plain=False))
+            if self.fits is None or self.fits(message):  # else the caller has chosen a format with losses
+                check_validators(message, partial(self.read, payload))
+            return payload
+        finally:
+            writing.needs_review = False
 
     def deserialize(self, payload: bytes) -> T:
         """Decode a payload. Raises SerializationError."""

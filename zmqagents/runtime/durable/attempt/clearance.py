@@ -57,10 +57,10 @@ def cleared(message: DurableMessage, result: Any, identities: Collection[str], c
     """Return the message with the ``result`` of the handlers of these classes. Raises what ``Codec.encode`` does."""
     body = decode_body(message.body or b"")
     earlier = _clearance_of(message, body) or Clearance(message.message_id, (), None)
-    payload = codec.encode(result)
-    is_changed = payload != codec.encode(codec.decode(payload_of(message, body)))  # a handler may change it in place
+    original = codec.decode(payload_of(message, body))
+    is_changed = codec.form_of(result) != codec.form_of(original)  # a handler may change it in place
     seen_by = tuple(sorted({*earlier.seen_by, *identities}))
-    clearance = Clearance(message.message_id, seen_by, payload if is_changed else earlier.changed)
+    clearance = Clearance(message.message_id, seen_by, codec.encode(result) if is_changed else earlier.changed)
     return replace(message, body=encode_body(replace(body, clearance=clearance)))
 
 

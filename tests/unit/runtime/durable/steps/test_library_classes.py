@@ -96,7 +96,6 @@ def history():
 ARRIVING = {
     "SQLModel row": invoice,
     "SQLModel row with bytes": lambda: values.Scan(id=1, price=Decimal(3), image=b"\xff"),
-    "SQLModel row with a relationship": lambda: invoice(buyer=values.Buyer(id=1)),
     "SQLModel without a table": lambda: values.Quote(price=Decimal(3), image=b"\xff"),
     "SQLModel with aliases": values.offer,
     "SQLModel with aliases in a model": lambda: values.Offers(offers=[values.offer()]),
@@ -122,6 +121,7 @@ ARRIVING = {
 }
 REFUSED = {
     "at": lambda: Stamped(timestamp_pb2.Timestamp(seconds=7)),
+    r"invoices.\[0\]": lambda: values.Reminder(invoices=[invoice(buyer=values.Buyer(id=1))], by_name={}, anything=None),
     "numbers": lambda: Feed(numbers=[1, 2]),
     r"messages.\[0\].\['content'\]": lambda: values.OpenAIPrompt(messages=[{"role": "user", "content": [{}]}]),
     r"\[1\].\['content'\]": lambda: chat().messages,

@@ -48,6 +48,9 @@ class LibraryZone(tzinfo):
         return moment and timedelta(hours=1)
 
 
+FOREIGN = NINE.replace(tzinfo=LibraryZone())
+
+
 def replayed(host, value):
     async def loading(_):
         loaded = await step("load", lambda: value)
@@ -66,6 +69,9 @@ def replayed(host, value):
         time(9, tzinfo=BERLIN),
         {NINE},
         {NINE: 1},
+        Booking(at=NINE),
+        Pair(Booking(at=NINE)),
+        Row({NINE: 1}, price=1.5),
         Counter(tea=5),
         defaultdict(list, paid=[1]),
         OrderedDict(a=1),
@@ -83,11 +89,9 @@ async def test_nested_value_is_replayed_as_it_was(host, value):
 @pytest.mark.parametrize(
     ("value", "loss"),
     [
-        (Booking(at=NINE), "time zone of result.at"),
-        (Pair(Booking(at=NINE)), "time zone of result[0].at"),
-        ({"row": Row(), "at": NINE}, "time zone of result['at']"),
-        (Row({NINE: 1}), "time zone of a key of result.value"),
-        (NINE.replace(tzinfo=LibraryZone()), "time zone of result"),
+        (FOREIGN, "time zone of result"),
+        (Pair(Booking(at=FOREIGN)), "time zone of result[0].at"),
+        (Row({FOREIGN: 1}), "time zone of a key of result.value"),
         ([Row(Counter(tea=5))], "class Counter of result[0].value"),
         (Row(status=HTTPStatus.OK), "class HTTPStatus of result.status"),
         (Row(deque([1], maxlen=3)), "maxlen of result.value"),
@@ -111,10 +115,10 @@ async def test_value_that_behaves_the_same_gives_no_warning(host):
 
 async def test_strict_replay_stops_only_a_job_that_gets_the_poorer_copy(start_host):
     async def direct(_):
-        return (await step("load", Booking, at=NINE)).at
+        return (await step("load", Booking, at=FOREIGN)).at.tzinfo is FOREIGN.tzinfo
 
     host = await start_host(Actor, strict_replay=True)
-    assert await (await host.submit(script(direct), ACTOR)).result() == repr(NINE)
+    assert await (await host.submit(script(direct), ACTOR)).result() == "True"
     with pytest.raises(JobFailedError, match="time zone"):
-        await (await replayed(host, Booking(at=NINE))).result()
+        await (await replayed(host, Booking(at=FOREIGN))).result()
     assert calls["pay"] == 0

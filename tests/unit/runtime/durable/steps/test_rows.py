@@ -4,7 +4,7 @@ import datetime as dt
 import gc
 from decimal import Decimal
 from html import escape
-from typing import Annotated
+from typing import Annotated, Any
 from uuid import UUID
 
 import pytest
@@ -15,11 +15,14 @@ from sqlmodel import Field, Session, create_engine
 from typing_extensions import TypedDict
 
 from tests.support.library_values import OPENAI_CHAT, Buyer, Invoice, Payment, Reminder, Table, chat, invoice
-from tests.unit.runtime.durable.steps.scripts import ACTOR, after_a_wait, script
-from zmqagents import CborSerializer, JsonSerializer, MsgpackSerializer, SerializationError, step
+from tests.unit.runtime.durable.steps.scripts import ACTOR, calls, script
+from tests.unit.runtime.serialization.test_fidelity import PLAIN_ONLY, in_dataclass, in_model
+from zmqagents import CborSerializer, JsonSerializer, MsgpackSerializer, Retry, SerializationError, step
 from zmqagents._logging import Log
 from zmqagents.runtime.serialization import rows
 from zmqagents.runtime.serialization.json_codecs import TaggedJsonSerializer
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.sameness import forms_of
 from zmqagents.runtime.serialization.state import decode_state, encode_state
 from zmqagents.runtime.serialization.upgrades import conversions
 
@@ -111,14 +114,22 @@ def test_loaded_row_arrives_without_a_warning_and_can_be_merged(session, seriali
 
 @pytest.mark.parametrize("serializer", FORMATS)
 @pytest.mark.parametrize("wrap", [lambda row: row, lambda row: Reminder(invoices=[row], by_name={}, anything=None)])
-def test_expired_row_gets_one_warning(session, serializer, wrap, caplog):
+def test_expired_row_is_refused_until_it_is_refreshed(session, serializer, wrap):
     row = session.get(Invoice, ID)
     session.commit()
-    for _ in range(2):
+    with pytest.raises(SerializationError, match=r"id, price, .* of a row of Invoice .* session\.refresh\(row\)"):
         arrived(wrap(row), serializer)
-    [warning] = caplog.messages
-    assert "Invoice is sent or stored without its fields id, price, payment" in warning
-    assert "session.refresh(row)" in warning
+    session.refresh(row)
+    assert arrived(wrap(row), serializer) == wrap(row)
+
+
+@pytest.mark.parametrize("accepts", [{}, PLAIN_ONLY])
+@pytest.mark.parametrize(("holder", "annotation"), [(in_dataclass, Invoice), (in_model, Invoice), (in_model, Any)])
+def test_expired_row_is_refused_in_any_field_and_for_any_reader(session, annotation, holder, accepts):
+    message = holder(annotation, session.get(Invoice, ID))
+    session.commit()
+    with pytest.raises(SerializationError, match="serialized: value: the fields id, price"):
+        PayloadRegistry().encode(message, accepts)
 
 
 @pytest.mark.parametrize("serializer", FORMATS)
@@ -135,11 +146,15 @@ def test_merge_of_a_received_row_leaves_its_column_as_it_was(session, serializer
     assert getattr(row, name) == value
 
 
-def test_loaded_relationship_gets_a_warning(session, caplog):
+def test_row_with_a_loaded_relationship_is_refused_but_has_its_identity(session):
     buyer = session.get(Buyer, 1)
+    forms = forms_of(buyer, PayloadRegistry())
     assert len(buyer.invoices) == 1
-    assert arrived(buyer).invoices == []
-    assert "Buyer is sent or stored without its relationships invoices" in caplog.text
+    with pytest.raises(SerializationError, match=r"Buyer would arrive without .* session\.expire\(row, \['invoices'\]"):
+        arrived(buyer)
+    assert forms_of(buyer, PayloadRegistry()) == forms
+    session.expire(buyer, ["invoices"])
+    assert arrived(buyer).id == 1
 
 
 def test_row_that_was_filled_from_json_arrives_with_its_declared_types():
@@ -179,12 +194,29 @@ async def test_step_that_returns_a_row_leaves_its_relationships_alone(host, sess
     assert row.buyer.invoices == [row]
 
     async def load(_):
-        return (await step("load", lambda: row)).price
+        await step("load", lambda: row)
 
-    assert await after_a_wait(host, load) == (Decimal("12.50"),) * 2
+    with pytest.raises(SerializationError, match="without its relationships buyer"):
+        await (await host.submit(script(load), ACTOR)).result()
     assert not session.dirty
     session.commit()
     assert row.buyer_id == 1
+
+
+async def test_step_that_returns_an_expired_row_fails_with_the_remedy_and_runs_once(host, engine):
+    def save():
+        calls["save"] += 1
+        with Session(engine) as own:
+            own.add(row := Buyer())
+            own.commit()
+        return row
+
+    async def sign_up(_):
+        await step.options(retry=Retry(backoff_s=0))("save", save)
+
+    with pytest.raises(SerializationError, match=r"step 'save' can't be stored: .* session\.refresh\(row\)"):
+        await (await host.submit(script(sign_up), ACTOR, retry=Retry(backoff_s=0))).result()
+    assert calls["save"] == 1
 
 
 async def test_row_from_a_step_with_its_own_session_can_be_changed_and_saved(host, engine, session):
