@@ -5,6 +5,7 @@ import inspect
 import logging
 import signal
 import socket
+import sys
 from importlib import import_module
 
 import pytest
@@ -22,9 +23,12 @@ from tests.support.drop_in import News, Question, Reader
 from tests.support.internals import lifecycle_of
 from tests.support.ports import free_port
 from tests.support.processes import programs
+from tests.support.timeouts import NEVER_S
 from zmqagents import ConfigError, SerializationError, ZmqAgentRuntime
 from zmqagents.drop_in import GrpcWorkerAgentRuntime, GrpcWorkerAgentRuntimeHost
 from zmqagents.keys import make_key
+from zmqagents.runtime.cluster import membership
+from zmqagents.transport.zeromq.transport import ZeroMqTransport
 
 pytestmark = pytest.mark.integration
 
@@ -262,6 +266,64 @@ class TestLifecycle:
         await second.stop()
         await first.stop()
         assert warnings_in(caplog) == []
+
+    @pytest.mark.parametrize("has_grpc", [False, True])
+    async def test_start_raises_while_the_host_is_down(self, address, new_worker, monkeypatch, has_grpc):
+        if has_grpc:
+            grpc = pytest.importorskip("grpc")
+        else:
+            monkeypatch.delitem(sys.modules, "grpc", raising=False)
+        monkeypatch.setattr(membership, "FORWARDER_WAIT_S", NEVER_S)
+        worker = new_worker(join_timeout_s=0.1)
+        with pytest.raises(ConnectionError, match=r"no host responds at .*: start the host before") as raised:
+            await worker.start()
+        if has_grpc:
+            assert isinstance(raised.value, grpc.aio.AioRpcError)
+            assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
+
+    async def test_worker_keeps_its_agents_for_a_start_after_the_hosts(self, address, new_worker):
+        host = GrpcWorkerAgentRuntimeHost(address)
+        worker, publisher = new_worker(join_timeout_s=0.1), new_worker()
+        heard = await register_reader(worker, "reader")
+        with pytest.raises(ConnectionError):
+            await worker.start()
+        host.start()
+        try:
+            await worker.start()
+            await publisher.start()
+            await publisher.publish_message(News("tea"), DefaultTopicId())
+            await eventually(lambda: heard == ["tea"])
+        finally:
+            await host.stop()
+
+    async def test_event_is_refused_after_a_failed_start_that_nobody_awaits(self, new_worker):
+        worker = new_worker(join_timeout_s=0.1)
+        worker.start()
+        await eventually(lambda: not lifecycle_of(worker).started)
+        with pytest.raises(RuntimeError, match="no host responds"):
+            await worker.publish_message(News("tea"), DefaultTopicId())
+
+    async def test_start_waits_longer_for_a_host_whose_port_is_open(self, address, new_worker, monkeypatch):
+        monkeypatch.setattr(membership, "FORWARDER_WAIT_S", NEVER_S)
+        probes = []
+
+        async def is_open(transport, endpoint):
+            probes.append(endpoint)
+            return False
+
+        monkeypatch.setattr(ZeroMqTransport, "refuses", is_open)
+        host = GrpcWorkerAgentRuntimeHost(address)
+        starting = asyncio.create_task(new_worker(join_timeout_s=0.1).start())
+        await eventually(lambda: probes)
+        host.start()
+        try:
+            await starting
+        finally:
+            await host.stop()
+
+    async def test_one_host_of_a_list_suffices(self, host, address, new_worker):
+        port = address.partition(":")[2]
+        await new_worker(f"ipv4:127.0.0.1:{free_port()},127.0.0.1:{port}").start()
 
     async def test_start_is_a_coroutine_for_a_task_or_another_thread(self, host, new_worker):
         first, second = new_worker(), new_worker()

@@ -108,7 +108,7 @@ def test_forwarder_names_an_invalid_variable(variable, value, problem, capsys):
     assert variable + problem in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("name", ['"shop"', "'shop'", "shop ", "\ufeffshop", "shop # live"])
+@pytest.mark.parametrize("name", ['"shop"', "'shop'", "shop ", "\ufeffshop", "shop # live", "# live"])
 def test_mangled_cluster_name_is_refused_and_its_default_store_is_named(name, tmp_path, monkeypatch):
     def error():
         with pytest.raises(ConfigError, match=r"^ZMQAGENTS_CLUSTER=.*: remove the") as caught:

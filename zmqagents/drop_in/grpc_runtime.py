@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
@@ -64,6 +65,8 @@ class GrpcWorkerAgentRuntime(ZmqAgentRuntime):
         ValueError: The format is neither JSON nor Protobuf.
     """
 
+    _needs_forwarder = True  # or it would publish its events to nobody
+
     def __init__(
         self,
         host_address: str,
@@ -85,13 +88,14 @@ class GrpcWorkerAgentRuntime(ZmqAgentRuntime):
         return PayloadRegistry(on_change=self._registry_changed, is_lenient=True)
 
     def start(self) -> Coroutine[Any, Any, None]:
-        """Join the host's other workers. If the host doesn't respond, warn, and keep trying in the background.
+        """Join the host's other workers. If that fails, the worker can be started again.
 
         Returns:
             A coroutine, as in AutoGen 0.7. In a running event loop, it need not be awaited, as in early AutoGen 0.4.
 
         Raises:
             ConfigError: The host's port is 0.
+            ConnectionError: No host responds. If gRPC is imported, it is also an ``AioRpcError``, as in AutoGen.
             RuntimeError: The runtime is already started.
         """
         if not self._hosts:  # AutoGen, too, creates such a worker, and fails to connect
@@ -109,7 +113,10 @@ class GrpcWorkerAgentRuntime(ZmqAgentRuntime):
         await self.start()
 
     async def _finish_start(self, starting: Awaitable[None]) -> None:
-        await starting
+        try:
+            await starting
+        except ConnectionError as error:
+            raise _unavailable(str(error)) from None
         await internals_of(self).synchronize()
 
     async def add_subscription(self, subscription: Subscription) -> None:
@@ -126,6 +133,16 @@ class GrpcWorkerAgentRuntime(ZmqAgentRuntime):
         """Publish an event, also to agents that have subscribed while this worker was blocked, as in ``input()``."""
         await internals_of(self).catch_up()
         await super().publish_message(message, topic_id, **options)
+
+
+def _unavailable(text: str) -> ConnectionError:
+    """Return the error for a host that is down. A program that waits for its host catches gRPC's class."""
+    grpc = sys.modules.get("grpc")
+    if grpc is None:  # so no ``except`` names that class, which may not even be installed
+        return ConnectionError(text)
+    cls: Any = type("HostUnavailableError", (grpc.aio.AioRpcError, ConnectionError), {"__module__": __name__})
+    error: ConnectionError = cls(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), details=text)
+    return error
 
 
 class _OptionalCoroutine(Coroutine[Any, Any, None]):

@@ -203,12 +203,24 @@ def test_redis_url_of_another_client_keeps_its_meaning(url, meaning):
 
 
 @pytest.mark.parametrize("path", ["absent.db", "absent/shop.db", ".absent/shop.db"])
-def test_relative_path_of_sqlalchemy_stays_absolute_with_a_warning(path, caplog):
-    assert path_of(open_store(f"sqlite+aiosqlite:///{path}")) == Path("/", path).absolute()
-    assert f"write sqlite:{path}." in caplog.text
+def test_relative_path_of_sqlalchemy_is_refused_with_both_spellings(path):
+    with pytest.raises(ConfigError, match=rf"write sqlite:{path}\. .* write sqlite:////{path}$"):
+        open_store(f"sqlite+aiosqlite:///{path}")
 
 
-def test_unambiguous_path_and_existing_volume_get_no_warning(tmp_path, caplog):
+def test_existing_file_in_the_root_folder_keeps_its_path(monkeypatch):
+    monkeypatch.setattr("os.path.lexists", lambda path: path == Path("/absent.db").absolute())
+    assert path_of(open_store("sqlite:///absent.db")) == Path("/absent.db").absolute()
+
+
+def test_quoted_path_is_refused_unless_that_file_exists(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigError, match="remove the quotes around the path"):
+        open_store("sqlite:'shop.db'")
+    (tmp_path / "'shop.db'").touch()
+    assert path_of(open_store("sqlite:'shop.db'")) == tmp_path / "'shop.db'"
+
+
+def test_unambiguous_path_and_existing_volume_are_accepted(tmp_path):
     for path in ("////absent/shop.db", "///./absent/shop.db", "absent/shop.db", "///C:/x.db", f"//{tmp_path}/new/x.db"):
         open_store(f"sqlite:{path}")
-    assert not caplog.text

@@ -55,6 +55,10 @@ class UnfitError(ValueError):
         return f"{'.'.join(self.path)}: {self.text}" if self.path else self.text
 
 
+class UnknownClassError(UnfitError):
+    """The class or enum member of a value under ``Any`` is unknown here, so only its plain data can be read."""
+
+
 class Shape(ABC):
     """How the values at one path are written and read."""
 

@@ -9,6 +9,7 @@ import pickle
 import sys
 import tracemalloc
 from decimal import Decimal
+from http import HTTPStatus
 from typing import Any, Self
 
 import autogen_core.exceptions
@@ -21,11 +22,12 @@ from autogen_core.tool_agent import (
     ToolExecutionException,
     ToolNotFoundException,
 )
-from pydantic import TypeAdapter, ValidationError
+from pydantic import SecretStr, TypeAdapter, ValidationError
 
 from zmqagents import errors
 from zmqagents.errors import CallTimeoutError, MessageTooLargeError, PeerLost, RemoteCallError, SerializationError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
+from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.serialization.exceptions import (
     MAX_DETAIL_BYTES,
     MAX_TEXT_CHARS,
@@ -34,6 +36,7 @@ from zmqagents.runtime.serialization.exceptions import (
     wire_text,
 )
 from zmqagents.runtime.serialization.failures import dump_failure, load_failure
+from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 EXCEPTIONS = [
     value
@@ -375,3 +378,56 @@ def test_group_of_the_backport_to_python_3_10_arrives_as_the_built_in_one():
     error = ExceptionRegistry().decode(msgspec.structs.replace(frame, payload=json.dumps(detail).encode()), "peer")
     assert isinstance(error, ExceptionGroup)
     assert list(map(repr, error.exceptions)) == ["KeyError('two')"]
+
+
+# -- values that JSON changes
+
+CHANGED_BY_JSON = [("B", 4), {17: 2}, {1: "a", "1": "b", None: 0, 2.5: [()]}, [{"at": (1, (2,))}], HTTPStatus.GONE]
+
+
+def with_stock(error: BaseException, value: Any) -> BaseException:
+    vars(error)["stock"] = value
+    return error
+
+
+class RestockError(ShopError):
+    """A subclass that no receiver has registered."""
+
+
+@pytest.mark.parametrize("value", CHANGED_BY_JSON, ids=repr)
+@pytest.mark.parametrize("cls", [ShopError, RestockError])
+def test_arguments_and_attributes_keep_their_keys_and_tuples(cls: type[Exception], value: Any) -> None:
+    error = with_stock(cls(value, b"\xff"), value)
+    relayed = round_trip(round_trip(error), ShopError)
+    [member] = round_trip(ExceptionGroup("several", [error]), ShopError).exceptions
+    for received in (round_trip(error, ShopError), relayed, member):
+        assert repr((received.args, received.stock)) == repr(((value, b"\xff"), value))
+
+
+def test_stored_errors_of_a_job_and_a_step_keep_keys_and_tuples() -> None:
+    stock = dict.fromkeys(range(1_000), ("B", "x" * 100))  # too large for a step's own form
+    codec = Codec(PayloadRegistry(), ExceptionRegistry(), 1 << 22)
+    error = with_stock(KeyError("tea"), stock)
+    assert vars(codec.decode_error(codec.encode_error(error)))["stock"] == stock
+    assert vars(load_failure(dump_failure(error)))["stock"] == stock
+
+
+@pytest.mark.parametrize("value", [{"hush"}, b"hush", (Decimal(1), "hush"), {1: SecretStr("hush")}], ids=repr)
+def test_attribute_that_is_no_json_stays_in_its_process(value: Any) -> None:
+    error = with_stock(KeyError("tea"), value)
+    assert b"stock" not in ExceptionRegistry().encode(7, ErrorCode.RAISED, error).payload
+
+
+def test_reader_without_type_trees_gets_plain_json() -> None:
+    frame = ExceptionRegistry().encode(7, ErrorCode.RAISED, with_stock(KeyError((1, 2)), {17: (2,)}))
+    detail = json.loads(frame.payload)
+    assert (detail["args"], detail["attributes"]) == ([[1, 2]], {"stock": {"17": [2]}})
+
+
+def test_value_whose_type_tree_is_malformed_is_absent() -> None:
+    error = hostile("KeyError", args=[1], arg_types=5, attributes={"a": 1, "b": 2}, attribute_types={"a": "tuple"})
+    assert (error.args, vars(error)) == (("text",), {"b": 2})
+
+
+def test_argument_that_looks_like_encoded_bytes_does_not_become_bytes() -> None:
+    assert round_trip(ValueError({"base64": "aGk="})).args == ("{'base64': 'aGk='}",)

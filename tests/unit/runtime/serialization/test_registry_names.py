@@ -218,7 +218,7 @@ def test_nothing_is_imported_because_of_a_payload() -> None:
     registry = PayloadRegistry()
     registry.add_class(Greeting)
     registry.add_class(Envelope[Any])
-    tagged = b'{"value": {"content": 1}, "types": {"content": "antigravity:Nowhere"}}'
+    tagged = b'{"value": {"content": {}}, "types": {"content": "antigravity:Nowhere"}}'
     loaded = set(sys.modules)
     unknown = registry.decode("antigravity.Nowhere", JSON, b"{}")
     with pytest.raises(SerializationError, match="'antigravity:Nowhere'"):
