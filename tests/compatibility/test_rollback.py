@@ -16,7 +16,7 @@ from zmqagents import __version__
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-IN_CI = ("office", "claims", "helpdesk", "payloads", "used_ids")
+IN_CI = ("office", "claims", "helpdesk", "payloads", "used_ids", "followers")
 
 
 def play(source, scenario, scene):

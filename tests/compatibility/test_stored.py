@@ -7,6 +7,7 @@ from tests.compatibility.stored import captures
 from tests.compatibility.stored.loading import empty_store, restored
 from tests.compatibility.stored.scene import module_of
 from tests.support.mistakes import messages_named
+from zmqagents import __version__
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -38,7 +39,7 @@ async def test_work_continues_after_an_upgrade(request, release, scenario, kind,
 
 @pytest.mark.parametrize("scenario", captures.SCENARIOS)
 def test_every_release_has_its_captures(scenario):
-    assert set(module_of(scenario).RELEASES) <= set(RELEASES)
+    assert set(module_of(scenario).RELEASES) <= {*RELEASES, __version__}
     expected = {(release, engine) for release in RELEASES for engine in captures.engines_of(release, scenario)}
     found = {(release, engine) for release, name, engine in captures.captured() if name == scenario}
     assert found == expected, "run tools/capture-stores RELEASE"

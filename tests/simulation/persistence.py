@@ -163,7 +163,7 @@ class PersistentProcess(Process):
             states.store_identity = kept._identity = store.data.identity
             states.is_open = kept._is_open = True
             states._wait_until_free = mock.AsyncMock()
-            Evictor(self._agents, driver, self._background, self._states.drop, idle_s).start()
+            Evictor(self._agents, driver, self._background, self._states.drop_if_idle, idle_s).start()
 
     async def _dispatch(self, key: AgentKey, delivery: Delivery) -> Any:
         """The response. Chains are the simulated application's business, so this handler is never counted."""

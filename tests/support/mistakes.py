@@ -19,7 +19,6 @@ NO_SUBSCRIBERS = "event-unsubscribed"
 HUNG_REMINDER = "reminder-overdue"
 BLOCKED_HOST = "blocking-client-in-host"
 ENDED_EXCHANGE = "events-withheld"
-REPLACED_STATE = "state-replaced"
 UNANNOUNCED = "instances-unannounced"
 COPIED_STORE = "store-copied"
 IGNORED_EVENTS = "events-ignored"
@@ -36,7 +35,6 @@ WARNINGS = (
     HUNG_REMINDER,
     BLOCKED_HOST,
     ENDED_EXCHANGE,
-    REPLACED_STATE,
     UNANNOUNCED,
     SHARED_WORKFLOW,
 )

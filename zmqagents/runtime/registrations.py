@@ -13,23 +13,27 @@ from collections.abc import Iterable, Sequence
 from autogen_core import Agent, AgentId, Subscription
 
 from zmqagents._text import check_text
+from zmqagents.errors import RuntimeNotStartedError, StateError, UnsupportedError
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.records import SubscriptionEntry, SubscriptionKind
 from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.activations.closing import is_in_close
 from zmqagents.runtime.activations.factories import Factory
+from zmqagents.runtime.activations.persistence import snapshot_interval_s
 from zmqagents.runtime.activations.placement import hosted_type
 from zmqagents.runtime.cluster.duplicate_hosts import claim_of
 from zmqagents.runtime.cluster.presence import record_is_full
 from zmqagents.runtime.cluster.process import claiming
 from zmqagents.runtime.context import running_handler
+from zmqagents.runtime.durable.hosts.absent_types import FEW_SUBSCRIPTIONS
 from zmqagents.runtime.events.subscriptions import Subscriptions, size_of
-from zmqagents.runtime.identities import agent_key
+from zmqagents.runtime.identities import agent_key, without_uuids
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.limits.concurrency import TypeLimits, warn_if_immovable
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
-from zmqagents.runtime.unread_decorators import warn_if_not_persisted
 from zmqagents.runtime.wiring import Registry, Services
 
 BYTES_BESIDE_NAME = 128  # more than the record holds beside the name of a type, a message class or an instance
@@ -45,6 +49,8 @@ class Registrations:
         self._subscriptions = registry.subscriptions
         self._instance_subscriptions = registry.instance_subscriptions
         self._teams = Teams(registry.catalog, registry.subscriptions)
+        self._temporary_types: set[str] = set()
+        """The types that handlers have registered. They end with this process, and so do their subscriptions."""
 
     # -- agent types and instances -----------------------------------------------------------------------------
 
@@ -59,6 +65,8 @@ class Registrations:
             size_bytes += _size_of(hosted.release.messages)
         self._require_capacity(size_bytes, f"agent type {agent_type!r}")
         keyed = Policy(hosted.policy).keyed
+        if expected_class is not None:
+            self._registry.declarations.check(agent_type, expected_class, is_keyed=keyed)
         with self._lifecycle.claiming_type(agent_type, expected_class):
             if expected_class is not None:
                 payloads.add_handler_class(expected_class)
@@ -66,13 +74,20 @@ class Registrations:
                 payloads.add_factory(factory)
             limits = TypeLimits(config, agent_type, expected_class)
             self._catalog.add_factory(agent_type, factory, expected_class, keyed=keyed)
-        if expected_class is not None:
-            warn_if_not_persisted(config, agent_type, expected_class, is_keyed=keyed)
         if limits.concurrency.movable:
             warn_if_immovable(config, agent_type, expected_class, is_keyed=keyed)
         if limits:
             self._registry.limits[agent_type] = limits
         self._lifecycle.record_changed(size_bytes)
+        self._type_registered(agent_type)
+
+    def _type_registered(self, agent_type: str) -> None:
+        running = self._lifecycle.running
+        if running is None or running.stored_subscriptions is None or without_uuids(agent_type) != agent_type:
+            return
+        if self._calling_agent() is not None:
+            self._temporary_types.add(agent_type)
+        running.stored_subscriptions.type_registered()
 
     def add_team(self, team: object, agents: Sequence[AgentKey]) -> None:
         """Track the agents of an AgentChat team, and unregister the teams that were garbage-collected."""
@@ -90,6 +105,7 @@ class Registrations:
         has_capacity = self._has_capacity(size_bytes)
         if not has_capacity and running is not None and not running.record.is_reached_unannounced(key):
             raise record_is_full(f"the instance {key!r:.100}")
+        self._registry.declarations.check(identity.type, agent.__class__, is_keyed=True)
         claim = claim_of(identity.type, agent.__class__, key)
         with claiming(self._lifecycle, claim):
             self._registry.payloads.add_handler_class(agent.__class__)
@@ -97,7 +113,7 @@ class Registrations:
             is_first_of_type = not self._catalog.factories.hosts(identity.type)
             await self._catalog.add_instance(agent, identity)
         if is_first_of_type:
-            warn_if_not_persisted(config, identity.type, agent.__class__, is_keyed=True)
+            self._type_registered(identity.type)
         if limits:
             self._registry.limits[identity.type] = limits
         if has_capacity:
@@ -109,22 +125,99 @@ class Registrations:
 
     # -- subscriptions -----------------------------------------------------------------------------------------
 
-    def add_subscription(self, subscription: Subscription) -> None:
+    async def add_subscription(self, subscription: Subscription) -> None:
         """Add a subscription. Raises as ``ZmqAgentRuntime.add_subscription`` says."""
         self._instance_subscriptions.make_way_for(subscription)
-        entry = self._subscriptions.check(subscription)  # first, since AutoGen repeats one, and expects ValueError
+        running = self._lifecycle.running
+        owner = self._calling_agent()
+        try:
+            entry = self._subscriptions.check(subscription)  # first, since AutoGen repeats one, and expects ValueError
+        except ValueError:
+            if running is not None and owner is not None:
+                await self._share(running, owner, subscription)
+            raise
         size_bytes = size_of(subscription.id, entry)
         self._require_capacity(size_bytes, "a subscription")
-        running = self._lifecycle.running
-        handler = running_handler()
-        # Only a handler of this runtime can own the subscription; the process may have other runtimes.
-        if running is not None and handler is not None and handler.chains is running.node.agents.chains:
-            self._subscriptions.add(subscription, handler.key)
-            running.subscriptions.poll()
-        else:
-            self._subscriptions.add(subscription)
+        must_outlast = owner is not None and self._must_outlast_process(owner, subscription, entry)
+        is_stored = must_outlast and self._can_store(subscription, entry)
+        self._subscriptions.add(subscription, owner)
         self._instance_subscriptions.added(subscription)
         self._lifecycle.record_changed(size_bytes)
+        if running is not None and owner is not None:
+            running.subscriptions.poll()
+            if is_stored:
+                await self._store(running, owner, subscription.id, entry)
+
+    def _calling_agent(self) -> AgentKey | None:
+        """Return the agent whose handler, factory or ``load_state`` is the caller, if it is one of this runtime."""
+        running = self._lifecycle.running
+        if running is None:
+            return None
+        handler = running_handler()
+        is_own_handler = handler is not None and handler.chains is running.node.agents.chains
+        activating = self._catalog.activating_agent()
+        # Without a handler, an agent's activation owns only what is stored for it.
+        if activating is not None and (is_own_handler or self._is_persisted(activating)):
+            return activating
+        return handler.key if handler is not None and is_own_handler else None
+
+    def _is_persisted(self, key: AgentKey) -> bool:
+        """Return whether the agent is persisted, and has neither left this process nor been forgotten."""
+        catalog = self._catalog
+        if catalog.states.get(key) is not None:
+            return True
+        cls = catalog.class_of(key)
+        if cls is None or catalog.activating_agent() != key or agent_type_of(key) in catalog.factories.stateless:
+            return False
+        return catalog.states.is_open and snapshot_interval_s(cls) is not None
+
+    def _must_outlast_process(self, owner: AgentKey, subscription: Subscription, entry: SubscriptionEntry) -> bool:
+        """Return whether a persisted agent adds the subscription, and not as part of a registration."""
+        # The types of an AgentChat team have a UUID in their names, and never come back.
+        is_team = bool(entry.agent_type) and without_uuids(entry.agent_type) != entry.agent_type
+        if is_team or entry.agent_type in self._temporary_types:
+            return False
+        return self._is_persisted(owner) and not self._instance_subscriptions.is_for_instance(subscription)
+
+    def _can_store(self, subscription: Subscription, entry: SubscriptionEntry) -> bool:
+        """Return whether the subscription can be stored. If not, raise in a handler, which no restart repeats."""
+        is_custom = entry.kind is SubscriptionKind.OPAQUE
+        if not is_custom and self._catalog.states.has_records:
+            return True
+        if self._catalog.activating_agent() is not None:
+            return False
+        # Neither is a ValueError, which programs ignore as the sign of an equal subscription.
+        if is_custom:
+            raise UnsupportedError(
+                f"a persisted agent's handler can't add a {type(subscription).__name__}, which would be lost in a"
+                " restart: add it in setup, or use TypeSubscription or TypePrefixSubscription"
+            )
+        raise StateError(
+            "a persisted agent's handler can't add a subscription, which would be lost in a restart: give the store the"
+            " methods of RecordStore, or add the subscription in setup"
+        )
+
+    async def _store(self, running: Services, owner: AgentKey, identity: str, entry: SubscriptionEntry) -> None:
+        records = running.durable.records
+        if running.stored_subscriptions is None or records is None:
+            return
+        handler = running_handler()
+        if handler is not None and handler.published_tokens is not None:  # a job's replay adds it again
+            self._subscriptions.adopted.add(identity)
+        await running.stored_subscriptions.add(owner, identity, entry)
+        # While a type has no host, publishers read its subscriptions from another record, which is usually written a
+        # moment later. A large one is left to that, since each write is of the whole.
+        if len(self._subscriptions.entries()) <= FEW_SUBSCRIPTIONS:
+            running.record.refresh()
+            await records.upkeep.save()
+
+    async def _share(self, running: Services, owner: AgentKey, subscription: Subscription) -> None:
+        """Store another agent's equal subscription for ``owner`` too, which relies on it from now on."""
+        if running.stored_subscriptions is None:
+            return
+        for identity, entry in self._subscriptions.owned_equal_to(subscription).items():
+            if self._must_outlast_process(owner, subscription, entry):
+                await running.stored_subscriptions.share(owner, identity, entry)
 
     async def remove_subscription(self, identity: str) -> None:
         """Remove a subscription that this process, or a handler in any process, has added. Raises ValueError."""
@@ -132,9 +225,14 @@ class Registrations:
         is_here = identity in self._subscriptions.entries()
         if not is_here and self._instance_subscriptions.discard_released(identity):
             return
+        is_closing = self._lifecycle.closed or is_in_close()
+        if running is None and identity in self._subscriptions.stored and not is_closing:
+            raise RuntimeNotStartedError("the subscription is stored with its agent: call runtime.start() first")
         # A subscription that a handler has added moves with its agent, so one that is unknown here may be elsewhere.
         may_migrate = identity in self._subscriptions.owned or not is_here
         if running is None or not may_migrate or not await running.subscriptions.remove(identity):
+            if is_in_close() and identity not in self._subscriptions.entries():
+                return  # the deletion or the rollback that has dropped the instance has ended it already
             self._subscriptions.remove(identity)
         self._lifecycle.record_changed()
 

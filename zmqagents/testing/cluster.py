@@ -83,6 +83,7 @@ class AgentCluster:
         }
         runtime = ZmqAgentRuntime(**chosen)
         runtime._registry.job_warnings.listener = lambda *warning: self._job_warnings.append(warning)  # noqa: SLF001
+        runtime._registry.declarations.is_store_optional = True  # noqa: SLF001
         store = runtime._registry.store  # noqa: SLF001
         if store is not None:
             store.is_visit = True

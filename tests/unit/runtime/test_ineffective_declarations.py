@@ -1,12 +1,16 @@
-"""A declaration that can't have its effect gets one warning, and its correct twins get none."""
+"""A declaration that can't have its effect is refused or gets one warning, and its correct twins are accepted."""
 
 import pytest
-from autogen_core import MessageContext, RoutedAgent, TopicId, event, message_handler, rpc, type_subscription
+from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, event, message_handler, rpc, type_subscription
 
-from tests.support.mistakes import IGNORED_EVENTS, IMMOVABLE, NOT_PERSISTED, messages_named
+from tests.support.clusters import eventually
+from tests.support.internals import registry_of
+from tests.support.mistakes import IGNORED_EVENTS, IMMOVABLE, messages_named
 from tests.twins.records import MemoryRecordStore, RecordData
-from zmqagents import concurrency, persistent
+from tests.twins.store import MemoryStore
+from zmqagents import ConfigError, concurrency, persistent
 from zmqagents.conversations import FunctionAdapter, host
+from zmqagents.testing import AgentCluster
 
 
 class Billing(RoutedAgent):
@@ -42,11 +46,43 @@ def _no_choice_of_store(monkeypatch):
 
 
 @pytest.mark.parametrize("decorate", [persistent(), persistent(every_s=5)])
-async def test_persistent_without_a_store_is_named(wired, caplog, decorate):
-    await register(await wired.host(), decorate)
-    [warning] = caplog.messages
-    assert messages_named(caplog, NOT_PERSISTED) == [warning]
-    assert "'billing' is not persisted, so its agents restart empty: give this process a store" in warning
+async def test_persistent_without_a_store_is_refused(wired, decorate):
+    runtime = await wired.host()
+    with pytest.raises(ConfigError, match="Billing of agent type 'billing' is @persistent, but this process has no st"):
+        await register(runtime, decorate)
+    await register(runtime, persistent(False))
+
+
+async def test_persistent_instance_without_a_store_is_refused(wired):
+    cls = persistent()(type("Billing", (Billing,), {}))
+    with pytest.raises(ConfigError, match="has no store"):
+        await cls().register_instance(await wired.host(), AgentId("billing", "ann"))
+
+
+async def test_persistent_class_of_a_factory_is_refused_at_each_activation(wired):
+    runtime = await wired.host()
+    await runtime.register_factory("billing", persistent()(type("Billing", (Billing,), {})))
+    for _ in range(2):
+        with pytest.raises(ConfigError, match="has no store"):
+            await runtime.agent_metadata(AgentId("billing", "ann"))
+
+
+async def test_runtime_for_tests_needs_no_store(caplog):
+    async with AgentCluster() as cluster:
+        await register(cluster.runtime(), persistent())
+    assert caplog.messages == []
+
+
+async def test_expiry_of_stored_states_is_refused_if_the_store_has_no_records(wired):
+    with pytest.raises(ConfigError, match="has expire_s, but its stored states would never expire"):
+        await register(await wired.host(state=MemoryStore()), persistent(expire_s=60))
+
+
+async def test_agent_that_is_not_persisted_expires_with_any_store(wired):
+    runtime = await wired.host(state=MemoryStore())
+    await register(runtime, persistent(False, expire_s=1))
+    await runtime.agent_metadata(AgentId("billing", "ann"))
+    await eventually(lambda: not registry_of(runtime).catalog.instances)
 
 
 @pytest.mark.parametrize("decorate", [persistent(False), persistent(version=2), persistent(expire_s=60)])

@@ -1,9 +1,9 @@
-"""Decorators are read from the registered class. Those of another class that a factory returns get one warning."""
+"""Decorators are read from the registered class. Those that a factory hides are refused, or get one warning."""
 
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from zmqagents import concurrency, idempotent, placement
+from zmqagents import ConfigError, concurrency, idempotent, placement
 
 
 class Account(RoutedAgent):
@@ -41,6 +41,16 @@ class Repeatable(Locked):
         return message
 
 
+class Unrepeatable(Repeatable):
+    @rpc
+    async def on_deposit(self, message: int, ctx: MessageContext) -> int:
+        return message
+
+
+def limited(**limits):
+    return concurrency(**limits)(type("Limited", (Account,), {}))
+
+
 class Misplaced(Account):
     @idempotent
     def audit(self):
@@ -60,11 +70,11 @@ async def warnings_of(wired, caplog, actual, expected=None, **settings):
 @pytest.mark.parametrize(
     ("actual", "expected", "names"),
     [
-        (Locked, None, "@concurrency"),
-        (Locked, Account, "@concurrency"),
+        (limited(per_process=4), None, "@concurrency"),
+        (limited(per_agent=2), Account, "@concurrency"),
         (Anywhere, None, "@placement"),
         (Repeatable, Locked, "@idempotent"),
-        (Repeatable, None, "@concurrency and @idempotent"),
+        (placement("round_robin")(limited(per_minute=60)), None, "@concurrency and @placement"),
     ],
 )
 async def test_one_warning_names_the_decorators_and_the_remedy(wired, caplog, actual, expected, names):
@@ -78,6 +88,26 @@ async def test_one_warning_names_the_decorators_and_the_remedy(wired, caplog, ac
 )
 async def test_class_that_would_change_nothing_gets_no_warning(wired, caplog, actual, expected):
     assert not await warnings_of(wired, caplog, actual, expected)
+
+
+@pytest.mark.parametrize(
+    ("actual", "expected", "hidden"),
+    [
+        (Locked, None, "per_agent=1"),
+        (Locked, Account, "per_agent=1"),
+        (limited(per_process=1), None, "per_process=1"),
+        (limited(per_cluster=1), None, "per_cluster=1"),
+        (Unrepeatable, Repeatable, "without @idempotent"),
+    ],
+)
+async def test_class_that_could_give_a_wrong_result_is_always_refused(wired, actual, expected, hidden):
+    runtime = await wired.host()
+    classes = iter([expected or Account, actual, actual])
+    await runtime.register_factory("account", lambda: next(classes)(), expected_class=expected)  # noqa: PLW0108
+    await runtime.send_message(1, AgentId("account", "ann"))
+    for _ in range(2):
+        with pytest.raises(ConfigError, match=f"{hidden}.* expected_class={actual.__name__}"):
+            await runtime.send_message(1, AgentId("account", "bob"))
 
 
 async def test_setting_that_overrides_the_decorator_prevents_the_warning(wired, caplog):

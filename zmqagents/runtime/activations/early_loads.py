@@ -1,95 +1,68 @@
-"""Warns if the store's state replaces a different one, which the application has loaded before the start.
+"""Stores the states that the application has loaded before the start, or refuses the start if others are stored.
 
-The store wins. *Rejected:* committing the loaded state, which would cost a program that loads an initial state before
-every start its progress; raising, which would stop that program.
+Neither state may silently give way. The stored one may be another user's, and the loaded one may be an initial state,
+which would erase all progress at each start.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any
 
 from autogen_core import Agent
 
-from zmqagents._logging import Log
 from zmqagents._text import printable
-from zmqagents.errors import StoreError
-from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.errors import ConfigError, SerializationError, StateVersionError
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.activations.persistence import present_state, state_of
 from zmqagents.runtime.activations.state_manager import StateManager
+from zmqagents.runtime.activations.summaries import summarizer_of, summary_writes
 from zmqagents.runtime.serialization.state import decode_state, encode_state, split_state
-from zmqagents.state.store import read_value
+from zmqagents.state.records import Transaction
+from zmqagents.state.store import Change, read_value
 
 
-class EarlyLoads:
-    """The persisted instances that were given a state while the store was closed, until they are activated."""
+async def store_early_loads(states: StateManager, agents: dict[AgentKey, Agent]) -> None:
+    """Store the agents' states where none is stored, since their first messages may go to other processes.
 
-    def __init__(self, states: StateManager) -> None:
-        self._states = states
-        self._given: dict[AgentKey, bytes] = {}
-        """Their encoded states, which share nothing with the agents; empty if a state can't be encoded."""
-        self._log = Log()
-
-    def __bool__(self) -> bool:
-        return bool(self._given)
-
-    async def add(self, key: AgentKey, agent: Agent) -> None:
-        """Remember the state that the agent has just loaded."""
-        self._given[key] = await _encoded_state(agent)
-
-    def discard(self, key: AgentKey) -> None:
-        """Forget the state of an instance that is removed."""
-        self._given.pop(key, None)
-
-    async def activated(self, key: AgentKey, agent: Agent) -> None:
-        """Compare the state that the agent was given, if any, with the one that it has got from the store."""
-        given = self._given.pop(key, None)
-        activation = self._states.get(key)
-        if given is None or activation is None or activation.digest is None:  # the store has replaced nothing
-            return
-        if not self._log.has_logged("state-replaced", agent_type_of(key)):
-            self._compare(key, given, await _encoded_state(agent))
-
-    async def check_elsewhere(self, is_elsewhere: Callable[[AgentKey], bool]) -> None:
-        """Compare the states of the agents that live in other processes, and so are not activated here."""
-        for key, given in list(self._given.items()):
-            if self._log.has_logged("state-replaced", agent_type_of(key)) or not is_elsewhere(key):
-                continue
-            try:
-                stored = await read_value(self._states.store, key)
-            except StoreError:  # the outage is logged where it matters
-                return
-            self.discard(key)
-            if stored:
-                self._compare(key, given, stored)
-
-    def _compare(self, key: AgentKey, given: bytes, stored: bytes) -> None:
-        if _are_equal(given, stored):
-            return
-        self._log.warn_once(
-            "state-replaced",
-            agent_type_of(key),
-            "%s continues from its stored state, not from the different one that load_state() gave it before start()."
-            " To replace the stored state, load after start(). If this program keeps its states itself, use no store."
-            " If it is an initial state, set it in the agent's constructor. This is logged once for each agent type",
-            printable(key),
-        )
+    Raises ConfigError if a different one is stored, StoreError, and what ``state_of`` raises.
+    """
+    new = {}
+    for key, agent in agents.items():  # all are checked first, so that a refused start stores nothing
+        if stored := await read_value(states.store, key):
+            await _require_equal(key, agent, stored)
+        else:
+            new[key] = await state_of(agent)
+    for key, state in new.items():
+        while not await _insert(states, key, agents[key], state):
+            pass  # another process has claimed the row meanwhile
 
 
-async def _encoded_state(agent: Agent) -> bytes:
-    try:
-        state: Mapping[str, Any] = await agent.save_state()
-        return encode_state(state)
-    except Exception:  # noqa: BLE001 - the application's code, which must not fail a load for a warning's sake
-        return b""
-
-
-def _are_equal(first: bytes, second: bytes) -> bool:
-    if first == second:
+async def _insert(states: StateManager, key: AgentKey, agent: Agent, state: bytes) -> bool:
+    [row] = await states.store.claim([key])
+    if row.value:  # another process has been first
+        await _require_equal(key, agent, row.value)
         return True
-    with suppress(ValueError):  # one is empty, or holds arrays, which have no truth value
-        # A state that the application has stored as JSON has lists in place of tuples.
-        if split_state(first)[0] == split_state(second)[0]:
-            return True
-        return decode_state(first) == decode_state(second)  # equal sets may be written in different orders
-    return False
+    change = Change(key, row.version, state)
+    summarize = summarizer_of(type(agent))
+    if summarize is not None and states.has_index:
+        [is_stored] = await states.store.transact([Transaction(summary_writes(key, state, summarize), [change])])
+    else:
+        [is_stored] = await states.store.commit([change])
+    return is_stored
+
+
+async def _require_equal(key: AgentKey, agent: Agent, stored: bytes) -> None:
+    # A state that can't be encoded or decoded is a different one, and so is one with arrays, which have no truth value.
+    with suppress(SerializationError, StateVersionError, ValueError):
+        loaded = encode_state(await agent.save_state())
+        present = encode_state(await present_state(key, type(agent), stored))
+        # A state that the application has kept as JSON has lists in place of tuples.
+        if loaded == present or split_state(loaded)[0] == split_state(present)[0]:
+            return
+        if decode_state(loaded) == decode_state(present):  # equal sets may be written in different orders
+            return
+    raise ConfigError(
+        f"load_state() gave {printable(key)} a state before start(), but the store has a different one. To replace the"
+        " stored state, load after start(). If this program keeps its states itself, pass state=None. If it is an"
+        " initial state, set it in the agent's constructor"
+    )

@@ -20,6 +20,7 @@ from typing import cast
 
 from zmqagents.config import DEFAULT_IDLE_BYTES
 from zmqagents.driver import Driver
+from zmqagents.protocol.agents.activations import ACTIVE
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.activations.activation import Activation
@@ -46,7 +47,7 @@ class Evictor:
         catalog: Catalog,
         driver: Driver,
         tasks: Tasks,
-        drop: Callable[[AgentKey], None],
+        drop: Callable[[AgentKey], object],
         idle_s: float | None,
         max_idle_bytes: int = DEFAULT_IDLE_BYTES,
     ) -> None:
@@ -102,17 +103,20 @@ class Evictor:
         """Tell the protocol layer that agents which lost their instance, as in a rollback, are no longer active."""
         catalog = self._catalog
         for key in list(catalog.vacated):
+            if catalog.closings.awaited(key) is not None:  # another process would create the next instance too early
+                continue
             is_back = key in catalog.instances or key in catalog.arrived or catalog.is_activating(key)
             needs_no_retiring = is_back or self._agents.activations.get(key) is None
-            if needs_no_retiring or self._retire(key):
+            if needs_no_retiring or (self._may_go(key) and self._agents.retire(key)):
                 catalog.vacated.remove(key)
 
-    def _retire(self, key: AgentKey) -> bool:
-        """Give up an idle agent, so that its next message goes to its home. Returns False if it has to stay."""
+    def _may_go(self, key: AgentKey) -> bool:
+        """Return whether the agent is idle, and its next message may go to its home."""
         node = self._driver.node
         if self._catalog.is_expected_here(key) and node.directory.home(key) != node.node_id:
             return False
-        return self._agents.retire(key)
+        entry = self._agents.activations.get(key)
+        return entry is not None and entry.state is ACTIVE and not entry.running
 
     def _surplus(self) -> dict[Activation, float]:
         """Return the ``Evictable`` agents that exceed their own ``idle_s`` or the bounds, with their last uses."""
@@ -182,7 +186,7 @@ class Evictor:
                 pending is not None for pending in (activation.timer, activation.request, activation.saving)
             )
             is_safe_to_drop = is_flushed and not activation.ended and not has_changes
-            if is_safe_to_drop and self._retire(activation.key):
+            if is_safe_to_drop and self._may_go(activation.key):
                 if isinstance(activation.agent, Evictable):
                     activation.agent.before_eviction()
                     reclaimer.note_eviction(activation.stored_bytes)

@@ -7,6 +7,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeAlias, cast
+from weakref import WeakSet
 
 from autogen_core import Agent, AgentId, AgentInstantiationContext, AgentRuntime, AgentType
 
@@ -35,7 +36,7 @@ class Factories:
         log: EventLog,
         on_other_class: Callable[[str, type[Agent] | None, type[Agent]], None] = lambda *_: None,
     ) -> None:
-        """``on_other_class`` gets a type, its registered class and its actual class, when those first differ."""
+        """``on_other_class`` gets a type, its registered class and each other actual class, which it may refuse."""
         self._runtime = runtime
         self._log = log
         self._factories: dict[str, Factory] = {}
@@ -47,7 +48,8 @@ class Factories:
         """The types whose agents may run on several hosts at once, and so are never persisted."""
         self._instance_classes: dict[str, type[Agent]] = {}
         self._on_other_class = on_other_class
-        self._has_other_class: set[str] = set()
+        self._other_classes: dict[str, WeakSet[type[Agent]]] = {}
+        """The classes that ``on_other_class`` has accepted, by type. A factory may define one in each call."""
         warn_of_unhandled_calls(runtime)
 
     def add(self, agent_type: str, factory: Factory, expected_class: type[Agent] | None, *, keyed: bool) -> None:
@@ -67,7 +69,7 @@ class Factories:
         self._factories.pop(agent_type, None)
         self._argument_counts.pop(agent_type, None)
         self.classes.pop(agent_type, None)
-        self._has_other_class.discard(agent_type)
+        self._other_classes.pop(agent_type, None)
 
     async def bind(self, agent: Agent, identity: AgentId) -> None:
         """Give an existing agent instance its id and its runtime.
@@ -139,9 +141,9 @@ class Factories:
             raise ValueError(
                 f"Factory registered using the wrong type: expected {expected.__name__}, got {type(agent).__name__}"
             )
-        if type(agent) is not expected and identity.type not in self._has_other_class:
-            self._has_other_class.add(identity.type)
+        if type(agent) is not expected and type(agent) not in self._other_classes.get(identity.type, ()):
             self._on_other_class(identity.type, expected, type(agent))
+            self._other_classes.setdefault(identity.type, WeakSet()).add(type(agent))
         return agent
 
     def _call(self, factory: Factory, identity: AgentId) -> Agent | Awaitable[Agent]:

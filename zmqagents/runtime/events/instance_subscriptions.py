@@ -38,6 +38,10 @@ class InstanceSubscriptions:
         if key is not None:
             self._own[key] = subscription
 
+    def is_for_instance(self, subscription: Subscription) -> bool:
+        """Return whether the subscription belongs to an instance."""
+        return self._instance_of(subscription) is not None
+
     def release(self, key: AgentKey) -> None:
         """Remove the instance's subscription, if it has one."""
         self._inherited.discard(key)

@@ -7,7 +7,7 @@ of those, is published as "ask me", and evaluated here.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeAlias
 
 from autogen_core import DefaultSubscription, Subscription, TopicId, TypePrefixSubscription, TypeSubscription
@@ -45,7 +45,9 @@ class Subscriptions:
         self.owned: dict[str, AgentKey] = {}
         """The subscriptions that a handler has added, by id, with its agent."""
         self.adopted: set[str] = set()
-        """The owned subscriptions that have come from another process."""
+        """The owned subscriptions that have come from another process or from the store. An equal one replaces them."""
+        self.stored: set[str] = set()
+        """The owned subscriptions that are known to be stored, or about to be; see ``stored_subscriptions.py``."""
 
     def check(self, subscription: Subscription) -> SubscriptionEntry:
         """Return a new subscription's entry. Raises ValueError, as AutoGen does, if an equal one was added here."""
@@ -61,6 +63,11 @@ class Subscriptions:
 
     def _equal_to(self, identity: str, entry: SubscriptionEntry) -> set[str]:
         return self._known.get(entry, set()) | (self._entries.keys() & {identity})
+
+    def owned_equal_to(self, subscription: Subscription) -> dict[str, SubscriptionEntry]:
+        """Return the equal subscriptions that handlers in this process have added, by id."""
+        entry = _entry(subscription)
+        return dict.fromkeys((self._known.get(entry, set()) & self.owned.keys()) - self.adopted, entry)
 
     def add(self, subscription: Subscription, owner: AgentKey | None = None) -> None:
         """Add a subscription for the agent ``owner``. Raises what ``check`` does.
@@ -100,6 +107,7 @@ class Subscriptions:
         self._announced = changed(self._announced, identity, None)
         self.owned.pop(identity, None)
         self.adopted.discard(identity)
+        self.stored.discard(identity)
         if self._opaque.pop(identity, None) is None:
             self._known[entry].remove(identity)
             if not self._known[entry]:
@@ -154,6 +162,7 @@ def _data(kind: SubscriptionKind, match: str, agent_type: str) -> SubscriptionEn
 # A program adds its own subscriptions again at each start, but nothing repeats a handler. So a stopping process hands
 # these to another host. It does so at once, and not with each agent: handlers may run for longer than the subscriptions
 # of a leaving node stay valid. Where a subscription is held doesn't matter, since any process can remove it.
+# Stored ones are handed over too, which bridges the time until another host has read them.
 
 TIMEOUT_S = 30.0  # for a busy process; a dead one ends the operation sooner
 
@@ -168,7 +177,7 @@ class SubscriptionHandoff:
     """Both ends of SUBSCRIBE and UNSUBSCRIBE.
 
     ``changed`` publishes this process's subscriptions. Both it and ``has_capacity`` take the bytes that its record
-    gains.
+    gains. ``remove_stored`` is ``StoredSubscriptions.remove``, if the store has records.
     """
 
     def __init__(
@@ -179,7 +188,10 @@ class SubscriptionHandoff:
         tasks: Tasks,
         changed: Callable[[int], None],
         has_capacity: Callable[[int], bool],
+        *,
+        remove_stored: Callable[[str], Awaitable[bool]] | None,
     ) -> None:
+        self._remove_stored = remove_stored
         self._node = node
         self._subscriptions = subscriptions
         self._operations = operations
@@ -248,21 +260,21 @@ class SubscriptionHandoff:
         return True
 
     def log_lost(self) -> None:
-        """Warn of subscriptions that end with this process, although the agents that added them live on."""
+        """Warn of subscriptions that are neither stored nor handed over, although their agents live on."""
         entries = self._subscriptions.entries()
         directory = self._node.directory
-        lost = [
-            owner
-            for identity, owner in self._subscriptions.owned.items()
-            if directory.hosts(entries[identity].agent_type)
-            or (entries[identity].kind is SubscriptionKind.OPAQUE and directory.home(owner) is not None)
-        ]
+        lost = []
+        for identity, owner in self._subscriptions.owned.items():
+            entry = entries[identity]
+            is_custom = entry.kind is SubscriptionKind.OPAQUE
+            lives_on = directory.hosts(entry.agent_type) or (is_custom and directory.home(owner) is not None)
+            if lives_on and identity not in self._subscriptions.stored:
+                lost.append(owner)
         if lost:
             logger.warning(
                 "subscriptions-lost",
                 "subscriptions added by handlers end with this process (%d, the first by %s): only TypeSubscription and"
-                " TypePrefixSubscription move, and only to zmqagents 0.2 or later that has room for them. Add them"
-                " again in load_state()",
+                " TypePrefixSubscription move, and only to a host that has room for them. Add others in setup",
                 len(lost),
                 lost[0],
             )
@@ -271,6 +283,8 @@ class SubscriptionHandoff:
 
     async def remove(self, identity: str) -> bool:
         """Remove a subscription that a handler has added, in whatever process; returns whether there was one."""
+        if await self._remove_if_stored(identity):
+            return True
         asked = {self._node.node_id}
         while not await self._remove_owned(identity):  # it may arrive here while another process is asked
             members = self._node.membership.live()
@@ -291,11 +305,23 @@ class SubscriptionHandoff:
 
     async def _unsubscribe(self, argument: tuple[str, bool]) -> bool:
         identity, if_adopted = argument
-        return (not if_adopted or identity in self._subscriptions.adopted) and await self._remove_owned(identity)
+        subscriptions = self._subscriptions
+        if not if_adopted:
+            return await self._remove_if_stored(identity) or await self._remove_owned(identity)
+        # The sender of a stored one deletes its records itself, perhaps only with a handler's commit.
+        may_remove = identity in subscriptions.adopted or identity in subscriptions.stored
+        return may_remove and await self._remove_owned(identity)
 
-    async def _remove_owned(self, identity: str) -> bool:
+    async def _wait_for_handover(self) -> None:
         while self._handing_over is not None and not self._handing_over.done():
             await asyncio.wait([self._handing_over])
+
+    async def _remove_if_stored(self, identity: str) -> bool:
+        await self._wait_for_handover()
+        return self._remove_stored is not None and await self._remove_stored(identity)
+
+    async def _remove_owned(self, identity: str) -> bool:
+        await self._wait_for_handover()
         if identity not in self._subscriptions.owned:
             return False
         self._subscriptions.remove(identity)

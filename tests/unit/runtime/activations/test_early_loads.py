@@ -1,13 +1,12 @@
-"""A state that is loaded before the start yields to the store, with a warning. A later one takes effect."""
+"""A state that is loaded before the start is stored, or refused if another is. A later one takes effect."""
 
-import asyncio
 import itertools
 import json
 
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
 
-from tests.support.mistakes import REPLACED_STATE, messages_named
+from zmqagents import ConfigError, persistent
 
 ANN = AgentId("assistant", "ann")
 BOB = AgentId("assistant", "bob")
@@ -67,18 +66,36 @@ async def load_each(runtime, state):
 
 
 @pytest.mark.parametrize("load", [load_all, load_each])
-async def test_stored_state_wins_with_one_warning_for_the_type(make, stored, caplog, load):
+async def test_start_is_refused_if_another_state_is_stored(make, stored, load):
     runtime = await make()
     await load(runtime, {"said": ["loaded"]})
+    for _ in range(2):
+        with pytest.raises(ConfigError, match=r"assistant/ann .* after start\(\).* state=None.* constructor"):
+            await runtime.start()
+    async with await make() as runtime:
+        assert await runtime.send_message("new", ANN) == ["stored", "new"]
+
+
+async def test_refused_start_stores_nothing(make, stored):
+    new = AgentId("assistant", "new")
+    runtime = await make()
+    await runtime.load_state({str(agent): {"said": ["loaded"]} for agent in (new, ANN)})
+    with pytest.raises(ConfigError):
+        await runtime.start()
+    async with await make() as runtime:
+        assert await runtime.send_message("new", new) == ["new"]
+
+
+async def test_state_that_equals_the_migrated_stored_one_is_accepted(make, stored):
+    cls = persistent(version=2, migrate=lambda state, _: {"said": state["said"]})(type("Newer", (Assistant,), {}))
+    runtime = await make(cls)
+    await load_all(runtime, {"said": ["stored"]})
     await runtime.start()
-    assert [await runtime.send_message("new", agent) for agent in (ANN, BOB)] == [["stored", "new"]] * 2
-    [warning] = caplog.messages
-    assert messages_named(caplog, REPLACED_STATE) == [warning]
-    assert all(part in warning for part in (str(ANN), "after start()", "no store", "constructor"))
+    assert await runtime.send_message("new", ANN) == ["stored", "new"]
 
 
 @pytest.mark.parametrize("copy", [dict, lambda state: json.loads(json.dumps(state, sort_keys=True))])
-async def test_state_that_equals_the_stored_one_gets_no_warning(make, stored, caplog, copy):
+async def test_state_that_equals_the_stored_one_is_accepted(make, stored, caplog, copy):
     runtime = await make()
     await runtime.load_state(copy(stored))
     await runtime.start()
@@ -94,23 +111,19 @@ async def test_state_of_an_agent_that_the_store_lacks_takes_effect(make, caplog)
     assert not caplog.messages
 
 
-async def test_state_that_the_store_could_not_hold_is_replaced_with_the_warning(make, stored, caplog):
+async def test_state_that_the_store_could_not_hold_is_a_different_one(make, stored):
     runtime = await make()
     await load_all(runtime, {"said": [object()]})
-    await runtime.start()
-    assert await runtime.send_message("new", ANN) == ["stored", "new"]
-    assert messages_named(caplog, REPLACED_STATE)
+    with pytest.raises(ConfigError, match="a different one"):
+        await runtime.start()
 
 
-@pytest.mark.parametrize("is_equal", [False, True])
-async def test_warning_comes_although_the_agent_lives_in_another_process(make, stored, caplog, is_equal):
+async def test_state_takes_effect_although_the_agent_lives_in_another_process(make):
     await (await make()).start()
     runtime = await make(weight=0)
-    await load_all(runtime, stored[str(ANN)] if is_equal else {"said": ["loaded"]})
+    await load_all(runtime, {"said": ["loaded"]})
     await runtime.start()
-    await asyncio.sleep(1)
-    assert await runtime.send_message("new", ANN) == ["stored", "new"]
-    assert len(messages_named(caplog, REPLACED_STATE)) == (not is_equal)
+    assert await runtime.send_message("new", ANN) == ["loaded", "new"]
 
 
 @pytest.mark.parametrize("load", [load_all, load_each])
