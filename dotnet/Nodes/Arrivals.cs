@@ -227,7 +227,7 @@ namespace ZmqAgents.Nodes
         }
 
         private static string PartOf(Event frame, string agent) =>
-            string.Join("\n", frame.MessageId, frame.TopicType, frame.TopicSource, frame.Sender, agent);
+            string.Join("\n", frame.Token ?? frame.MessageId, frame.TopicType, frame.TopicSource, frame.Sender, agent);
 
         /// <summary>The delivery of one event to one recipient, and the duplicates that arrived meanwhile.</summary>
         private sealed class Part

@@ -1,6 +1,6 @@
 """Awkward but ordinary C# classes, sent both ways with System.Text.Json, against dataclasses and Pydantic models.
 
-service/Dtos.cs has the C# half of each row. A value arrives equal, or there is an error or a warning that names it.
+service/Dtos.cs has the C# half of each row. A value arrives equal, or there is an error that names it.
 """
 
 import math
@@ -13,22 +13,21 @@ from typing import Literal
 from uuid import UUID
 
 import pytest
-from autogen_core import MessageContext, RoutedAgent, rpc
+from autogen_core import MessageContext, RoutedAgent, rpc, type_subscription
 from pydantic import ConfigDict, create_model
 
 from tests.dotnet.programs import MARKS
 from tests.support.agents import agent
-from tests.support.clusters import within
+from tests.support.clusters import eventually, within
 from zmqagents import JsonSerializer
-from zmqagents._logging import Log
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.serialization import foreign_json
 
 pytestmark = MARKS
 
 ID = UUID("00112233-4455-6677-8899-aabbccddeeff")
 NOON = datetime(2030, 1, 2, 12, 0, 0, 123456)  # noqa: DTZ001
 LONG = Decimal("1234567890.1234567890123")
+RATE = Decimal("0.05") / 12  # 30 places, two more than C# has
 Status = Enum("Status", {"OPEN": "Open", "IN_PROGRESS": "in_progress"})
 Stage = Enum("Stage", {"IN_PROGRESS": "in_progress"})
 Level = IntEnum("Level", {"LOW": 1, "HIGH": 2})
@@ -76,7 +75,9 @@ TABLE = {
     "Money": {"price": Decimal("19.99")},
     "LongMoney": {"price": LONG},
     "ExactMoney": {"price": LONG},
-    "Blob": {"data": b"abcd"},
+    "Rate": {"share": RATE},
+    "QuotedRate": {"shares": (list[Decimal], [Decimal("1.5E-28")])},
+    "Blob": {"data": b"\xfb\xff\x00"},
     "Base64Blob": {"data": b"\xfb\xff\x00"},
     "Identified": {"id": ID, "link": "https://example.com/a?b=c"},
     "Times": {
@@ -109,7 +110,6 @@ TABLE = {
     "Derived": {"name": "tea", "count": 2, "is_gift": True},
     "Entity": {"name": "Ann", "field": 5, "tags": (list[str], ["new"]), "version": 4, "id": ID},
 }
-# What the warnings advise.
 CONFIGS = {
     "Base64Blob": ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"),
     "NamedInfinity": ConfigDict(ser_json_inf_nan="strings"),
@@ -117,14 +117,11 @@ CONFIGS = {
 BAD_ENUMS = ["Misspelled", "Counted", "CountedOptional", "CountedKeys", "CountedMember", "CountedMeal", "Digits"]
 # The transfers that are not simply right, by class and receiver.
 OF_BOTH = {
-    ("Address", "Python"): "warning",
-    ("FixedAddress", "Python"): "warning",
-    ("Unbounded", "Python"): "error",
-    ("Unbounded", "C#"): "warning",
-} | {(name, receiver): "error" for name in [*BAD_ENUMS, "Paired", "Strict"] for receiver in ("Python", "C#")}
+    (name, receiver): "error" for name in [*BAD_ENUMS, "Paired", "Strict", "Unbounded"] for receiver in ("Python", "C#")
+} | {("Rate", "C#"): "error", ("QuotedRate", "C#"): "error"}
 EXPECTED = {
     "dataclass": OF_BOTH | {("NamedInfinity", "Python"): "error", ("NamedInfinity", "C#"): "error"},
-    "model": OF_BOTH | {("LongMoney", "Python"): "warning", ("Blob", "Python"): "warning", ("Blob", "C#"): "warning"},
+    "model": OF_BOTH,
 }
 
 
@@ -149,10 +146,7 @@ class Samples(RoutedAgent):
 
 
 @pytest.mark.parametrize("kind", EXPECTED)
-async def test_each_value_arrives_equal_or_with_an_error_or_a_warning(
-    kind, cluster, start_service, caplog, monkeypatch
-):
-    monkeypatch.setattr(foreign_json, "logger", Log())
+async def test_each_value_arrives_equal_or_with_an_error(kind, cluster, start_service):
     samples = {name: sample(kind, name) for name in TABLE}
     python = await cluster.host()
     python.add_message_serializer([JsonSerializer(type(one)) for one in samples.values()])
@@ -169,13 +163,12 @@ async def test_each_value_arrives_equal_or_with_an_error_or_a_warning(
     outcomes = {}
     for name, fields in TABLE.items():
         for receiver, transfer in (("Python", to_python), ("C#", lambda name: service.ask("fetch", name=name))):
-            caplog.clear()
+            if receiver == "Python" and name.endswith("Rate"):  # C# has no such value to send
+                continue
             outcome = await transfer(name)
             first = next(iter(fields))
             if outcome.startswith("SerializationException") and first in outcome.lower():
                 outcomes[name, receiver] = "error"
-            elif f"the field {first} of a message of class {name}" in caplog.text:
-                outcomes[name, receiver] = "needless warning" if outcome == "equal" else "warning"
             elif outcome != "equal":
                 outcomes[name, receiver] = outcome
     assert outcomes == EXPECTED[kind]
@@ -184,3 +177,21 @@ async def test_each_value_arrives_equal_or_with_an_error_or_a_warning(
         refusal = await service.ask("fetch", name=name)
         assert re.search(rf"enum (\w+) .*JsonNumberEnumConverter<\1>.*Path: \$\.{next(iter(TABLE[name]))}", refusal)
     assert "1 is not one of Open, CheckedIn" in await service.ask("fetch", name="Counted")
+
+
+async def test_calls_and_events_from_csharp_arrive_equal_too(cluster, start_service):
+    samples = {name: sample("model", name) for name in ["Address", "LongMoney", "Blob"]}
+    got = []
+
+    @type_subscription("inbox")
+    class Inbox(RoutedAgent):
+        async def on_message_impl(self, message, ctx):
+            got.append(message)
+
+    python = await cluster.host()
+    python.add_message_serializer([JsonSerializer(type(one)) for one in samples.values()])
+    await Inbox.register(python, "inbox", lambda: Inbox("takes anything"))
+    await start_service()
+    await within(python.send_message(list(samples), agent("dtos")))
+    await eventually(lambda: len(got) == 2 * len(samples))
+    assert [got.count(one) for one in samples.values()] == [2, 2, 2]

@@ -10,7 +10,7 @@ from dataclasses import make_dataclass
 
 import psutil
 import pytest
-from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, rpc
+from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, UnknownPayload, rpc
 from autogen_core.exceptions import UndeliverableException
 
 from tests.dotnet.ledgers import Site, becomes, new_site
@@ -20,7 +20,8 @@ from tests.support.clusters import eventually, joined_peers, within
 from tests.support.forwarders import get
 from tests.support.ledgers import Act, ledger
 from tests.support.timeouts import DEADLINE_S
-from zmqagents import JobConflictError, PeerLost, RemoteCallError, StateError, StoreError
+from zmqagents import JobConflictError, PeerLost, RemoteCallError, StateError, StoreError, persistent
+from zmqagents.runtime.administration.messages import dead_letters
 from zmqagents.runtime.serialization.exceptions import THE_STORE, mark_unavailable
 
 pytestmark = [*MARKS, pytest.mark.slow]
@@ -229,15 +230,47 @@ async def test_call_with_an_id_to_a_durable_agent_gets_no_warning(site: Site) ->
     assert "SendOnceAsync" not in sharp.stderr
 
 
-async def test_plain_agent_logs_that_it_drops_a_durable_event(site: Site) -> None:
+@persistent()
+class Announcer(RoutedAgent):
+    """Its events are stored with its state, although they are not durable."""
+
+    def __init__(self) -> None:
+        super().__init__("Passes acts on")
+
+    @rpc
+    async def on_act(self, message: Act, ctx: MessageContext) -> None:
+        await self.publish_message(message, TopicId("acts", self.id.key))
+
+    async def save_state(self) -> dict[str, str]:
+        return {}
+
+    async def load_state(self, state: object) -> None:
+        pass
+
+
+async def test_plain_agent_gets_a_durable_event_again_after_a_failure(site: Site) -> None:
     await site.start_caller()
-    sharp = await site.sharp("routed")
+    await site.sharp("routed")
     await site.caller.wait_for_agents("ledger", timeout_s=DEADLINE_S)
-    await site.caller.publish_message(Act("fail"), TopicId("acts", "ann"))
-    await sharp.log("ledger/ann")
-    assert "DurableAgent" not in sharp.stderr
-    await site.caller.publish_message(Act("fail"), TopicId("acts", "bob"), durable=True)
-    await sharp.log("ledger/bob (the event is durable, and is dropped all the same: only a DurableAgent")
+    await site.caller.publish_message(Act("fail once", "tea"), TopicId("acts", "ann"), durable=True)
+    await site.reads("tea,tea")  # nothing rolls a plain agent back
+
+
+async def test_stored_event_that_a_plain_agent_is_not_to_get_again_is_a_dead_letter(site: Site) -> None:
+    await site.start_caller()
+    await Announcer.register(site.caller, "announcer", Announcer)
+    await site.sharp("routed")
+    await site.caller.wait_for_agents("ledger", timeout_s=DEADLINE_S)
+    await within(site.caller.send_message(Act("fail once", "tea"), AgentId("announcer", "ann")))
+    unreadable = UnknownPayload("Act", "application/json", b'{"verb": 1}')
+    await site.caller.publish_message(unreadable, TopicId("acts", "bob"), durable=True)
+
+    async def reasons() -> dict[str, bool]:
+        letters = dead_letters(site.caller._registry.store)
+        return {letter.agent: "raised ArgumentException: it failed" in letter.error async for letter in letters}
+
+    await becomes(reasons, {"ledger/ann": True, "ledger/bob": False})
+    assert await site.ask("read") == "tea"
 
 
 @pytest.mark.real_start

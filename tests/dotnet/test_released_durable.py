@@ -7,9 +7,11 @@ import shutil
 from pathlib import Path
 
 import pytest
+from autogen_core import TopicId
 
 from tests.dotnet.ledgers import PROJECT, built_ledgers, new_site
 from tests.dotnet.programs import MARKS, previous_csharp, shared
+from tests.support.ledgers import Act
 from tests.support.processes import ROOT
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.keys import make_key
@@ -62,3 +64,12 @@ async def test_libraries_of_one_release_work_with_the_sidecar_of_the_other(site,
     assert failure.startswith("RemoteException: System.InvalidOperationException ")
     await sharp.ask("remind", verb="hang", text="reminded", id="often")
     assert (await sharp.report("hangs"))["value"] == "reminded"
+
+
+async def test_plain_agent_goes_on_if_only_the_previous_release_could_take_its_failed_event(site, previous):
+    sharp, _ = await asyncio.gather(site.sharp("routed"), site.python("sidecar", source=previous))
+    await site.caller.wait_for_agents("ledger", timeout_s=DEADLINE_S)
+    await site.caller.wait_for_agents("zmqagents.sidecar", timeout_s=DEADLINE_S)
+    await site.caller.publish_message(Act("fail once", "a"), TopicId("acts", "ann"), durable=True)
+    await sharp.log("is dropped, since no process with the store has taken it back")
+    assert await site.ask("read") == "a"

@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import json
 from dataclasses import is_dataclass
+from decimal import Decimal
 from typing import Any
 
 from autogen_core import AgentId, Image, TopicId, UnknownPayload
@@ -16,7 +17,7 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from zmqagents._text import check_text
-from zmqagents.runtime.api.serialization import NULL_NAME, VALUE_NAMES, content_types
+from zmqagents.runtime.api.serialization import NULL_NAME, VALUE_NAMES, as_foreign, content_types, parse_exactly
 
 JSON = content_types.JSON
 DEFAULT = "default"  # AutoGen's default for an agent's key and a topic's source
@@ -45,7 +46,7 @@ def json_payload(text: str, type_name: str | None = None) -> tuple[str, str, byt
     Without ``type_name`` it is plain JSON. Raises the errors of ``json_message``.
     """
     content = json_message(type_name or NULL_NAME, text).payload
-    return type_name or VALUE_NAMES[type(json.loads(content))], JSON, content
+    return as_foreign((type_name or VALUE_NAMES[type(json.loads(content))], JSON, content), {})
 
 
 def describe_response(response: Any) -> dict[str, Any]:
@@ -67,7 +68,7 @@ def describe_response(response: Any) -> dict[str, Any]:
             document = json.loads(response.payload)
             return {**shown, "reply": document["value"], "classes": document.get("types")}
         if response.data_content_type == content_types.JSON:
-            return {**shown, "reply": json.loads(response.payload)}
+            return {**shown, "reply": parse_exactly(response.payload)}
     except (ValueError, RecursionError, TypeError, KeyError, AttributeError) as error:
         shown["unreadable"] = f"{type(error).__name__}: {error}"
     return {**shown, "base64": _base64(response.payload)}
@@ -75,7 +76,7 @@ def describe_response(response: Any) -> dict[str, Any]:
 
 def _plain(value: Any) -> Any:
     """Convert a value to JSON's types, with ``repr`` for what JSON can't represent."""
-    return json.loads(json.dumps(value, default=_as_json, skipkeys=True))
+    return json.loads(json.dumps(value, default=_as_json, skipkeys=True), parse_constant=lambda name: repr(float(name)))
 
 
 def _as_json(value: Any) -> Any:
@@ -83,6 +84,10 @@ def _as_json(value: Any) -> Any:
 
     AutoGen's own classes arrive decoded, because they need no registration.
     """
+    if isinstance(value, bytes):
+        return _base64(value)
+    if isinstance(value, Decimal):
+        return str(value)
     if isinstance(value, Image):
         return {"data": value.to_base64()}
     if isinstance(value, BaseModel) or is_dataclass(value):

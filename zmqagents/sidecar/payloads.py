@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 import msgspec
 
 from zmqagents.protocol.wire.frames import MessagePayload
 from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.api.serialization import JSON, OpaquePayload, OpaquePayloads, content_types
+from zmqagents.runtime.api.serialization import JSON, Accepts, OpaquePayload, OpaquePayloads, as_foreign, content_types
 
 
 class _Tagged(msgspec.Struct):
@@ -17,7 +18,7 @@ class _Tagged(msgspec.Struct):
 
 def opaque(type_name: str, content_type: str, payload: MessagePayload) -> OpaquePayload:
     """Wrap a payload in a class of its own name, which statistics, spans and ``inspect`` then show."""
-    data = bytes(payload)
+    data = content_types.unmarked(content_type, bytes(payload))
     if content_type == content_types.TAGGED_JSON:  # a stored message, whose sender didn't know that C# would read it
         content_type, data = JSON, bytes(msgspec.json.decode(data, type=_Tagged).value)
     return OpaquePayload.named(type_name)(type_name, content_type, data)
@@ -39,6 +40,11 @@ class RelayedPayloads(OpaquePayloads):
     def readable(self) -> dict[str, tuple[str, ...]]:
         """Return the content types by type name, for this process's record."""
         return super().readable() | self._of_hosts
+
+    def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, bytes]:
+        """Encode a message, and mark it as foreign: a Python receiver or a store doesn't see that it is from C#."""
+        name, content_type, payload = super().encode(message, accepts)
+        return as_foreign((name, content_type, bytes(payload)), accepts)
 
     def decode(self, type_name: str, content_type: str, payload: MessagePayload) -> OpaquePayload:
         """Wrap a payload of any content type. Only its C# reader can tell whether it is valid."""

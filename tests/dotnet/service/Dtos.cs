@@ -24,6 +24,8 @@ record LongMoney(decimal Price);
 record ExactMoney(
     [property: JsonNumberHandling(JsonNumberHandling.WriteAsString | JsonNumberHandling.AllowReadingFromString)]
     decimal Price);
+record Rate(decimal? Share);
+record QuotedRate([property: JsonNumberHandling(JsonNumberHandling.AllowReadingFromString)] List<decimal> Shares);
 record Blob(byte[] Data);
 record Base64Blob(byte[] Data);
 record Identified(Guid Id, Uri Link);
@@ -102,7 +104,9 @@ sealed class Dtos : RoutedAgent
         new Money(19.99m),
         new LongMoney(1234567890.1234567890123m),
         new ExactMoney(1234567890.1234567890123m),
-        new Blob("abcd"u8.ToArray()),
+        new Rate(0.05m / 12),
+        new QuotedRate([0.05m / 12]),
+        new Blob([0xfb, 0xff, 0]),
         new Base64Blob([0xfb, 0xff, 0]),
         new Identified(SomeId, new("https://example.com/a?b=c")),
         new Times(
@@ -129,6 +133,17 @@ sealed class Dtos : RoutedAgent
 
     [RpcMethod]
     public Task<object> On(string name) => Task.FromResult(Samples[name]);
+
+    /// <summary>Sends a value of each class to Python, as a call and as an event.</summary>
+    [RpcMethod]
+    public async Task OnNames(List<string> names)
+    {
+        foreach (string name in names)
+        {
+            await SendMessageAsync<object>(Samples[name], new AgentId("inbox", "a"));
+            await PublishMessageAsync(Samples[name], new TopicId("inbox", "a"));
+        }
+    }
 
     /// <summary>Gets Python's value of a class, and compares it with the one here.</summary>
     public static async Task<string> Fetch(DistributedRuntime runtime, string name)

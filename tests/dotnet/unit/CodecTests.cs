@@ -178,23 +178,16 @@ namespace ZmqAgents.Tests
             Expect.Contains("in the state of 'cart', TimeSpan: the built-in JSON loses its value", log.Single());
         }
 
-        public static void NumberThatComesBackRoundedIsNamedOnce()
+        public static void DecimalWithTooManyDigitsIsRefused()
         {
-            var log = new List<string>();
-            var state = new Dictionary<string, object>
+            string[] numbers = { "\"0.004166666666666666666666666667\"", "\"1E-30\"", "1." + new string('3', 30) };
+            foreach (string json in numbers)
             {
-                ["exact"] = new object[] { 19.99m, 2.5000000000000000000m, long.MinValue, 1.0 / 3, 1e-28m },
-                ["third"] = 100m / 3,
-                ["rates"] = new Dictionary<string, decimal> { ["a"] = decimal.MaxValue, ["b"] = -1m / 3 },
-                ["hash"] = ulong.MaxValue,
-            };
-            var codec = new Codec(log.Add);
-            codec.EncodeState(state, "cart");
-            codec.EncodeState(state, "cart");
-            codec.Encode(state);  // a message's reader knows its types
-
-            Expect.Equal("third rates hash", string.Join(" ", log.Select(line => line.Split('\'')[3])));
-            Expect.Contains("save it as a string", log[0]);
+                Expect.Contains("dict.rate: a decimal can't hold all digits",
+                    Failure(() => Respond<Dictionary<string, decimal>>("dict", "{\"rate\": " + json + "}", null)));
+            }
+            Expect.Equal(1m / 3, Respond<decimal>("str", "\"0.33333333333333333333333333330000\"", null));
+            Expect.Equal(0m, Respond<decimal>("float", "1.2345678901234567e-30", null));  // a float was never exact
         }
 
         public static void PythonsSpellingsAreRead()

@@ -46,6 +46,39 @@ namespace ZmqAgents.Tests
             }
         }
 
+        public static async Task TaskThatOutlivesItsHandlerHasOnlyTheUserThatItSets()
+        {
+            using (var lab = new Lab())
+            {
+                var answered = new TaskCompletionSource<bool>();
+                Task<string> inherited = null, kept = null;
+                var caller = await Scripted.Host(lab, "who", (text, token) => Task.FromResult($"{AgentUser.Current}"));
+                Func<Task<string>> askLater = async () =>
+                {
+                    await answered.Task;
+                    return await caller.SendMessageAsync<string>("", new AgentId("who"));
+                };
+                await Scripted.Host(lab, "a", (text, token) =>
+                {
+                    var user = AgentUser.Current;
+                    inherited = Task.Run(askLater);
+                    kept = Task.Run(() =>
+                    {
+                        AgentUser.Current = user;
+                        return askLater();
+                    });
+                    return caller.SendMessageAsync<string>("", new AgentId("who"));
+                });
+
+                AgentUser.Current = new AgentUser("ann");
+                Expect.Equal("ann", await caller.SendMessageAsync<string>("start", Agent));
+                answered.SetResult(true);
+
+                Expect.Equal("", await inherited);
+                Expect.Equal("ann", await kept);
+            }
+        }
+
         public static async Task InfiniteTimeSpanIsNoTimeout()
         {
             using (var lab = new Lab())

@@ -40,8 +40,45 @@ namespace ZmqAgents.Tests
         }
     }
 
+    /// <summary>An agent whose state is a dictionary that the test has.</summary>
+    public class Keeper : RoutedAgent
+    {
+        public IDictionary<string, object> Values = new Dictionary<string, object>();
+
+        [RpcMethod]
+        public Task<long> Count(long number) => Task.FromResult((long)Values.Count);
+
+        public override Task<IDictionary<string, object>> SaveStateAsync() => Task.FromResult(Values);
+
+        public override Task LoadStateAsync(IDictionary<string, object> state)
+        {
+            state.ToList().ForEach(Values.Add);
+            return Task.FromResult(true);
+        }
+    }
+
     internal static class HandOffTests
     {
+        public static async Task NumberThatADoubleWouldRoundComesBackAsADecimal()
+        {
+            using (var lab = new Lab())
+            {
+                var numbers = new object[] { 100m / 3, 0.3333333333333333m, ulong.MaxValue, 19.99m, 1.0 / 3, 5 };
+                var saved = new Dictionary<string, object> { ["numbers"] = numbers };
+                var loaded = new Dictionary<string, object>();
+                var old = await lab.Host(() => new Keeper { Values = saved });
+                var next = await lab.Host(() => new Keeper { Values = loaded });
+                await Add(next, "x", 0);
+
+                await old.StopAsync();
+                await Add(next, "x", 0);
+
+                var whole = new object[] { 100m / 3, 0.3333333333333333m, (decimal)ulong.MaxValue, 19.99, 1.0 / 3, 5L };
+                var got = (List<object>)loaded["numbers"];
+                Expect.Equal(true, whole.SequenceEqual(got), string.Join(" ", got));
+            }
+        }
+
         public static async Task MessagesWaitWhileTheStateIsLoaded()
         {
             using (var lab = new Lab())

@@ -50,6 +50,7 @@ from zmqagents.runtime.schema import (
     split_key,
 )
 from zmqagents.runtime.serialization.content_types import JSON, OCTETS
+from zmqagents.runtime.serialization.foreign_json import parse_exactly
 from zmqagents.runtime.serialization.state import version_of
 from zmqagents.runtime.serialization.tagged.compiler import simplified
 from zmqagents.state.group_commit import GroupCommit
@@ -229,7 +230,7 @@ def readable(payload: Payload) -> Any:
     content_type, data = simplified(*payload[1:])
     if content_type.endswith("json"):
         with suppress(ValueError, RecursionError):
-            return json.loads(data)
+            return parse_exactly(data)
     return {"content_type": content_type, "base64": base64.b64encode(data).decode()}
 
 

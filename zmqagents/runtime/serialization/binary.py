@@ -15,6 +15,7 @@ from pydantic import RootModel
 
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types
+from zmqagents.runtime.serialization.foreign_data import Corrector, corrected
 from zmqagents.runtime.serialization.json_codecs import StructuredSerializer
 from zmqagents.runtime.serialization.pydantic_models import restored, unset_tree
 from zmqagents.runtime.serialization.tagged.compiler import instance_of
@@ -24,6 +25,9 @@ from zmqagents.runtime.serialization.zones import ZONES
 _VALUE = "$value"
 _TYPES = "$types"
 _UNSET = "$unset"
+
+# Some languages have one type for strings and bytes. The shapes would take the string for JSON's Base64.
+_CORRECTOR = Corrector(str.encode, in_dataclasses=True)
 
 
 class MsgpackSerializer[T](StructuredSerializer[T]):
@@ -91,6 +95,7 @@ def _writer(cls: type[Any], pack: Callable[[Any], bytes]) -> Callable[..., bytes
 def _reader(cls: type[Any], unpack: Callable[[Part], Any]) -> Callable[[Part], Any]:
     instance = instance_of(cls)
     carries_unset = _ignores_unknown_fields(cls)
+    may_correct = _CORRECTOR.concerns(cls, with_decimals=False)
 
     def read(payload: Part) -> Any:
         data = unpack(payload)
@@ -98,6 +103,8 @@ def _reader(cls: type[Any], unpack: Callable[[Part], Any]) -> Callable[[Part], A
         if isinstance(data, dict) and data.keys() == {_VALUE, _TYPES} and isinstance(data[_TYPES], dict):
             tables = data[_TYPES]
             data = data[_VALUE]
+        elif may_correct:  # only Python sends a type table
+            data = corrected(data, _CORRECTOR.corrections(cls, data))
         unset = data.pop(_UNSET, None) if carries_unset and isinstance(data, dict) else None
         with restoring():
             message = instance.load(data, tables)

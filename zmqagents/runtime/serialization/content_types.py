@@ -18,7 +18,20 @@ OCTETS = "application/octet-stream"
 OF_AUTOGEN = JSON, PROTOBUF
 """What a gateway announces for a Python worker of AutoGen's, which reads a model's bytes as text."""
 
+FOREIGN_MARK = b"\t"
+"""Ends plain JSON whose sender doesn't have the Python class; see ``foreign_json``."""
+
 
 def read_as(readable: Mapping[str, Sequence[str]], type_name: str) -> Sequence[str]:
     """Return the content types in which a process's record says it reads a message type; empty if unspecified."""
     return readable.get(type_name) or readable.get("*") or ()
+
+
+def marked(content_type: str, payload: bytes) -> bytes:
+    """Return the payload with ``FOREIGN_MARK``, if it is plain JSON."""
+    return payload + FOREIGN_MARK if content_type == JSON and not payload.endswith(FOREIGN_MARK) else payload
+
+
+def unmarked(content_type: str, payload: bytes) -> bytes:
+    """Return the payload as its sender has written it."""
+    return payload.removesuffix(FOREIGN_MARK) if content_type == JSON else payload

@@ -1,166 +1,197 @@
-"""Warns where plain JSON from or to another language changes a value without an error.
+"""Plain JSON from and to programs that don't have the Python class: C#, HTTP clients and the command line.
 
-Python peers never meet these cases, since they share their classes and exchange tagged JSON where plain JSON would lose
-something. The JSON itself can't be corrected: it is what AutoGen writes and reads, and HTTP clients rely on it. Only
-this side knows from its class that a value is affected, so it names the field and the way out, once.
+Their JSON follows SPEC.md section 8.7, where bytes are Base64 and a number has all its digits. Pydantic's own JSON,
+which AutoGen's workers write and stores may hold, has bytes as text. Nothing in a value shows which of the two it is.
+So a payload of the first kind is *marked* with a trailing tab where it enters a Python process. The mark stays with it
+in a store or on its way to another process, and every JSON parser skips it.
+
+A content type of its own was rejected, since a process that doesn't know it could not read a stored message.
 """
 
 from __future__ import annotations
 
 import base64
 import dataclasses
+import json
 import math
-import re
-from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
-from functools import partial
-from typing import Any, TypeAlias
+from functools import lru_cache, partial
+from typing import Any
 
-from pydantic import BaseModel
+from pydantic import BaseModel, PlainSerializer, RootModel, WrapSerializer
+from pydantic_core import to_json
+from typing_extensions import is_typeddict
 
-from zmqagents._logging import Log
 from zmqagents.protocol.wire.frames import Part
-from zmqagents.runtime.serialization.annotations import find, mentions, objects_in, reachable
+from zmqagents.runtime.serialization import content_types
+from zmqagents.runtime.serialization.annotations import children, mentions
+from zmqagents.runtime.serialization.content_types import FOREIGN_MARK
+from zmqagents.runtime.serialization.foreign_data import Corrector, corrected, is_long, metadata_in
+from zmqagents.runtime.serialization.iterators import make_rereadable
+from zmqagents.runtime.serialization.json_codecs import JsonSerializer
 from zmqagents.runtime.serialization.json_text import LongText
+from zmqagents.runtime.serialization.plain_data import is_plain_json
+from zmqagents.runtime.serialization.pydantic_models import SECRETS, dump_revealed, has_serializer, holds_secret
+from zmqagents.runtime.serialization.shape import UnfitError, python_scalar
+from zmqagents.runtime.serialization.tagged.instances import plain_value
 
-logger = Log()
-
-_Check: TypeAlias = Callable[[Any, bytes], None]
-"""Compares a message with its payload."""
-
-_SAMPLE_BYTES = 48  # enough of a value to recognise it in a payload, and whole groups of Base64
-_MANY_FLOATS = 32  # reading so many takes longer than searching a small message
-_BASE64 = re.compile(rb"[A-Za-z0-9+/]+={0,2}")
-_LONG_NUMBER = re.compile(rb"[:,\[]\s*(-?(?=[\d.]{17})\d+\.\d+)")  # a float keeps 15 digits
-_QUOTED_NUMBER = re.compile(rb'"([-\d][-+.\dE]*)"')
-_NAMED_FLOAT = re.compile(rb'"-?(Infinity|NaN|inf|nan)"')
-_BEFORE_DIGIT = re.compile(r"(?<=[a-z])_(?=\d)")
-_FIELD_PROBLEM = "the field %s of a message of class %s %s"
-_BYTES_ADVICE = 'give the model ser_json_bytes="base64" and val_json_bytes="base64"'
+# -- reading -------------------------------------------------------------------------------------------------------
 
 
-def checked_writer(cls: type[Any], write: Callable[[Any], bytes | LongText]) -> Callable[[Any], bytes | LongText]:
-    """Add the warnings to a writer of plain JSON, for receivers that read nothing else."""
-    checks: list[_Check] = [_check_written_floats] if mentions(cls, lambda one: one is float) else []
-    if _has_model_with(cls, bytes):
-        checks.append(_check_written_bytes)
-    if not checks:
-        return write
-    return lambda message: _checked(checks, message, bytes(write(message)))[1]
+def _from_base64(text: str) -> bytes:
+    try:
+        return base64.b64decode(text.replace("-", "+").replace("_", "/"), validate=True)
+    except ValueError:
+        raise ValueError('expected Base64: for text, declare str, or give the model val_json_bytes="utf8"') from None
 
 
-def checked_reader(cls: type[Any], read: Callable[[Part], Any]) -> Callable[[Part], Any]:
-    """Add the warnings to a reader of plain JSON. A class that none of them concerns keeps its reader."""
-    checks: list[_Check] = [partial(_check_spelling, name) for name in _numbered_fields(cls)]
-    if _has_model_with(cls, bytes):
-        checks.append(_check_read_bytes)
-    if _has_model_with(cls, Decimal):
-        checks.append(_check_read_decimals)
-    if not checks:
-        return read
-    return lambda payload: _checked(checks, read(payload), bytes(payload))[0]
+_CORRECTOR = Corrector(_from_base64, in_dataclasses=False)
 
 
-def _checked(checks: list[_Check], message: Any, payload: bytes) -> tuple[Any, bytes]:
-    with suppress(RecursionError):  # a warning must not fail a message
-        for check in checks:
-            check(message, payload)
-    return message, payload
+class ForeignReader:
+    """Reads a class that has decimals, a model's bytes, or a field such as ``address_line_1``."""
+
+    def __init__(self, serializer: JsonSerializer[Any]) -> None:
+        self._serializer = serializer
+
+    def __call__(self, payload: Part) -> Any:
+        if payload[-1:] == FOREIGN_MARK:
+            text = bytes(payload)
+            corrections = _CORRECTOR.corrections(self._serializer.cls, json.loads(text, parse_float=Decimal))
+            if corrections:
+                return self._serializer.build(corrected(json.loads(text), corrections))
+        return self._serializer.read(payload)
 
 
-def _has_model_with(cls: type[Any], field_type: type[Any]) -> bool:
-    return mentions(cls, lambda one: issubclass(one, BaseModel) and mentions(one, lambda inner: inner is field_type))
+def reader_of(serializer: JsonSerializer[Any]) -> Callable[[Part], Any]:
+    """Return a class's reader of plain JSON, marked or not. Most classes keep the serializer's own."""
+    return ForeignReader(serializer) if _CORRECTOR.concerns(serializer.cls, with_decimals=True) else serializer.read
 
 
-def _numbered_fields(cls: type[Any]) -> set[str]:
-    """Return the fields such as ``address_line_1``, at any depth, unless their other spelling is known too."""
-    names: set[str] = set()
+def parse_exactly(payload: bytes) -> Any:
+    """Parse JSON to show it. A number that a float would round becomes a string. Raises ValueError."""
 
-    def collect(one: Any) -> bool:
-        if issubclass(one, BaseModel):
-            for name, info in one.model_fields.items():
-                if info.validation_alias is None:
-                    names.add(name)
-        elif dataclasses.is_dataclass(one):
-            names.update(field.name for field in dataclasses.fields(one))
+    def number(digits: str) -> float | str:
+        value = float(digits)
+        return digits if math.isinf(value) or (value and is_long(Decimal(digits))) else value
+
+    return json.loads(payload, parse_float=number)
+
+
+# -- writing -------------------------------------------------------------------------------------------------------
+
+
+def finite_writer(write: Callable[[Any], bytes | LongText]) -> Callable[[Any], bytes]:
+    """Make a writer of plain JSON refuse infinity and NaN, which it would turn into null or a string."""
+
+    def write_finite(message: Any) -> bytes:
+        payload = bytes(write(message))
+        if b"null" in payload or b'inf"' in payload or b'"nan"' in payload:  # which saves most messages the search
+            _check_finite(message)
+        return payload
+
+    return write_finite
+
+
+def needs_base64(message: Any, readable: Sequence[str]) -> bool:
+    """Return whether a receiver of plain JSON expects Base64 where pydantic would write the message's bytes as text."""
+    if not _may_hold_bytes(message.__class__) or tuple(readable) == content_types.OF_AUTOGEN:
         return False
-
-    mentions(cls, collect)
-    return {name for name in names if _BEFORE_DIGIT.sub("", name) not in names}
+    return _holds_bytes(make_rereadable(message))
 
 
-def _check_written_floats(message: Any, payload: bytes) -> None:
-    if b"null" in payload and not _NAMED_FLOAT.search(payload):
-        _warn_of(
-            "field-not-finite",
-            message,
-            lambda value: isinstance(value, float) and not math.isfinite(value),
-            'is infinite or NaN, and is sent as null: avoid that, or use a model with ser_json_inf_nan="strings"',
-        )
+def write_base64(message: Any) -> bytes:
+    """Write a message that ``needs_base64``. It is marked, since a Python process may read it from a store."""
+    _check_finite(message)
+    return to_json(_with_base64(message), inf_nan_mode="strings", fallback=plain_value) + FOREIGN_MARK
 
 
-def _check_written_bytes(message: Any, payload: bytes) -> None:
-    def is_text(value: Any) -> bool:
-        encoders = (base64.b64encode, base64.urlsafe_b64encode)
-        return isinstance(value, bytes) and not any(one(value[:_SAMPLE_BYTES]) in payload for one in encoders)
-
-    _warn_of("bytes-sent-as-text", message, is_text, f"is sent as text, but C# reads bytes as Base64: {_BYTES_ADVICE}")
-
-
-def _check_read_bytes(message: Any, payload: bytes) -> None:
-    def is_undecoded(value: Any) -> bool:
-        if not isinstance(value, bytes) or len(value) % 4:
-            return False
-        sample = value[:_SAMPLE_BYTES]
-        return bool(_BASE64.fullmatch(sample)) and b'"' + sample in payload
-
-    _warn_of(
-        "bytes-read-as-text",
-        message,
-        is_undecoded,
-        f"was read as text, but looks like Base64, which C# sends: {_BYTES_ADVICE}",
-    )
+def _check_finite(message: Any) -> None:
+    path = _find(message, _is_not_finite, "ser_json_inf_nan")
+    if path is not None:
+        advice = 'send None, or use a model with ser_json_inf_nan="strings"'
+        raise UnfitError(f"{'.'.join(path)}: the receiver reads plain JSON, which has no infinity or NaN: {advice}")
 
 
-def _check_read_decimals(message: Any, payload: bytes) -> None:
-    # Each float of an embedding is a long number too. In such a message, it is faster to start from the decimals.
-    is_mostly_floats = payload.count(b".") > payload.count(b'"') + _MANY_FLOATS
-    if is_mostly_floats and _came_as_strings(message, payload):
-        return
-    numbers = _LONG_NUMBER.findall(payload)
-    if all(repr(float(number)).encode() == number for number in numbers):
-        return
-    sent = {Decimal(number.decode()) for number in numbers}
-    rounded = {Decimal(repr(float(number))) for number in sent} - sent
-    if rounded:
-        _warn_of(
-            "decimal-rounded",
-            message,
-            lambda value: isinstance(value, Decimal) and value.is_finite() and value in rounded,
-            "came as a number, which Pydantic rounds to a float: send a string, in C# with"
-            " [JsonNumberHandling(JsonNumberHandling.WriteAsString | JsonNumberHandling.AllowReadingFromString)]",
-        )
+def _is_not_finite(value: Any) -> bool:
+    value = python_scalar(value)
+    return isinstance(value, float) and not math.isfinite(value)
 
 
-def _came_as_strings(message: Any, payload: bytes) -> bool:
-    """Return whether the payload has a string for each of the message's decimals, as a Python sender's does."""
-    decimals = (value for value in reachable(message, objects_in) if isinstance(value, Decimal) and value.is_finite())
-    texts = Counter(str(value).encode() for value in decimals)
-    return texts <= Counter(_QUOTED_NUMBER.findall(payload))
+@lru_cache(maxsize=4096)
+def _may_hold_bytes(cls: Any) -> bool:
+    """Return whether pydantic writes the class or a dictionary in it, and may meet bytes there."""
+    is_pydantics = issubclass(cls, BaseModel) or mentions(cls, is_typeddict)
+    return is_pydantics and mentions(cls, lambda one: one in (bytes, Any, object, dict))
 
 
-def _check_spelling(name: str, message: Any, payload: bytes) -> None:
-    other = _BEFORE_DIGIT.sub("", name)
-    if f'"{other}":'.encode() in payload and f'"{name}":'.encode() not in payload:
-        problem = f'came as {other}, and was ignored: rename the field, or in C# give it [WireName("{name}")]'
-        subject = name, type(message).__name__
-        logger.warn_once("field-name-differs", subject, _FIELD_PROBLEM, *subject, problem)
+def _holds_bytes(value: Any, *, is_set: bool = False) -> bool:
+    return _find(value, lambda item: isinstance(item, (bytes, bytearray)), "ser_json_bytes", is_set=is_set) is not None
 
 
-def _warn_of(name: str, message: Any, matches: Callable[[Any], bool], problem: str) -> None:
-    if (path := find(message, matches)) is not None:
-        # Without keys and positions, which would make each message a new case, and may be confidential.
-        subject = ".".join(step for step in path if not step.startswith("[")), type(message).__name__
-        logger.warn_once(name, subject, _FIELD_PROBLEM, *subject, problem)
+def _find(value: Any, matches: Callable[[Any], bool], setting: str, *, is_set: bool = False) -> list[str] | None:
+    """Return the path to a matching value, unless its model has chosen its form with ``setting`` or a serializer."""
+    if is_plain_json(value):
+        return None
+    if matches(value):
+        return None if is_set else []
+    if isinstance(value, BaseModel):
+        is_set = setting in value.model_config
+    for key, child in _members(value):
+        path = _find(child, matches, setting, is_set=is_set)
+        if path is not None:
+            is_field = isinstance(key, str) and not isinstance(value, Mapping)
+            return [key if is_field else f"[{key!r:.80}]", *path]
+    return None
+
+
+def _members(value: Any) -> Iterable[tuple[Any, Any]]:
+    """Return the ``children``, without those that a model's own serializers write."""
+    if not isinstance(value, BaseModel):
+        return children(value)
+    if value.__pydantic_decorators__.model_serializers:
+        return ()
+    custom = _custom_fields(value.__class__)
+    return [(name, child) for name, child in children(value) if name not in custom]
+
+
+@lru_cache(maxsize=4096)
+def _custom_fields(cls: Any) -> set[str]:
+    return {
+        name
+        for name, info in cls.model_fields.items()
+        if has_serializer(cls, name)
+        or any(isinstance(one, (PlainSerializer, WrapSerializer)) for one in metadata_in(info.annotation))
+    }
+
+
+def _with_base64(value: Any) -> Any:
+    """Return what pydantic can write, with bytes as Base64, and models and secrets as plain data."""
+    if isinstance(value, (bytes, bytearray)):
+        return base64.b64encode(value).decode()
+    if isinstance(value, BaseModel):
+        return _model_with_base64(value)
+    if isinstance(value, SECRETS):
+        return value.get_secret_value()
+    members = {} if is_plain_json(value) else {key: _with_base64(child) for key, child in children(value)}
+    if not members:
+        return value
+    return members if isinstance(value, Mapping) or dataclasses.is_dataclass(value) else list(members.values())
+
+
+def _model_with_base64(model: BaseModel) -> Any:
+    """Let pydantic dump all fields without bytes. It has no argument for their form, and fails unless they are text."""
+    cls = type(model)
+    is_set = "ser_json_bytes" in cls.model_config
+    fields = {name: _with_base64(child) for name, child in _members(model) if _holds_bytes(child, is_set=is_set)}
+    if fields and isinstance(model, RootModel):
+        return fields["root"]
+    dump = partial(model.model_dump, exclude=set(fields) or None, warnings=False, fallback=plain_value)
+    data = dump_revealed(dump, has_secrets=holds_secret(model))
+    for name, member in fields.items():
+        info = cls.model_fields.get(name) if cls.model_config.get("serialize_by_alias") else None
+        data[getattr(info, "serialization_alias", None) or name] = member
+    if cls.model_config.get("ser_json_inf_nan") == "null":  # a dump has floats as they are
+        return json.loads(to_json(data, inf_nan_mode="null", fallback=plain_value))
+    return data

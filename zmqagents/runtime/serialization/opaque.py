@@ -11,8 +11,9 @@ from autogen_core import UnknownPayload
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload
 from zmqagents.runtime.serialization.attachments import Encoded
+from zmqagents.runtime.serialization.content_types import unmarked
 from zmqagents.runtime.serialization.exceptions import wire_text
-from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
+from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry, encode_unchanged
 
 
 class OpaquePayload(UnknownPayload):
@@ -52,12 +53,16 @@ class OpaquePayloads(PayloadRegistry):
     def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, Encoded]:
         """Encode a message, passing an opaque payload through unchanged."""
         if isinstance(message, OpaquePayload):
-            message = UnknownPayload(message.type_name, message.data_content_type, message.payload)
+            return encode_unchanged(message, accepts)
         return super().encode(message, accepts)
+
+    def from_foreign(self, type_name: str, content_type: str, payload: MessagePayload) -> MessagePayload:
+        """Return the payload as it is, since no Python class of this process reads it."""
+        return payload
 
     def decode(self, type_name: str, content_type: str, payload: MessagePayload) -> OpaquePayload:
         """Wrap a payload without decoding it. Raises SerializationError if its reader doesn't know the content type."""
         if content_type not in self._content_types:
             known = ", ".join(self._content_types)
             raise SerializationError(f"{type_name!r} came as {content_type}, and its reader knows only {known}")
-        return OpaquePayload(type_name, content_type, bytes(payload))
+        return OpaquePayload(type_name, content_type, unmarked(content_type, bytes(payload)))

@@ -16,7 +16,7 @@ NATIVE: frozenset[type] = frozenset({str, int, bool, NoneType})
 """What JSON can always represent directly."""
 
 SCALARS = NATIVE | {float, bytes, dt.datetime, dt.date, UUID}
-"""Common values that hold no others. Decimals are left out, since ``foreign_json`` searches for them."""
+"""Common values that hold no others."""
 
 _FLOAT = frozenset({float})
 # A caller that gets False asks again for each value inside. The limit bounds how often a value is checked in vain, and
