@@ -35,6 +35,14 @@ namespace ZmqAgents.Testing
                 {
                     return answer;
                 }
+                var usedId = Tuple.Create(request.Agent, request.MessageId, request.TypeName);
+                bool hasOwnId = request.Chain == null || request.Context?.ContainsKey(HandlerScope.OwnIdKey) == true;
+                if (hasOwnId && _store.UsedIds.ContainsKey(usedId))
+                {
+                    return Errors.Raised(
+                        "zmqagents.errors.JobConflictError",
+                        $"message_id '{request.MessageId}' was already used with other values");
+                }
                 answer = await Invoke(request, null, turn, deadline, token);
                 var error = answer as Error;
                 if (error != null && Errors.IsUnfinished(error))
@@ -44,6 +52,10 @@ namespace ZmqAgents.Testing
                 if (!MessageIds.IsGenerated(request.MessageId))
                 {
                     _store.Outcomes[key] = answer;
+                    if (hasOwnId)
+                    {
+                        _store.UsedIds[usedId] = true;
+                    }
                 }
                 return answer;
             });

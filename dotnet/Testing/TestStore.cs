@@ -17,6 +17,10 @@ namespace ZmqAgents.Testing
         public readonly ConcurrentDictionary<Tuple<string, string, string>, Frame> Outcomes =
             new ConcurrentDictionary<Tuple<string, string, string>, Frame>();
 
+        /// <summary>The ids that stand for one message, by agent, message id and type name.</summary>
+        public readonly ConcurrentDictionary<Tuple<string, string, string>, bool> UsedIds =
+            new ConcurrentDictionary<Tuple<string, string, string>, bool>();
+
         public readonly ConcurrentDictionary<Tuple<AgentId, string>, Job> Jobs =
             new ConcurrentDictionary<Tuple<AgentId, string>, Job>();
 

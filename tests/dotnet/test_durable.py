@@ -145,6 +145,13 @@ async def test_id_that_a_handler_passes_on_has_one_effect_even_if_it_was_generat
     assert [await site.ask("pass on", "ledger/bob", message_id=generated) for _ in range(2)] == ["1", "1"]
 
 
+async def test_only_an_id_that_a_handler_passes_on_may_stand_for_two_messages(site: Site) -> None:
+    await site.served()
+    assert await site.ask("send two", "") == "2"
+    with pytest.raises(JobConflictError):
+        await site.ask("send two", "invoice-7")
+
+
 async def test_job_waits_if_its_handler_calls_a_type_that_is_down(site: Site) -> None:
     await site.served(sidecar_waits_s=0.3)
     other = await site.sharp("none")

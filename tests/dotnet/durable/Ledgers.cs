@@ -53,6 +53,10 @@ internal static class Acts
             case "pass on":
                 return await runtime.SendOnceAsync<string>(
                     new Act("add", "x"), Program.IdOf(act.Text), context.MessageId);
+            case "send two":
+                string shared = act.Text == "" ? context.MessageId : act.Text;
+                await runtime.SendOnceAsync<string>(new Act("add", "x"), Program.IdOf("ledger/bob"), shared);
+                return await runtime.SendOnceAsync<string>(new Act("add", "y"), Program.IdOf("ledger/bob"), shared);
             case "ask the model":
                 await runtime.SendMessageAsync<string>(runtime.InstanceId, new AgentId("model"));
                 break;

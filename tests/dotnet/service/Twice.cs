@@ -31,7 +31,7 @@ sealed class Scenario(bool hasSidecar)
         }
         using (await Start())
         {
-            await Note("once after a restart", _runtime.SendOnceAsync<string>(new Do("milk"), Ann, "id-1"));
+            await Note("once after a restart", _runtime.SendOnceAsync<string>(new Do("milk"), Ann, "id-milk"));
             await Note("job after a restart", _runtime.JobResultAsync<string>(Ann, "j1"));
             await Note("reminder after a restart", _runtime.CancelReminderAsync(Ann, "lasting"));
             _outcomes["state"] = _cluster?.GetState<Basket>(Ann) ?? await _runtime.SendMessageAsync<Basket>(0, Ann);
@@ -67,9 +67,10 @@ sealed class Scenario(bool hasSidecar)
     {
         foreach (string verb in new[] { "milk", "rice", "count", "late at first", "nobody at first" })
         {
-            await Note($"once {verb}", _runtime.SendOnceAsync<string>(new Do(verb), Ann, "id-1"));
-            await Note($"once {verb} again", _runtime.SendOnceAsync<string>(new Do(verb), Ann, "id-1"));
+            await Note($"once {verb}", _runtime.SendOnceAsync<string>(new Do(verb), Ann, $"id-{verb}"));
+            await Note($"once {verb} again", _runtime.SendOnceAsync<string>(new Do(verb), Ann, $"id-{verb}"));
         }
+        await Note("once conflict", _runtime.SendOnceAsync<string>(new Do("ham"), Ann, "id-milk"));
     }
 
     private async Task Jobs()
