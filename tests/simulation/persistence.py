@@ -144,6 +144,7 @@ class PersistentProcess(Process):
                 Causality(driver),
                 Limiter(self.node, {}, is_late=lambda: False),
                 app_versions=AppVersionMonitor(driver),
+                missing_handlers=mock.Mock(types=set()),  # every process has the same handlers
                 deduplicator=Deduplicator(states, payloads, ExceptionRegistry()),
                 inbox=Inbox(
                     self._agents,

@@ -118,4 +118,4 @@ def test_deploy_and_rollback_lose_nothing(simulator, has_store, seed):
 
 def test_missing_routing_is_noticed(simulator):
     outcome = simulator.run_scenario(DeploysWithoutRouting, seed=0, has_store=False)
-    assert "effects differ from messages" in outcome.violations
+    assert any("has no handler for 'Refund'" in detail for detail in outcome.violations.values())

@@ -44,8 +44,11 @@ class Cause(Enum):
 
     RAISED = auto()
     """The handler raised, or exceeded ``attempt_timeout_s``."""
-    RAISED_AFTER_CHANGES = auto()
-    """An event's handler raised, and its changes could not be rolled back, so a retry would repeat them."""
+    RAISED_UNREPEATABLE = auto()
+    """An event's handler raised, and a retry could repeat its effects.
+
+    Either its changes were committed, or nothing permits a retry: no rollback, ``@idempotent`` or ``durable=True``.
+    """
     CANCELLED = auto()
     """Something other than the runtime cancelled the handler's task."""
     UNREADABLE = auto()
@@ -233,7 +236,7 @@ _DROP = Action.DROP
 _TABLE: dict[Cause, tuple[_Rule, _Rule, _Rule, _Rule, _Rule]] = {
     #                            INBOX_EVENT        EVENT  STORED_EVENT   JOB          REMINDER
     Cause.RAISED:               (None,              _FAIL, _event,        _policy,     _reminder),
-    Cause.RAISED_AFTER_CHANGES: (None,              _FAIL, _DEAD,         None,        None),
+    Cause.RAISED_UNREPEATABLE:  (None,              _FAIL, _DEAD,         None,        None),
     Cause.CANCELLED:            (None,              _FAIL, _DEAD,         _policy,     _reminder),
     Cause.UNREADABLE:           (None,              _DEAD, _DEAD,         _DEAD,       _DEAD),
     Cause.REFUSED:              (None,              _DEAD, _DEAD,         _policy,     _reminder),

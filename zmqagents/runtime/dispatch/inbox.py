@@ -10,7 +10,9 @@ unacknowledged, which slows their publishers. An event whose commit fails return
 this process has lost the store, the events follow their agent to another host.
 
 A failed activation or a rejected commit is retried for some seconds, so a brief fault costs neither events nor order.
-A stored event whose handler raises gets no receipt, so that it can be retried, unless its changes can't be undone.
+A stored event whose handler raises gets no receipt, so that it can run again, unless its changes can't be undone.
+If it came from an outbox and is not retried, it gets a *failure receipt* once it is a dead letter. That skips what its
+publisher sends again, as a job's replay does, but not an operator's retry.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ from zmqagents.runtime.dispatch.delivery import Outcome, Status, cause_of
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, decide
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.schema import RECEIPT, RECEIPTS
-from zmqagents.state.records import StoredRecord, Write
+from zmqagents.state.records import StoredRecord, Transaction, Write
 
 _Run: TypeAlias = Callable[[Agent], Awaitable[Outcome]]
 
@@ -58,7 +60,11 @@ MAX_RETRYING = 256  # events that wait for the pause before a retry; more could 
 BROKEN_S = 60.0  # after the last retry, the agent's events get one attempt each for this long
 MAX_BROKEN = 10_000
 
+OUTBOX = "#o"
+"""The suffix of the token of an event that is stored with its publisher's state."""
+
 _HANDLED = b"\x01"
+_FAILED = "failed/"  # before the token in a failure receipt's key, so that a job's pin retains that receipt too
 
 
 class EventIdentity(NamedTuple):
@@ -71,12 +77,20 @@ class EventIdentity(NamedTuple):
     is_unique: bool = True
     """Whether no other event has this name; False if it derives from a message id."""
     is_stored: bool = False
+    is_from_outbox: bool = False
+    """Whether it is as its publisher's outbox has sent it, and no retry."""
 
 
 def identity_of(token: str | None, stamp: Stamp | None, context: MessageContext, *, is_first: bool) -> EventIdentity:
     """Return an event's best identity. ``is_first`` says that it was neither forwarded nor redelivered."""
     if token is not None:
-        return EventIdentity(base_of(token), is_token=True, is_first=False, is_stored=is_stored(token))
+        return EventIdentity(
+            base_of(token),
+            is_token=True,
+            is_first=False,
+            is_stored=is_stored(token),
+            is_from_outbox=token.endswith(OUTBOX),
+        )
     if stamp is not None:
         return EventIdentity(f"{stamp.node.hex()}:{stamp.number}", is_token=False, is_first=is_first)
     name = digest_of(context.message_id, str(context.topic_id), str(context.sender))
@@ -112,21 +126,30 @@ class Receipts:
     async def commit(self, activation: Activation, event: EventIdentity) -> None:
         """Commit the agent's state with a receipt. Raises StateError."""
         if self._is_record(event):
-            key = RECEIPT.of(activation.key) + event.name
-            due_ms = self._states.store.now_ms() + self._retention_ms
-            write = Write(key, None, StoredRecord(key, 1, RECEIPTS.name, due_ms, _HANDLED, b""))
-            await self._states.commit(activation, writes=[write])
+            await self._states.commit(activation, writes=[self._write(activation.key, event.name)])
         elif activation.every_s:  # it is redelivered only after a crash, which loses the receipt with its effect
             await self._states.commit(activation)
         else:
             await self._states.commit(activation, {event.name: _HANDLED})
 
+    async def add_failure(self, agent: AgentKey, token: str) -> None:
+        """Store the failure receipt of an event that has become a dead letter, if the agent is persisted."""
+        if self._states.has_records and self._states.get(agent) is not None:
+            with suppress(StoreError):  # then a duplicate runs, and the operator's retry still has only one effect
+                await self._states.store.transact([Transaction([self._write(agent, _FAILED + base_of(token))])])
+
+    def _write(self, agent: AgentKey, name: str) -> Write:
+        key = RECEIPT.of(agent) + name
+        due_ms = self._states.store.now_ms() + self._retention_ms
+        return Write(key, None, StoredRecord(key, 1, RECEIPTS.name, due_ms, _HANDLED, b""))
+
     async def find(self, activation: Activation, events: Sequence[EventIdentity]) -> set[str]:
-        """Return the names of the events that the agent has handled. Raises StoreError."""
+        """Return the names of the events that the agent has handled, or failed for good. Raises StoreError."""
         key = activation.key
         prefix = RECEIPT.of(activation.key)
         store = self._states.store
         records = [event.name for event in events if self._is_record(event)]
+        records += [_FAILED + event.name for event in events if event.is_from_outbox and self._is_record(event)]
         outcomes = [event.name for event in events if not self._is_record(event)]
         # An agent that commits periodically may have the receipt only in memory so far.
         deferred = {name for name in records if activation.every_s and activation.has_uncommitted_record(prefix + name)}
@@ -134,7 +157,8 @@ class Receipts:
         if records:
             found += await store.get_records([prefix + name for name in records])
         found += await store.outcomes([(key, name) for name in outcomes])
-        return deferred | {name for name, receipt in zip(records + outcomes, found, strict=True) if receipt is not None}
+        receipts = zip(records + outcomes, found, strict=True)
+        return deferred | {name.removeprefix(_FAILED) for name, receipt in receipts if receipt is not None}
 
     def _is_record(self, event: EventIdentity) -> bool:
         return event.is_token and self._states.has_records
@@ -148,6 +172,8 @@ class _Entry(Struct, eq=False):
     takeovers: int = 0
     outages: int = 0
     activation: Activation | None = None
+    has_failed: bool = False
+    """Whether its handler has raised, and was not rolled back."""
     duplicates: asyncio.Event | None = None
     """An asyncio event that is set when this entry ends, for duplicates that arrived meanwhile."""
 
@@ -229,6 +255,8 @@ class Inbox:
                 event = event._replace(is_first=False)
                 first.duplicates = first.duplicates or asyncio.Event()
                 await first.duplicates.wait()
+                if first.has_failed and event.is_from_outbox:  # the failure receipt is not stored yet
+                    return None
         queue = self.queues.get(key) or self.queues.setdefault(key, _EventQueue())
         handler = running_handler()
         is_exclusive = handler is not None and handler.is_exclusive
@@ -259,10 +287,14 @@ class Inbox:
             if activation is not None:
                 digest = activation.digest or queue.initial_digest
             result = await run(agent)
-            if result.status is Status.RAISED and entry.event.is_stored and await self._undo(entry, digest):
-                return result  # without a receipt, so that it can be retried
             if activation is None:
                 return result
+            if result.status is Status.RAISED and entry.event.is_stored:  # without a receipt, it can run again
+                if self._roll_back(entry, activation):
+                    return replace(result, rolled_back=True)
+                entry.has_failed = True
+                if digest is not None and digest == await _digest_of(activation.agent):
+                    return result
             result = replace(result, committed=True)
             try:
                 await shielded_from_scopes(self._receipts.commit(activation, entry.event))
@@ -294,17 +326,16 @@ class Inbox:
             queue.pause_ms = max(queue.pause_ms, decision.pause_ms or 0)
         return decision.action is Action.RETRY
 
-    async def _undo(self, entry: _Entry, digest: int | None) -> bool:
-        """Roll a failed handler back if possible, and return whether the state is as before, when it had ``digest``."""
-        activation = entry.activation
-        if activation is None or activation.ended:
+    def _roll_back(self, entry: _Entry, activation: Activation) -> bool:
+        """Discard a failed handler's changes if possible, and return whether they are gone."""
+        if activation.ended:
             return True
         # Reloading the agent would also lose the changes of concurrent handlers, and those that await a periodic
         # commit. A registered instance is the application's own object, and can't be replaced.
         if entry.is_exclusive and not activation.every_s and activation.key not in self._catalog.registered_instances:
             self._catalog.states.discard(activation, "an event has failed, and its changes were rolled back")
             return True
-        return digest is not None and digest == await _digest_of(activation.agent)
+        return False
 
     def _wait(self, key: AgentKey, queue: _EventQueue, entry: _Entry) -> asyncio.Future[Agent | None]:
         started: asyncio.Future[Agent | None] = asyncio.get_running_loop().create_future()
@@ -434,8 +465,8 @@ class Inbox:
         before = self._catalog.states.get(key)
         agent = await self._catalog.get(key)
         activation = self._catalog.states.get(key)
-        # A stored event that shares its agent can't be rolled back. It is retried only if it has left the state
-        # unchanged (``_undo``), and a state that was never committed has no digest to compare with.
+        # A stored event that shares its agent can't be rolled back. It can run again only if it has left the
+        # state unchanged, and a state that was never committed has no digest to compare with.
         lacks_digest = activation is not None and activation.digest is None
         if lacks_digest and any(entry.event.is_stored and not entry.is_exclusive for entry, _ in queue.waiting[:BATCH]):
             queue.initial_digest = await _digest_of(agent)

@@ -11,10 +11,8 @@ from types import NoneType
 from msgspec import Struct
 
 from zmqagents.protocol.wire.frames import Event, Operation
-from zmqagents.protocol.wire.ids import DURABLE
 from zmqagents.runtime.dispatch.failures import Cause
-from zmqagents.runtime.dispatch.inbox import base_of
-from zmqagents.runtime.events.storage import EventStorage
+from zmqagents.runtime.events.storage import EventStorage, is_durable
 from zmqagents.runtime.operations.requests import Handler, OperationSpec
 from zmqagents.runtime.serialization.exceptions import wire_text
 
@@ -66,7 +64,7 @@ class ReportedFailures:
         )
         reason = wire_text(failed.reason)
         # Its agent is not rolled back, so only a publisher that has asked for retries gets them.
-        if failed.raised and base_of(failed.token).endswith(DURABLE):
+        if failed.raised and is_durable(failed.token):
             await self._storage.retry(event, Cause.RAISED, reason, RuntimeError(reason))
         elif writes := self._storage.give_up(event, reason):
             await asyncio.wait(writes)

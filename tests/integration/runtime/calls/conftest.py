@@ -9,4 +9,4 @@ from zmqagents.runtime.activations import placement
 def _forget_handled_classes():
     """Some tests patch the dispatch of a shared agent class, which would stay cached as handling any message."""
     yield
-    placement._handled_classes.cache_clear()
+    placement.handled_classes.cache_clear()

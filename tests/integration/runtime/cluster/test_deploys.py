@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, message_handler, rpc, type_subscription
+from autogen_core.exceptions import UndeliverableException
 
 from tests.support.clusters import Cluster, eventually, node_of, within
 from tests.support.internals import lifecycle_of, registry_of
@@ -126,7 +127,7 @@ class TestNewClass:
 
         assert [(await send(old, message))[0] for message in ("tea", Refund("tea"))] == ["Old", "New"]
 
-    async def test_active_agent_without_save_state_stays_and_says_why(self, cluster, caplog):
+    async def test_active_agent_without_save_state_stays_and_refuses_the_call(self, cluster):
         class Forgetful(RoutedAgent):
             def __init__(self) -> None:
                 super().__init__("Its memory is lost if it migrates")
@@ -139,15 +140,16 @@ class TestNewClass:
         await send(old, "tea")
         await start(cluster, New)
 
-        assert await send(old, Refund("tea")) is None
-        assert "another host handles" in caplog.text
+        with pytest.raises(UndeliverableException, match="no handler for 'Refund'"):
+            await send(old, Refund("tea"))
 
     async def test_agent_whose_state_cannot_be_saved_keeps_it(self, cluster):
         old = await start(cluster, Old)
         (await send(old, "tea"))[1]["lock"] = asyncio.Lock()
         await start(cluster, New)
 
-        assert await send(old, Refund("tea")) is None
+        with pytest.raises(UndeliverableException, match="no handler for 'Refund'"):
+            await send(old, Refund("tea"))
         assert (await send(old, "milk"))[1]["items"] == ["tea", "milk"]
 
     async def test_peers_show_classes_versions_and_draining(self, cluster):

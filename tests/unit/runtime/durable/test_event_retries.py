@@ -1,15 +1,20 @@
-"""An event whose handler or activation fails is retried, has one effect, and ends as a dead letter at worst."""
+"""An event whose handler or activation fails is retried if that is safe, or else ends as a dead letter."""
+
+import asyncio
 
 import pytest
-from autogen_core import MessageContext, message_handler, type_subscription
+from autogen_core import AgentId, MessageContext, message_handler, type_subscription
 
-from tests.support.clusters import eventually, node_of, within
+from tests.support import phases
+from tests.support.clusters import eventually, instance_of, node_of, within
 from tests.support.internals import lifecycle_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import BOOK, DESK, NOTES, Book, Desk, Note, Numbers
 from tests.unit.runtime.durable.test_events import booked, is_settled, stored
 from tests.unit.runtime.durable.workers import gates, started
-from zmqagents import concurrency
+from zmqagents import Retry, concurrency, idempotent, persistent
+from zmqagents.runtime.durable.core.transitions import Retried
+from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.state.clock import host_now_us
 
 PAUSES = "zmqagents.runtime.dispatch.failures.EVENT_PAUSES_MS"
@@ -45,6 +50,21 @@ class SerialCareless(Careless):
     pass
 
 
+@type_subscription("notes")
+@persistent(False)
+@concurrency(per_agent=1)
+class FlakyInMemory(Flaky):
+    pass
+
+
+@type_subscription("notes")
+class Idempotent(Flaky):
+    @idempotent
+    @message_handler
+    async def on_note(self, message: Note, ctx: MessageContext) -> None:
+        await super().on_note(message, ctx)
+
+
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
     monkeypatch.setattr(PAUSES, (10, 10))
@@ -74,8 +94,17 @@ def failing(times):
     return factory
 
 
-@pytest.mark.parametrize("how", ["durable", "outbox"])
-@pytest.mark.parametrize(("cls", "has_store"), [(Flaky, True), (SerialCareless, True), (Flaky, False)])
+@pytest.mark.parametrize(
+    ("how", "cls", "has_store"),
+    [
+        ("durable", Flaky, True),
+        ("durable", Flaky, False),
+        ("durable", SerialCareless, True),
+        ("outbox", SerialCareless, True),
+        ("outbox", Idempotent, True),
+        ("outbox", Idempotent, False),
+    ],
+)
 async def test_stored_event_has_one_effect_although_its_handler_raised(
     subscribe, start_host, data, how, cls, has_store
 ):
@@ -87,8 +116,84 @@ async def test_stored_event_has_one_effect_although_its_handler_raised(
     assert ((await host.agent_save_state(BOOK))["numbers"], host.dead_letters_count) == ([2], 0)
 
 
+def letters(data):
+    return [one for one in stored(data) if one.dead]
+
+
+async def retry_letter(data):
+    [letter] = letters(data)
+    await MessageStore(MemoryRecordStore(data)).swap(letter, phases.after(letter, Retried(), now_ms=0))
+
+
+@pytest.mark.parametrize("is_job", [True, False])
+@pytest.mark.parametrize(
+    ("cls", "has_store"), [(Flaky, True), (Careless, True), (FlakyInMemory, True), (SerialCareless, False)]
+)
+async def test_outbox_event_runs_once_and_then_waits_for_an_operator(
+    subscribe, start_host, data, is_job, cls, has_store
+):
+    await subscribe(cls, has_store=has_store)
+    desk = await start_host(Desk)
+    await within((desk.submit if is_job else desk.send_message)(Note(1), DESK))
+    await eventually(lambda: letters(data))
+    assert (started, letters(data)[0].attempts) == ([1], 1)
+    await retry_letter(data)
+    await eventually(lambda: started == [1, 1] and not any(one.kind == "event" for one in stored(data)), 60)
+
+
+async def test_outbox_event_is_a_dead_letter_only_for_the_subscriber_that_raised(start_host, data):
+    host = await start_host(Desk, FlakyInMemory, Book)
+    await within(host.send_message(Note(9), DESK))
+    await eventually(lambda: [one.dead for one in stored(data)] == [True])
+    assert (started, booked(data), stored(data)[0].agent) == ([9, 9], [9], "flakyinmemory/1")
+
+
+async def test_outbox_event_runs_once_although_its_publisher_has_crashed(wired, subscribe, start_host, data):
+    await subscribe(FlakyInMemory)
+    desk = await start_host(Desk)
+    await within(desk.send_message(Note(9, gate="fail"), DESK))
+    wired.kill(desk)
+    await eventually(lambda: [one.starts for one in stored(data)] == [2], 60)  # the relay has sent it again
+    gates["fail"].set()
+    await asyncio.sleep(10)
+    assert (started, [one.dead for one in stored(data)]) == ([9], [True])
+
+
+class Replayed(Numbers):
+    """Publishes the same event in each of its job's attempts."""
+
+    @message_handler
+    async def on_note(self, message: Note, ctx: MessageContext) -> None:
+        await self.publish_message(message, NOTES)
+        raise TimeoutError
+
+
+@pytest.mark.parametrize("gate", ["", "after the replays"])
+async def test_outbox_event_runs_once_although_its_job_publishes_it_again(start_host, subscribe, data, gate):
+    await subscribe(Flaky)
+    host = await start_host(Replayed)
+    job = await host.submit(Note(1, gate), AgentId("replayed", "1"), retry=Retry(attempts=3))
+    with pytest.raises(TimeoutError):
+        await job.result()
+    gates[gate].set()
+    await asyncio.sleep(10)
+    assert (started, len(letters(data))) == ([1], 1)
+    await retry_letter(data)
+    await eventually(lambda: booked(data) == [1], 60)
+
+
+async def test_durable_event_keeps_its_retries_when_an_operator_retries_it(subscribe, data):
+    host = await subscribe(Careless)
+    await within(host.publish_message(Note(9), NOTES, durable=True))
+    await eventually(lambda: letters(data))
+    instance_of(host, "book/1").changes_first = False
+    await retry_letter(data)
+    await eventually(lambda: len(started) > 1 and letters(data), 60)
+    assert started == [9] * 4
+
+
 async def test_outbox_event_is_a_dead_letter_before_its_publisher_has_committed(subscribe, start_host, data):
-    host, desk = await subscribe(Flaky), await start_host(Desk)
+    host, desk = await subscribe(Idempotent), await start_host(Desk)
     job = await desk.submit(Note(9, desk_gate="commit"), DESK)
     await eventually(lambda: any(one.dead for one in stored(data)))
     gates["commit"].set()
@@ -182,6 +287,17 @@ class Dependent(Numbers):
         started.append(message.number)
         await self.send_message(Note(0, copies=0), DESK)
         self.numbers.append(message.number)
+
+
+async def test_outbox_event_is_not_repeated_during_an_outage_either(subscribe, start_host, data):
+    class Clerk(Desk): ...
+
+    host, desk = await subscribe(Dependent, discovery_timeout_s=0.02), await start_host(Desk)
+    await within(host.wait_for_agents("desk"))
+    await within(desk.stop())
+    await within((await start_host(Clerk)).send_message(Note(1), AgentId("clerk", "1")))
+    await eventually(lambda: letters(data))
+    assert started == [1]
 
 
 async def test_stored_event_uses_no_attempt_while_a_type_that_it_calls_has_no_host(subscribe, start_host, data):
