@@ -148,7 +148,7 @@ async def test_id_that_a_handler_passes_on_has_one_effect_even_if_it_was_generat
 async def test_only_an_id_that_a_handler_passes_on_may_stand_for_two_messages(site: Site) -> None:
     await site.served()
     assert await site.ask("send two", "") == "2"
-    with pytest.raises(JobConflictError):
+    with pytest.raises(RemoteCallError, match="JobConflictError: message_id 'invoice-7'"):
         await site.ask("send two", "invoice-7")
 
 

@@ -78,7 +78,7 @@ class CallIdentity:
             varying = " and ".join(sameness.varying_defaults(self._message))
             hint = f" Each new {name} gets another {varying}, so pass the same value in a retry." if varying else ""
             raise JobConflictError(
-                f"message_id {self.message_id!r:.200} was already used for a {name} with other values, which may have"
+                f"message_id {self.message_id!r:.200} was already used for a different {name}, which may have"
                 f" taken effect. Retry with an equal message, or give a new call its own message_id.{hint}"
             )
         return _identities(self.message_id, earlier.digests)

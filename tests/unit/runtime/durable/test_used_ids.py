@@ -90,7 +90,7 @@ async def charge(runtime, message, message_id="order-1"):
 async def test_new_timestamp_is_a_conflict_that_names_the_field(caller):
     await charge(caller, StampedCharge())
     await asyncio.sleep(1)
-    with pytest.raises(JobConflictError, match=r"'order-1' was already used for a StampedCharge.*another at") as error:
+    with pytest.raises(JobConflictError, match=r"'order-1' .* a different StampedCharge.*another at") as error:
         await charge(caller, StampedCharge())
     assert getattr(error.value, "executed", None) is not False
     assert started == ["charge"]
