@@ -38,6 +38,7 @@ from zmqagents._text import printable
 from zmqagents.errors import StoreError
 from zmqagents.state.chunked_rows import chunk_prefix
 from zmqagents.state.clock import StoreClock
+from zmqagents.state.damage import decode_stored
 from zmqagents.state.journal import MAX_LAG_S, Forgot, LoggedWrite, decode_log, encode_log
 from zmqagents.state.reads import ALL, INTERNAL, GetRecords, ListRecords, ListRows, Read
 from zmqagents.state.records import StoredRecord, Transaction, Write
@@ -257,7 +258,7 @@ class Recovery:
         if len(logs) < len(keys):
             return False
         recent = [log for log in logs if self._age_s([log]) <= MAX_LAG_S]
-        writes = in_order(decode_log(log.body or b"") for log in recent)
+        writes = in_order(decode_stored(log.key, decode_log, log.body or b"") or [] for log in recent)
         row_keys, record_keys = keys_in(writes)
         deleted = [key for write in writes if isinstance(write, Forgot) for key in write.keys]
         for page in _pages(deleted):
@@ -332,7 +333,7 @@ def _replay_s(logs: Sequence[StoredRecord]) -> float:
 
 
 def _header_of(log: StoredRecord) -> _Header:
-    return msgpack.decode(log.header, type=_Header)
+    return decode_stored(log.key, msgpack.Decoder(_Header).decode, log.header) or _Header(0, 0)
 
 
 async def _pause(started_s: float) -> None:

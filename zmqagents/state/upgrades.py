@@ -15,6 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from zmqagents.state.damage import decode_stored
 from zmqagents.state.reads import INTERNAL
 from zmqagents.state.records import StoredRecord, Write
 
@@ -41,7 +42,7 @@ def upgraded_starts(starts: Iterable[StoredRecord], cluster: str, now_ms: int) -
     writes = []
     for start in starts:
         if start.version == _DATED:
-            until_ms = max(until_ms, int(start.header))
+            until_ms = max(until_ms, decode_stored(start.key, int, start.header) or now_ms + 1)
         elif start.key != UNINDEXED_STARTS + cluster:  # another cluster, or this one under an earlier name
             until_ms = max(until_ms, start.due_ms + CLUSTER_RETENTION_MS)
         else:

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 
-import msgspec
-
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import user_prefix
@@ -52,6 +50,7 @@ from zmqagents.runtime.schema import (
     pin_links_of,
     position_of,
 )
+from zmqagents.state.damage import DamagedRecordError
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore, StoredRecord, Transaction
 from zmqagents.state.store import Row
@@ -225,7 +224,7 @@ class UserDeletion:
         """Return the keys of the job's children, and of some jobs that it has only awaited."""
         is_retried = job.kind is Kind.JOB and job.planned_ms > 0  # which may have removed a child from its journal
         children = (await self._scan_for_children()).get(job.key, set()) if is_retried else set()
-        with suppress(msgspec.DecodeError):  # a damaged journal must not prevent the deletion
+        with suppress(DamagedRecordError):  # a damaged journal must not prevent the deletion
             entries, _ = await read_all_entries(self._store, job)
             children |= {entry.path[0][0] for entry, _ in entries if entry.kind == "job"}
         return sorted(children - self._messages)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from zmqagents.runtime.context import user_prefix
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store import reminder_rows
-from zmqagents.runtime.durable.store.approvals import is_open, read_requests
+from zmqagents.runtime.durable.store.approvals import is_open, read_listed
 from zmqagents.runtime.durable.store.state_pages import values_by_prefix
 from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, by_prefix, message_of
 from zmqagents.runtime.inspection import stored
@@ -388,10 +388,7 @@ async def _finished(store: GroupCommit, queues: list[str], after: Cursor | None)
 async def _reminder_rows(store: GroupCommit, prefix: str, after: str) -> _Scan:
     async for rows in by_prefix(store.rows, REMINDER_ROWS + prefix, LARGE_PAGE, after=after):
         for row in rows:
-            reminder = None
-            with suppress(msgspec.DecodeError):  # deleted or damaged
-                reminder = reminder_rows.decode(row.value or b"").reminder()
-            yield _Scanned(Cursor("rows", key=row.key), reminder, _cost_of(row.value))
+            yield _Scanned(Cursor("rows", key=row.key), reminder_rows.reminder_in(row), _cost_of(row.value))
 
 
 async def _approvers_requests(store: GroupCommit, part: str, prefix: str, after: str) -> _Scan:
@@ -405,7 +402,7 @@ async def _approvers_requests(store: GroupCommit, part: str, prefix: str, after:
         cursor = Cursor(part, key=record.key)
         if not TURN_INBOXES.matches(record.queue):
             return _Scanned(cursor, None)
-        [request] = await read_requests(store, [record.key])
+        [request] = await read_listed(store, [record.key])
         if request is None or not await is_open(MessageStore(store), request.approval):
             return _Scanned(cursor, None, QUERY_COST)
         cost = QUERY_COST + _cost_of(msgspec.json.encode(request.content))

@@ -10,18 +10,18 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-import msgspec
 from msgspec import UNSET, UnsetType
 
 from zmqagents._text import abridged, printable
 from zmqagents.runtime.context import user_in, user_prefix
-from zmqagents.runtime.durable.core.message import Body, DurableMessage, Payload, decode_body
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, Payload
 from zmqagents.runtime.durable.store.journal_records import notes_in, read_journal
-from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.durable.store.storage import MessageStore, body_of
 from zmqagents.runtime.inspection.readers import turns
 from zmqagents.runtime.inspection.reports import MessageSummary
 from zmqagents.runtime.schema import user_scope_of
 from zmqagents.runtime.serialization.tagged.compiler import simplified
+from zmqagents.state.damage import DamagedRecordError
 from zmqagents.state.records import RecordStore
 
 PREVIEW_CHARS = 300
@@ -33,10 +33,12 @@ async def add_contents(store: RecordStore, job: DurableMessage, summary: Message
     """Complete a job's summary, and return about how many bytes that has read. Raises StoreError."""
     is_turn = job.type_name in turns.MESSAGE_TYPES
     read_bytes = 0
-    with suppress(msgspec.DecodeError, ValueError, RecursionError):  # a damaged or expired job must not hide the others
-        encoded = await _read_body(store, job)
-        read_bytes += len(encoded)
-        body = decode_body(encoded)
+    with suppress(DamagedRecordError, ValueError, RecursionError):  # a damaged job must not hide the others
+        whole = await _with_body(store, job)
+        read_bytes += len(whole.body or b"")
+        body = body_of(whole)
+        if body is None:  # damaged or expired
+            return read_bytes
         summary.user = _user_of(body)
         if with_preview:
             text = turns.text_of(body.message[2]) if is_turn else _start_of(body.message)
@@ -55,9 +57,8 @@ async def add_contents(store: RecordStore, job: DurableMessage, summary: Message
 
 async def read_user(store: RecordStore, job: DurableMessage) -> str | UnsetType:
     """Return the id of the user whom a job runs for. Raises StoreError."""
-    with suppress(msgspec.DecodeError):  # damaged or expired
-        return _user_of(decode_body(await _read_body(store, job)))
-    return UNSET
+    body = body_of(await _with_body(store, job))
+    return UNSET if body is None else _user_of(body)
 
 
 def is_owner(user_id: str, agent: str) -> bool | None:
@@ -66,8 +67,8 @@ def is_owner(user_id: str, agent: str) -> bool | None:
     return None if scope is None else scope.endswith(user_prefix(user_id))
 
 
-async def _read_body(store: RecordStore, job: DurableMessage) -> bytes:
-    return job.body or (await MessageStore(store).get(job.key) or job).body or b""
+async def _with_body(store: RecordStore, job: DurableMessage) -> DurableMessage:
+    return job if job.body else await MessageStore(store).get(job.key) or job
 
 
 def _user_of(body: Body) -> str | UnsetType:

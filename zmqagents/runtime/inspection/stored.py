@@ -20,11 +20,11 @@ from msgspec.structs import asdict, replace
 
 from zmqagents._text import abridged, printable
 from zmqagents.runtime.durable.core.entries import Entry, label_of, rerun_name_of
-from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind, Payload, decode_body
+from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind, Payload
 from zmqagents.runtime.durable.store import reminder_rows
 from zmqagents.runtime.durable.store.approvals import OpenRequest, described, read_all
 from zmqagents.runtime.durable.store.journal_records import JobHistory, read_history, read_journal
-from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time
+from zmqagents.runtime.durable.store.storage import MessageStore, body_of, by_due_time
 from zmqagents.runtime.inspection.cause import cause_of
 from zmqagents.runtime.inspection.readers import GraphWrites, turns
 from zmqagents.runtime.inspection.reports import (
@@ -52,6 +52,7 @@ from zmqagents.runtime.schema import (
 from zmqagents.runtime.serialization.content_types import JSON, OCTETS
 from zmqagents.runtime.serialization.state import version_of
 from zmqagents.runtime.serialization.tagged.compiler import simplified
+from zmqagents.state.damage import DamagedRecordError, decode_stored
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore
 from zmqagents.state.store import read_value
@@ -128,10 +129,8 @@ async def _read_agent(
         found = await read_all(MessageStore(store), [kind.of(agent) for kind in APPROVALS])
         report.requests += map(request_summary_of, found)
     report.requests = [_abridged_request(request) for request in report.requests[:MAX_LISTED]]
-    messages: list[DurableMessage] = []
-    for row in await store.rows(reminder_row_of(agent, ""), "", MAX_LISTED):
-        with suppress(msgspec.DecodeError):  # deleted or damaged
-            messages.append(reminder_rows.decode(row.value or b"").reminder())
+    rows = await store.rows(reminder_row_of(agent, ""), "", MAX_LISTED)
+    messages = [*filter(None, map(reminder_rows.reminder_in, rows))]
     for kind in Kind if store.has_records else ():
         messages += await _scan(report, MessageStore(store).with_prefix(key_of(agent, kind, "")))
     return messages
@@ -272,7 +271,10 @@ async def details_of(
 ) -> JobDetails:
     """Return the history and payloads of a message that has its body. ``brief`` formats those in the history."""
     details = JobDetails(**asdict(summary_of(message)))
-    history = await read_history(store, message) if message.kind is Kind.JOB else JobHistory([], [])
+    history = JobHistory([], [])
+    if message.kind is Kind.JOB:
+        with suppress(DamagedRecordError):  # an operator must still see the job, and why it has failed
+            history = await read_history(store, message)
     events = timeline_of(message, history, store.now_ms())
     details.omitted = 0 if max_entries is None else max(len(events) - max_entries, 0)
     await add_contents(store, message, details, with_preview=False)
@@ -286,19 +288,20 @@ async def details_of(
     if message.status == "failed":
         details.rerun_names = _rerun_names([entry for entry, _ in history.entries])
     if message.status in ("failed", "cancelled"):
-        details.retry_repeats = await repeated_by_retry(store, message)
+        with suppress(DamagedRecordError):
+            details.retry_repeats = await repeated_by_retry(store, message)
     if message.parent is not None:
         agent, _, job_id = split_key(message.parent.key)
         details.parent = agent, job_id
-    try:
-        body = decode_body(message.body or b"")
-    except msgspec.DecodeError:
+    body = body_of(message)
+    if body is None:
         details.damaged = formatted(("", OCTETS, message.body or b""))
         return details
     details.sender, details.message = body.sender, formatted(body.message)
     details.result = None if body.result is None else formatted(body.result)
     if body.exception:
-        details.traceback = json.loads(body.exception[2] or b"{}").get("traceback")
+        detail = decode_stored(message.key, json.loads, body.exception[2] or b"{}")
+        details.traceback = detail.get("traceback") if isinstance(detail, dict) else None
     if message.status == "failed":
         details.cause = cause_of(details)
     return details

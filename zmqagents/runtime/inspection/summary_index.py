@@ -26,6 +26,7 @@ from zmqagents.runtime.schema import (
 )
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.chunks import digests_in
+from zmqagents.state.damage import decode_stored
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, MAX_NUMBER, StoredRecord, Transaction, Write
 from zmqagents.state.store import read_value
@@ -74,7 +75,7 @@ class SummaryIndex:
             records = _distinct(record for page in pages for record in page if record.due_ms < end_ms)
             has_more = end_ms < MAX_NUMBER
             if not has_more or sum(record.due_ms > first_ms for record in records) >= count:
-                return [_decode(record.header) for record in records], has_more
+                return _summaries_in(records), has_more
             size *= 2
         return None
 
@@ -129,7 +130,7 @@ class SummaryIndex:
     async def _scan_summaries(self, queue: str, summarize: Summarize, after: Position) -> Position | None:
         """Delete a page's summaries whose states are gone."""
         records = await self._store.queued_records(queue, after, BACKFILL_PAGE)
-        await gather_all(self._repair_if_orphaned(_decode(record.header).agent, summarize) for record in records)
+        await gather_all(self._repair_if_orphaned(summary.agent, summarize) for summary in _summaries_in(records))
         return (records[-1].due_ms, records[-1].key) if len(records) == BACKFILL_PAGE else None
 
     async def _repair_if_orphaned(self, agent: AgentKey, summarize: Summarize) -> None:
@@ -159,4 +160,9 @@ def _distinct(records: Iterable[StoredRecord]) -> list[StoredRecord]:
 
 
 def _sum(records: list[StoredRecord]) -> int:
-    return sum(_decode(record.header).size_bytes for record in records)
+    return sum(summary.size_bytes for summary in _summaries_in(records))
+
+
+def _summaries_in(records: list[StoredRecord]) -> list[StateSummary]:
+    """Decode the summaries, skipping unreadable ones. The conversation's next commit replaces those."""
+    return [*filter(None, (decode_stored(record.key, _decode, record.header) for record in records))]

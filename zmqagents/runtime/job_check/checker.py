@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
-from msgspec import DecodeError
 from msgspec.structs import replace
 
 from zmqagents._text import abridged
@@ -17,15 +16,16 @@ from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.attempt.record import AttemptServices
 from zmqagents.runtime.durable.core.life_cycle import allows, apply
-from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import Interrupted, Woken
 from zmqagents.runtime.durable.introspection import Site
 from zmqagents.runtime.durable.store.journal_records import read_journal
-from zmqagents.runtime.durable.store.storage import PAGE, MessageStore, by_prefix, message_of
+from zmqagents.runtime.durable.store.storage import PAGE, MessageStore, by_prefix, message_of, required_body_of
 from zmqagents.runtime.job_check.isolation import IsolatedRuntime
 from zmqagents.runtime.job_check.replay import DryRun, JobFinding, Level, expected_of
 from zmqagents.runtime.job_check.stand_ins import STAND_INS
 from zmqagents.runtime.schema import BACKLOG, BLOCKED, MAILBOX, MESSAGE, PENDING, journal_of, split_key
+from zmqagents.state.damage import DamagedRecordError
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord, Transaction, Write
 from zmqagents.state.store import Change
@@ -115,8 +115,8 @@ class JobChecker:
             return
         try:
             findings = await self._findings_of(record)
-        except DecodeError as error:
-            findings = [JobFinding("unchecked", "damaged", f"the job is damaged, or from a newer release: {error}")]
+        except DamagedRecordError as error:
+            findings = [JobFinding("unchecked", "damaged", f"the job can't be read: {error}")]
         agent, _, job_id = split_key(key)
         unique = {
             (agent_type_of(agent), finding.level, finding.kind, finding.site): finding for finding in reversed(findings)
@@ -137,9 +137,9 @@ class JobChecker:
         self._jobs[frozenset(unique)] += 1
 
     async def _findings_of(self, record: StoredRecord) -> list[JobFinding]:
-        """Replay a job, repeatedly if a new step leaves stored ones unreached. Raises DecodeError."""
+        """Replay a job, repeatedly if a new step leaves stored ones unreached. Raises DamagedRecordError."""
         if (job := message_of(record)) is None:
-            raise DecodeError("its header can't be read")
+            raise DamagedRecordError.of(record.key)
         if (obstacle := self._obstacle_to(job)) is not None:
             return [obstacle]
         journal = await self._read_journal(job)
@@ -162,7 +162,7 @@ class JobChecker:
         if self._services.announcements.is_unhandled(job.agent, job.type_name):
             return JobFinding("error", "no_handler", f"{agent_type!r} has no handler for {job.type_name!r}")
         try:
-            self._services.codec.decode(decode_body(job.body or b"").message)
+            self._services.codec.decode(required_body_of(job).message)
         except SerializationError as error:
             return JobFinding("error", "unreadable", f"the job's message doesn't load: {error}")
         return None

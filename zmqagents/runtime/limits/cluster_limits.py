@@ -26,6 +26,7 @@ from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.limits.pool import Pool
 from zmqagents.runtime.operations.requests import NO_RESPONSE, Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.schema import RATE, RECEIPTS
+from zmqagents.state.damage import decode_stored
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
 
@@ -121,6 +122,7 @@ RESERVATION_TIMEOUT_S = 5.0
 RETRY_S = 0.25
 WARN_EVERY_S = 60.0
 
+_decode_schedule = msgspec.msgpack.Decoder(float).decode
 _Positive = Annotated[int, msgspec.Meta(ge=1)]
 _Reservation = tuple[str, _Positive, _Positive]
 """Agent type, ``per_minute``, and the number of permits."""
@@ -254,12 +256,22 @@ class RateLimiter:
         return wait_s
 
 
+def _schedule_in(record: StoredRecord | None) -> float:
+    """Return the time until which permits are taken. The due time has it too, rounded up to a millisecond."""
+    if record is None:
+        return 0.0
+    due_s = record.due_ms / 1e3
+    stored_s = decode_stored(record.key, _decode_schedule, record.header)
+    # Most damage leaves a valid number, which may be centuries away.
+    return stored_s if stored_s is not None and abs(stored_s - due_s) < 1 else due_s
+
+
 async def _reserve_in(store: GroupCommit, key: str, rate: Rate, count: int) -> float:
     """Reserve permits in the store, and return the wait. A write fails only because another host's has succeeded."""
     while True:
         [old] = await store.get_records([key])
         now_s = store.now_us() / 1e6
-        taken_until_s, wait_s = rate.reserve(msgspec.msgpack.decode(old.header, type=float) if old else 0, now_s, count)
+        taken_until_s, wait_s = rate.reserve(_schedule_in(old), now_s, count)
         version = math.ceil(taken_until_s * 1e6) if old is None else old.version + 1
         new = StoredRecord(
             key, version, RECEIPTS.name, math.ceil(taken_until_s * 1e3), msgspec.msgpack.encode(taken_until_s)

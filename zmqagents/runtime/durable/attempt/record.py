@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
-import msgspec
 from msgspec import Struct
 
 from zmqagents._logging import Log
@@ -21,7 +19,7 @@ from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.ordering import Quarantine
 from zmqagents.runtime.durable.attempt.warning_log import WarningLog
 from zmqagents.runtime.durable.core.life_cycle import allows, apply
-from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import AttemptStarted, CleanupMissed, GivenUp, Transition
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
 from zmqagents.runtime.durable.introspection import Timers
@@ -29,7 +27,7 @@ from zmqagents.runtime.durable.parts import PartBuffers
 from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.store.occurrences import dead_letter_of, end_detached, give_up
 from zmqagents.runtime.durable.store.retries import retrying
-from zmqagents.runtime.durable.store.storage import Codec, MessageStore, Swap, replacement
+from zmqagents.runtime.durable.store.storage import Codec, MessageStore, Swap, body_of, replacement
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.tracing import Telemetry
@@ -197,8 +195,9 @@ class AttemptRecord:
         """Add the message to this process's list of dead letters if the message was given up."""
         if after is not None and after.dead:
             payload: tuple[str, bytes | None] = "", None
-            with suppress(msgspec.DecodeError):
-                payload = decode_body(after.body or b"").message[1:]
+            body = body_of(after)
+            if body is not None:
+                payload = body.message[1:]
             self._services.dead_letters.add_stored(
                 after.agent, after.kind.value, after.id, after.type_name, after.error, payload
             )

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from zmqagents.errors import JobError
 from zmqagents.runtime.durable.core.entries import FromStep, outlasts_requeueing
-from zmqagents.runtime.durable.core.message import DurableMessage, decode_body, encode, encode_body
+from zmqagents.runtime.durable.core.message import DurableMessage, encode, encode_body
 from zmqagents.runtime.durable.core.redo import Cut, cut_at
 from zmqagents.runtime.durable.core.transitions import Redone
 from zmqagents.runtime.durable.store.journal_records import (
@@ -22,6 +22,7 @@ from zmqagents.runtime.durable.store.journal_records import (
     owned_write,
     read_all_entries,
 )
+from zmqagents.runtime.durable.store.storage import required_body_of
 from zmqagents.runtime.schema import MAILBOX, journal_of
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore, Write
@@ -67,6 +68,6 @@ async def prepare_redo(store: RecordStore, job: DurableMessage, start: FromStep,
     signals = encode((job.created_us, epoch, [mailbox.signals[position] for position in consumed]))
 
     ended_waits = (entry.index for entry in cut.remaining if entry.is_wait and entry.outcome in ("done", "timeout"))
-    earlier = decode_body(job.body or (await load_job(store, job.key)).body or b"")
+    earlier = required_body_of(job if job.body else await load_job(store, job.key))
     event = Redone(epoch, min(ended_waits, default=None), encode_body(replace(earlier, result=None, exception=None)))
     return Redo(cut, event, [*writes.values(), owned_write(prefix + MAILBOX, job, now_ms, None, signals)])

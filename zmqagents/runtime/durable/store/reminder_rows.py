@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Iterable
 import msgspec
 from msgspec.structs import astuple, replace
 
-from zmqagents._logging import Log
 from zmqagents.protocol.wire.codec import to_base_type
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.durable.core.message import LATEST_MS, Body, DurableMessage, Payload, decode_body, new_reminder
@@ -24,10 +23,9 @@ from zmqagents.runtime.durable.store.storage import (
 )
 from zmqagents.runtime.schema import reminder_row_of, split_key
 from zmqagents.state import Change, Row
+from zmqagents.state.damage import decode_stored
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
-
-logger = Log()
 
 
 class ReminderRow(msgspec.Struct, array_like=True):
@@ -182,6 +180,12 @@ def _row_key(key: str) -> str:
     return reminder_row_of(agent, name)
 
 
+def reminder_in(row: Row) -> DurableMessage | None:
+    """Return the reminder in a row, for a listing. None if it is deleted or unreadable."""
+    stored = decode_stored(row.key, decode, row.value) if row.value else None
+    return None if stored is None else stored.reminder()
+
+
 def _read(row: Row) -> DurableMessage | None:
     """Return the reminder in a row.
 
@@ -190,10 +194,8 @@ def _read(row: Row) -> DurableMessage | None:
     if not row.value:
         return None
     version = int.from_bytes(hashlib.blake2b(row.value, digest_size=6).digest(), "big")
-    try:
-        stored = _decode_with_header(row.value)
-    except msgspec.DecodeError as error:
-        logger.warning("record-unreadable", "the reminder %r is damaged, and is skipped: %s", row.key, error)
+    stored = decode_stored(row.key, _decode_with_header, row.value)
+    if stored is None:
         return None
     reminder = stored.reminder()
     return replace(stored.header or reminder, version=version, body=reminder.body)

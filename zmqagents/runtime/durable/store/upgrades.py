@@ -13,6 +13,7 @@ Field                                         Stored since
 ``has_operations``, ``Entry.arguments``       0.5.0
 ``Entry.role``, ``Entry.submitted_in``        0.7.0
 ``Entry.replay_scope``                        0.11.0
+``crc``                                       0.14.0
 ============================================  =====================
 
 ``replay/upgrades.py`` has what a replay needs for such journals.
@@ -24,6 +25,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmqagents.runtime.durable.core.checksums import verify_checksum
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import DurableMessage, decode_header
 from zmqagents.state.records import StoredRecord
@@ -43,7 +45,7 @@ _decode_envelope = msgspec.msgpack.Decoder(_Envelope).decode
 
 
 def upgraded_message(record: StoredRecord) -> DurableMessage:
-    """Return the job, reminder or event in a record. Raises msgspec.DecodeError."""
+    """Return the job, reminder or event in a record. Raises ValueError."""
     header = decode_header(record.header.removeprefix(_FOR_0_8_0).lstrip(_WRAPPER))
     message = replace(header, version=record.version, due_ms=record.due_ms, body=record.body)
     if message.changed_ms or message.is_pending or message.dead:
@@ -53,9 +55,11 @@ def upgraded_message(record: StoredRecord) -> DurableMessage:
 
 
 def upgraded_entry(record: StoredRecord) -> Entry:
-    """Return the journal entry in a record. Raises msgspec.DecodeError."""
+    """Return the journal entry in a record. Raises ValueError."""
     header = record.header.removeprefix(_FOR_0_8_0)
     entry = _decode_entry(header)
+    verify_checksum(header, entry.crc)
+    entry.crc = b""
     if not entry.path:
         entry = _decode_envelope(header).entry or entry
     if not entry.index:  # it is the first, or of release 0.3.0
