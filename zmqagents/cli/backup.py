@@ -12,9 +12,9 @@ import json
 import re
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
-from typing import IO, Any, BinaryIO
+from typing import IO, Any, BinaryIO, NamedTuple
 
 import typer
 
@@ -28,6 +28,7 @@ from zmqagents.cli.store import StoreTarget
 from zmqagents.runtime.api import administration
 from zmqagents.state import file_of
 from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.reads import StoredOutcome
 from zmqagents.state.records import StoredRecord
 
 BATCH_ROWS = 500
@@ -116,6 +117,8 @@ async def import_states(target: StoreTarget, path: str, *, partial: bool, max_li
         typer.echo(f"imported {counts['agents']:,} agents and {counts['reminders']:,} reminders to {name}")
         if "records" in counts:
             typer.echo(f"imported {counts['records']:,} jobs, dead letters and other records")
+        if "outcomes" in counts:
+            typer.echo(f"imported the outcomes of {counts['outcomes']:,} recent calls")
 
 
 async def load_export(
@@ -127,26 +130,33 @@ async def load_export(
     """
     counts = {"agents": 0, "reminders": 0}
     with contextlib.ExitStack() as stack:
-        file = sys.stdin.buffer if path == "-" else stack.enter_context(_open(path))
+        file = _standard_input() if path == "-" else stack.enter_context(_open(path))
         spool = stack.enter_context(_spool())  # a pipe can be read only once
         async with target.opened(new=True) as (store, name):
-            await store.open()  # an unreachable store is reported before a long input is read
             try:
                 with gzip.GzipFile(fileobj=spool, mode="wb", compresslevel=1) as checked:
-                    await _check(file, checked, partial=partial, max_line_chars=max_line_chars)
+                    await _check(file, checked, store.open, partial=partial, max_line_chars=max_line_chars)
             except (CommandError, OSError) as error:
                 raise CommandError(f"{error}; nothing was imported") from None
             spool.seek(0)
             done = stack.enter_context(progress("imported"))
-            for rows, records in _batches(stack.enter_context(gzip.GzipFile(fileobj=spool, mode="rb"))):
+            for rows, records, outcomes in _batches(stack.enter_context(gzip.GzipFile(fileobj=spool, mode="rb"))):
                 if records:
                     await _write_records(store, records, reports_claim=not is_private)
                     counts["records"] = counts.get("records", 0) + len(records)
-                reminder_count = await administration.import_rows(store, rows)
-                done(len(rows) + len(records))
+                reminder_count = await administration.import_rows(store, rows, outcomes)
+                if outcomes:
+                    counts["outcomes"] = counts.get("outcomes", 0) + len(outcomes)
+                done(len(rows) + len(records) + len(outcomes))
                 counts["reminders"] += reminder_count
                 counts["agents"] += len(rows) - reminder_count
     return name, counts
+
+
+def _standard_input() -> BinaryIO:
+    if sys.stdin is None:
+        raise CommandError("the standard input is closed: name a file, or pipe an export into the command")
+    return sys.stdin.buffer
 
 
 def _open(path: str) -> BinaryIO:
@@ -164,46 +174,79 @@ def _spool() -> IO[bytes]:
         return io.BytesIO()
 
 
-async def _check(file: BinaryIO, checked: io.BufferedIOBase, *, partial: bool, max_line_chars: int) -> None:
-    """Copy the lines that hold a row. Raises CommandError for an invalid line, or a truncated export."""
+async def _check(
+    file: BinaryIO,
+    checked: io.BufferedIOBase,
+    open_store: Callable[[], Awaitable[object]],
+    *,
+    partial: bool,
+    max_line_chars: int,
+) -> None:
+    """Copy the lines that hold a row. Raises CommandError for an invalid line, or an empty or truncated export."""
     marks = Marks()
-    number = 0
+    lines = read_lines(file, max_line_chars)
     with progress("checked") as done:
-        async for number, line in read_lines(file, max_line_chars):
+        async for number, line in lines:
             try:
                 if (document := marks.read(line)) is not None:
                     key, _ = administration.parse_document(document, parse_agent)
                     key.encode()  # fails for a lone surrogate, as the store would
                     checked.write(f"{line}\n".encode())
             except (ValueError, TypeError, KeyError, RecursionError) as error:
-                raise CommandError(f"line {number} is not in the export format: {abridged(repr(error), 200)}") from None
+                may_be_cut = marks.is_truncated and isinstance(error, json.JSONDecodeError)
+                if may_be_cut and await anext(lines, None) is None:  # the file ends within this line
+                    break
+                raise CommandError(f"line {number} is not in the export format: {_reason(error)}") from None
+            # A wrong file creates no store, and an unreachable store is reported before a long input is read.
+            if marks.lines == 1:
+                await open_store()
             done(1)
-    if not number:
-        print_note("the input is empty: check that the export succeeded")
+    if not marks.lines and not partial:
+        raise CommandError("the input is empty: check that the export has succeeded (--partial accepts this)")
     if marks.is_truncated and not partial:
         raise CommandError(f"the export is incomplete: it lacks {marks.missing} (--partial imports what is there)")
     if marks.missing and not partial:
         print_note(f"warning: the export lacks {marks.missing}; importing the rest (--partial omits this warning)")
 
 
-def _batches(lines: Iterable[bytes]) -> Iterator[tuple[dict[str, bytes], dict[str, StoredRecord]]]:
-    """Yield the rows and records of checked lines, in batches."""
-    rows: dict[str, bytes] = {}
-    records: dict[str, StoredRecord] = {}
+def _reason(error: Exception) -> str:
+    """Say what is wrong with a line."""
+    if isinstance(error, json.JSONDecodeError):
+        return (
+            f"it is not valid JSON ({error.msg.removesuffix(' at')} at column {error.colno}). An export has one whole"
+            " JSON object on each line, so this file is cut off, reformatted or of another kind"
+        )
+    if isinstance(error, KeyError):
+        return f"it lacks the field {error}"
+    return printable(abridged(str(error), 200))
+
+
+class _Batch(NamedTuple):
+    """The contents of some lines."""
+
+    rows: dict[str, bytes]
+    records: dict[str, StoredRecord]
+    outcomes: list[StoredOutcome]
+
+
+def _batches(lines: Iterable[bytes]) -> Iterator[_Batch]:
+    """Yield the contents of checked lines, in batches."""
+    batch = _Batch({}, {}, [])
     size_bytes = 0
     for line in lines:
         key, value = administration.parse_document(json.loads(line), parse_agent)
         if isinstance(value, bytes):
-            rows[key] = value
+            batch.rows[key] = value
+        elif isinstance(value, StoredOutcome):
+            batch.outcomes.append(value)
         else:
-            records[key] = value
+            batch.records[key] = value
         size_bytes += len(line)
-        if len(rows) + len(records) >= BATCH_ROWS or size_bytes >= BATCH_BYTES:
-            yield rows, records
-            rows = {}
-            records = {}
+        if sum(map(len, batch)) >= BATCH_ROWS or size_bytes >= BATCH_BYTES:
+            yield batch
+            batch = _Batch({}, {}, [])
             size_bytes = 0
-    yield rows, records
+    yield batch
 
 
 async def _write_records(store: GroupCommit, records: dict[str, StoredRecord], *, reports_claim: bool) -> None:

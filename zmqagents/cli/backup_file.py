@@ -11,6 +11,7 @@ from __future__ import annotations
 import codecs
 import json
 import os
+import re
 from collections.abc import AsyncIterator
 from typing import Any, BinaryIO
 
@@ -21,6 +22,13 @@ from zmqagents.cli.session import CommandError
 FORMAT = 2
 _READ_BYTES = 1 << 20
 _NOT_TEXT = f"the file is not UTF-8 text, so it may be damaged or compressed. {CONVERT_ADVICE}"
+_OTHER_FILES = {  # by their magic numbers
+    rb"SQLite format 3\0": "an SQLite database: export it first, with `zmqagents state export --state sqlite:FILE`",
+    rb"PGDMP|REDIS\d{4}": "a database's dump: restore it with that database's own tools",
+    rb"PK\x03\x04|\x1f\x8b|\xfd7zXZ|BZh\d|\x28\xb5\x2f\xfd|7z\xbc\xaf|.{257}ustar *\0": (
+        "an archive, or compressed: unpack it first"
+    ),
+}
 
 
 async def marked(documents: AsyncIterator[dict[str, Any]]) -> AsyncIterator[str]:
@@ -39,7 +47,7 @@ class Marks:
     """Counts the lines and marks of a file, which may be sorted, or consist of several exports."""
 
     def __init__(self) -> None:
-        self._lines = 0
+        self.lines = 0
         self._announced = 0
         """The number of lines that the end marks add up to."""
         self._unfinished = 0
@@ -52,8 +60,8 @@ class Marks:
         """
         document = json.loads(line)
         if not isinstance(document, dict) or len(document) == 0:
-            raise TypeError("expected a JSON object with an agent or a record")
-        self._lines += 1
+            raise TypeError("it is JSON of another kind, and not an object with an agent or a record")
+        self.lines += 1
         if "begin" in document:
             self._unfinished += 1
             if document.pop("begin")["format"] > FORMAT:
@@ -73,7 +81,7 @@ class Marks:
         """What the file lacks; empty if nothing, or if it has no marks."""
         if self._unfinished:
             return "its last line" if self._unfinished > 0 else "its first line"
-        missing = self._announced - self._lines
+        missing = self._announced - self.lines
         return f"{missing:,} of its {self._announced:,} lines" if missing > 0 else ""
 
 
@@ -102,11 +110,16 @@ async def read_lines(file: BinaryIO, max_chars: int) -> AsyncIterator[tuple[int,
 async def _decoded(file: BinaryIO) -> AsyncIterator[str]:
     """Yield the file's text in chunks, and a final newline."""
     decoder = codecs.getincrementaldecoder(ENCODING)()
+    chunk = await _read(file.fileno())
+    for magic, what in _OTHER_FILES.items():
+        if re.match(magic, chunk, re.DOTALL):
+            raise CommandError(f"the file is no export, but {what}")
     try:
-        while chunk := await _read(file.fileno()):
+        while chunk:
             if b"\0" in chunk:  # UTF-16 without a byte order mark can be valid UTF-8
                 raise CommandError(_NOT_TEXT)
             yield decoder.decode(chunk)
+            chunk = await _read(file.fileno())
         yield decoder.decode(b"", final=True) + "\n"
     except UnicodeDecodeError:
         raise CommandError(_NOT_TEXT) from None

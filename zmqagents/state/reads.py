@@ -7,7 +7,7 @@ the writes.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 INTERNAL = "\U0010ffff"  # prefixes the store's own records, which thus sort last and are easily hidden
 INTERNAL_QUEUE = "@store"
@@ -74,6 +74,23 @@ class CountQueues(NamedTuple):
     cursors: Sequence[QueueCursor]
     until_ms: int
     limit: int
+
+
+class StoredOutcome(NamedTuple):
+    """The outcome of a call, with the time until which the store has to retain it."""
+
+    key: str
+    message_id: str
+    value: bytes
+    until_ms: int
+
+
+class OutcomePage(NamedTuple):
+    """Some outcomes of a listing. It may be empty, and still not be the last."""
+
+    outcomes: list[StoredOutcome]
+    rest: Any
+    """The engine's own cursor, from which the listing continues; None if this is the last page."""
 
 
 Read: TypeAlias = GetRecords | GetOutcomes | ListRecords | ListRows | ListQueue | CountQueues

@@ -12,7 +12,8 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Any
+from itertools import batched
+from typing import Any, NamedTuple
 
 import msgpack
 from redis import exceptions
@@ -33,15 +34,17 @@ from zmqagents.state.reads import (
     ListQueue,
     ListRecords,
     ListRows,
+    OutcomePage,
     QueueCount,
     Read,
+    StoredOutcome,
     key_range,
 )
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction
 from zmqagents.state.redis_scripts import SHARED_KEYS, TAG
 from zmqagents.state.redis_sentinel import Address, FailoverInProgressError, ReplicaWatch
 from zmqagents.state.redis_topology import Topology
-from zmqagents.state.server import RequestOrdinal, ServerEngine, UnavailableError, WritesLostError, within
+from zmqagents.state.server import FORGOTTEN, RequestOrdinal, ServerEngine, UnavailableError, WritesLostError, within
 from zmqagents.state.store import OUTCOMES_KEPT_S, Row, check_layout
 
 logger = Log()
@@ -57,6 +60,17 @@ _REDIRECTS = (exceptions.AskError, exceptions.TryAgainError, exceptions.ClusterD
 _HEAD = re.compile(rb"(\d+) ([^\0]*)\0(\d+) (.*)", re.DOTALL)
 _DUE_DIGITS = 16
 _DELETION = (False,) * 4  # in place of a record's version, place, header and body
+
+
+class _OutcomeCursor(NamedTuple):
+    """Where a listing of outcomes continues."""
+
+    last_key: str
+    """The last row that was listed."""
+    hashes: list[tuple[str, int]]
+    """The key and period of each hash of the listed rows that is still to be scanned."""
+    position: bytes
+    """HSCAN's cursor in the first of them."""
 
 
 class RedisStore(ServerEngine):
@@ -129,6 +143,26 @@ class RedisStore(ServerEngine):
 
     async def _delete_session(self, session: int) -> None:
         await self._run(scripts.DELETE_SESSION, str(session), [])
+
+    async def list_outcomes(self, prefix: str, after: _OutcomeCursor | None, limit: int) -> OutcomePage:
+        """Return a page of outcomes. They are found through their rows, since no script may search for keys."""
+        last_key, hashes, position = after or _OutcomeCursor("", [], b"0")
+        if not hashes:
+            [rows] = await self.read([ListRows(prefix, last_key, limit, is_raw=True)])
+            if not rows:
+                return OutcomePage([], None)
+            last_key = rows[-1].key
+            hashes = [(row.key, self._period() + step) for row in rows for step in (-1, 0, 1)]
+        declared = [_outcomes_key(key, period) for key, period in hashes]
+        done, position, found = await self._retrying(self._run, scripts.LIST_OUTCOMES, (position, limit), declared)
+        outcomes = []
+        for index, fields in found:
+            key, period = hashes[index]
+            until_ms = (period + 2) * OUTCOMES_KEPT_S * 1_000
+            for message_id, value in batched(fields, 2, strict=True):
+                if message_id.decode() != FORGOTTEN:
+                    outcomes.append(StoredOutcome(key, message_id.decode(), value, until_ms))
+        return OutcomePage(outcomes, _OutcomeCursor(last_key, hashes[done:], position))
 
     async def purge_outcomes(self, limit: int) -> int:  # noqa: ARG002
         """Return 0, since Redis expires outcomes itself."""

@@ -315,6 +315,26 @@ for i, item in ipairs(items) do found[i] = read[item[1]](unpack(item, 2)) end
 return reply(found)
 """
 
+# Scans the declared hashes in order, the first from a cursor, until it has about ``limit`` outcomes. ZSCORE fails only
+# for a hash that exists, so a user without HSCAN can still export a store that has no outcomes.
+LIST_OUTCOMES = f"""{_BEGIN}
+local cursor, limit = unpack(items)
+local first, count = taken, 0
+while taken < #KEYS and count < limit do
+    local hash = KEYS[taken + 1]
+    if type(redis.pcall('ZSCORE', hash, '')) == 'table' then
+        local page = redis.pcall('HSCAN', hash, cursor, 'COUNT', limit)
+        if page.err then return redis.error_reply('ERR outcomes are listed with HSCAN, which fails: ' .. page.err) end
+        found[#found + 1] = {{taken - first, page[2]}}
+        cursor, count = page[1], count + #page[2] / 2
+    else
+        cursor = '0'
+    end
+    if cursor == '0' then taken = taken + 1 end
+end
+return reply({{taken - first, cursor, found}})
+"""
+
 ROWS = f"""{_BEGIN}
 for i = 1, items do
     local row = redis.pcall('HMGET', next_key(), 'version', 'value')

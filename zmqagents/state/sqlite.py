@@ -22,9 +22,11 @@ from zmqagents.state.reads import (
     ListQueue,
     ListRecords,
     ListRows,
+    OutcomePage,
     QueueCount,
     QueueCursor,
     Read,
+    StoredOutcome,
     key_range,
 )
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
@@ -75,6 +77,10 @@ _BODY = "coalesce((SELECT body FROM bodies WHERE id = records.id), x'')"
 _GET_RECORD = f"SELECT {_RECORD}, {_BODY} FROM records WHERE key = ?"
 _GET_ROW = f"SELECT {_ROW} FROM agents WHERE key = ?"
 _GET_OUTCOME = "SELECT value FROM outcomes WHERE key = ? AND message_id = ?"
+_LIST_OUTCOMES = """
+SELECT key, message_id, CAST(value AS BLOB), kept_until * 1000 FROM outcomes INDEXED BY outcomes_by_message
+WHERE (key, message_id) > (?, ?) AND key < CAST(? AS TEXT) AND kept_until >= ? ORDER BY key, message_id LIMIT ?
+"""
 _LIST_ROWS = f"SELECT {_ROW} FROM {_AGENTS} WHERE {_IN_RANGE} ORDER BY key LIMIT ?"
 _LIST_RECORDS = f"SELECT {_RECORD} FROM {_RECORDS} WHERE {_IN_RANGE} ORDER BY key LIMIT ?"
 _LIST_QUEUE = f"SELECT {_RECORD} {_QUEUED} ORDER BY due_ms, key LIMIT ?"
@@ -177,6 +183,16 @@ class SqliteStore(Engine):
             db.executemany(f"DELETE FROM {_RECORDS} WHERE {_IN_RANGE}", [key_range(chunk_prefix(key)) for key in keys])
 
         await self._in_thread(partial(self._file.write, forget, durable=self._durable, needs_space=False))
+
+    async def list_outcomes(self, prefix: str, after: tuple[str, str] | None, limit: int) -> OutcomePage:
+        """Return a page of unexpired outcomes, by key and message id."""
+        arguments = *(after or (prefix, "")), key_range(prefix)[1], self.clock.now_us() // 1_000_000, limit
+
+        def read(db: sqlite3.Connection) -> list[StoredOutcome]:
+            return list(map(StoredOutcome._make, db.execute(_LIST_OUTCOMES, arguments)))
+
+        outcomes = await self._in_thread(partial(self._file.read, read))
+        return OutcomePage(outcomes, outcomes[-1][:2] if len(outcomes) == limit else None)
 
     async def purge_outcomes(self, limit: int) -> int:
         """Delete up to ``limit`` expired outcomes, and return how many."""

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import gzip
+import io
 import json
 import re
 import sqlite3
 import subprocess
+import tarfile
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -287,3 +291,52 @@ def test_export_names_a_damaged_row_and_has_all_others(lines):
     assert (exported.exit_code, len(exported.stdout.splitlines())) == (1, 1_203)
     assert "damaged rows: cart/0" in exported.stderr
     assert "is damaged" in state("show", "cart/0").stderr
+
+
+def tar_of(content):
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        tar.addfile(tarfile.TarInfo("export.jsonl"), io.BytesIO(content))
+    return archive.getvalue()
+
+
+def database():
+    with closing(sqlite3.connect(":memory:")) as db:
+        db.execute("CREATE TABLE agents (key)")
+        return db.serialize()
+
+
+LINE = b'{"agent": "a/1", "state": {}, "begin": {"format": 2}}\n'
+WRONG_FILES = {
+    "database": (database(), "an SQLite database: export it first"),
+    "gzip": (gzip.compress(LINE), "unpack it first"),
+    "tar": (tar_of(LINE), "unpack it first"),
+    "dump": (b"REDIS0011\xfa", "a database's dump"),
+    "object": (b'{"name": "shop"}', "JSON of another kind"),
+    "array": (b'[{"agent": "a/1", "state": {}}]', "JSON of another kind"),
+    "indented": (json.dumps(json.loads(LINE), indent=2).encode(), "one whole JSON object on each line"),
+    "cut": (LINE[:20], "cut off"),
+    "empty": (b"", "the input is empty"),
+    "blank": (b"\xef\xbb\xbf\r\n", "the input is empty"),
+}
+
+
+@pytest.mark.parametrize(("content", "cause"), WRONG_FILES.values(), ids=WRONG_FILES)
+def test_import_names_what_a_wrong_file_is_and_creates_no_store(content, cause, tmp_path):
+    (tmp_path / "file").write_bytes(content)
+    done = state("import", tmp_path / "file", "--state", f"sqlite://{tmp_path}/new.db")
+    assert (done.exit_code, done.stdout) == (1, "")
+    assert re.search(f"{cause}.*nothing was imported", done.stderr)
+    assert not (tmp_path / "new.db").exists()
+
+
+def test_export_that_ends_within_a_line_is_imported_only_on_request(tmp_path):
+    (tmp_path / "file").write_bytes(LINE + b'{"agent": "a/2", "sta')
+    assert "the export is incomplete" in state("import", tmp_path / "file").stderr
+    assert document("list")["agents"] == []
+    assert document("import", tmp_path / "file", "--partial")["agents"] == 1
+
+
+def test_broken_line_within_an_export_is_refused_even_on_request(tmp_path):
+    (tmp_path / "file").write_bytes(LINE + b'{"agent": "a/2", "sta\n{"agent": "a/3", "state": {}}')
+    assert "line 2 is not in the export format" in state("import", tmp_path / "file", "--partial").stderr
