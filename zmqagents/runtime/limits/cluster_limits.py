@@ -1,6 +1,7 @@
 """The limits that all hosts of a type share: ``per_cluster`` and ``per_minute``.
 
-*Rejected:* a central semaphore, which would add a round trip to every message, and need a failover.
+*Rejected:* a central semaphore, which would add a round trip to every message, and need a failover. Only a type
+with more hosts than slots has one, in ``lessor.py``.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import LINEAGE, START_PERMITS
+from zmqagents.runtime.limits.lessor import Lessee, Lessor
 from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.limits.pool import Pool
 from zmqagents.runtime.operations.requests import NO_RESPONSE, Handler, NoResponse, Operations, OperationSpec
@@ -51,24 +53,34 @@ class SlotLeases:
         self._limiter = limiter
         self._operations = operations
         self._tasks: dict[Pool, asyncio.Task[None]] = {}
+        self._lessor = Lessor(node, limiter)
+        self._lessee = Lessee(node, limiter, operations)
         limiter.on_queued.append(self._wake)
+        limiter.on_hosts_changed.append(self._hosts_changed)
 
     def handlers(self) -> list[Handler]:
-        """Return the handler of LEASE_SLOTS."""
-        return [LEASE_SLOTS.served_by(self._grant)]
+        """Return the handlers of LEASE_SLOTS and REQUEST_SLOTS."""
+        return [LEASE_SLOTS.served_by(self._grant), *self._lessor.handlers()]
 
     def close(self) -> None:
         """Stop renewing."""
+        self._lessee.close()
         for task in self._tasks.values():
             task.cancel()
 
+    def _hosts_changed(self) -> None:
+        for pool in self._limiter.pools.values():
+            if pool.queued:  # it may have been waiting for grants
+                self._wake(pool)
+
     def _wake(self, pool: Pool) -> None:
-        if pool.limits.per_cluster is not None and (pool not in self._tasks or self._tasks[pool].done()):
+        has_share = pool.limits.per_cluster is not None and not pool.is_leased
+        if has_share and (pool not in self._tasks or self._tasks[pool].done()):
             self._tasks[pool] = Context().run(create_task, self._run(pool))
 
     async def _run(self, pool: Pool) -> None:
         position = count()
-        while pool.queued or pool.share.has_leases:
+        while not pool.is_leased and (pool.queued or pool.share.has_leases):
             await asyncio.sleep(ROUND_S)
             pool.share.expire(asyncio.get_running_loop().time())
             pool.resize()
@@ -97,7 +109,7 @@ class SlotLeases:
         agent_type, tenant, wanted, held = request
         pool = self._limiter.shared_pool(agent_type)
         tenant_id = bytes.fromhex(tenant)
-        if pool is None or self._node.membership.get(tenant_id) is None:
+        if pool is None or pool.is_leased or self._node.membership.get(tenant_id) is None:
             return 0
         granted = pool.share.grant(tenant_id, wanted, held, demand=pool.demand, now_s=asyncio.get_running_loop().time())
         pool.resize()

@@ -5,10 +5,9 @@ import asyncio
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.support.mistakes import IDLE_HOSTS, TOO_MANY_HOSTS, messages_named
+from tests.support.mistakes import IDLE_HOSTS, messages_named
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import concurrency, placement, wait_for_signal
-from zmqagents.conversations import FunctionAdapter, host
 
 SLOW_BEATS = {"heartbeat_s": 1, "zmtp_heartbeat_s": 0.75}
 
@@ -78,30 +77,4 @@ async def test_jobs_that_wait_for_a_signal_are_no_load(wired, caplog):
     for _ in range(10):
         await first.submit("approval", AgentId("greeter", "default"))
     await asyncio.sleep(15)
-    assert caplog.messages == []
-
-
-@pytest.mark.parametrize(("limit", "warnings"), [(1, 2), (2, 0)])
-async def test_each_host_beyond_per_cluster_warns_once(wired, caplog, limit, warnings):
-    await add_hosts(wired, 2, greeter(concurrency(per_cluster=limit)))
-    await asyncio.sleep(35)
-    text = f"'greeter' has more hosts than per_cluster={limit}. Each keeps one slot, so 2 handlers"
-    assert [text in message for message in messages_named(caplog, TOO_MANY_HOSTS)] == [True] * warnings
-
-
-async def test_hosted_agent_beyond_per_cluster_is_named(wired, caplog):
-    async def reply(text: str) -> str:
-        return text
-
-    for _ in range(2):
-        await host(await wired.host(**SLOW_BEATS), reply, name="desk", adapter=FunctionAdapter, per_cluster=1)
-    await asyncio.sleep(35)
-    assert len(messages_named(caplog, TOO_MANY_HOSTS)) == len(caplog.messages) == 2
-
-
-async def test_successor_in_a_deploy_is_no_host_too_many(wired, caplog):
-    [old, _] = await add_hosts(wired, 2, greeter(concurrency(per_cluster=1)))
-    await asyncio.sleep(20)
-    await old.stop()
-    await asyncio.sleep(20)
     assert caplog.messages == []
