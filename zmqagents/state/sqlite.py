@@ -6,16 +6,19 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from functools import cache, partial
-from itertools import chain, compress
+from itertools import chain, compress, islice
 from pathlib import Path
 from typing import Any
 
 from zmqagents._logging import Log
 from zmqagents.errors import StoreError
 from zmqagents.state.chunked_rows import chunk_prefix
+from zmqagents.state.damage import decode_stored
 from zmqagents.state.engine import Engine, needs_space
 from zmqagents.state.reads import (
+    ALL,
     CountQueues,
     GetOutcomes,
     GetRecords,
@@ -74,7 +77,7 @@ SET version = excluded.version, queue = excluded.queue, due_ms = excluded.due_ms
 """
 _QUEUED = "FROM records INDEXED BY records_by_time WHERE queue = ? AND (due_ms, key) > (?, ?)"
 _BODY = "coalesce((SELECT body FROM bodies WHERE id = records.id), x'')"
-_GET_RECORD = f"SELECT {_RECORD}, {_BODY} FROM records WHERE key = ?"
+_GET_RECORD = f"SELECT {_RECORD}, {_BODY} FROM records WHERE key = ? LIMIT ?"
 _GET_ROW = f"SELECT {_ROW} FROM agents WHERE key = ?"
 _GET_OUTCOME = "SELECT value FROM outcomes WHERE key = ? AND message_id = ?"
 _LIST_OUTCOMES = """
@@ -225,18 +228,39 @@ class SqliteStore(Engine):
 def _result(db: sqlite3.Connection, read: Read) -> list[Any]:
     match read:
         case GetRecords(keys):
-            found = {row[0]: StoredRecord(*row) for key in keys for row in db.execute(_GET_RECORD, (key,))}
+            found = {row[0]: StoredRecord(*row) for key in keys for row in _page(db, _GET_RECORD, (key,), 1)}
             return [found.get(key) for key in keys]
         case GetOutcomes(asked):
             return [(db.execute(_GET_OUTCOME, pair).fetchone() or (None,))[0] for pair in asked]
         case ListRows(prefix, after, limit):
-            return list(map(Row._make, db.execute(_LIST_ROWS, (*key_range(prefix, after), limit))))
+            return list(map(Row._make, _page(db, _LIST_ROWS, key_range(prefix, after), limit)))
         case ListRecords(prefix, after, limit):
-            return [StoredRecord(*row) for row in db.execute(_LIST_RECORDS, (*key_range(prefix, after), limit))]
+            return [StoredRecord(*row) for row in _page(db, _LIST_RECORDS, key_range(prefix, after), limit)]
         case ListQueue(cursor, limit):
-            return [StoredRecord(*row) for row in db.execute(_LIST_QUEUE, (*cursor, limit))]
+            return [StoredRecord(*row) for row in _page(db, _LIST_QUEUE, cursor, limit)]
         case CountQueues(cursors, until_ms, limit):
             return [_count_queued(db, cursor, until_ms, limit) for cursor in cursors]
+
+
+def _page(db: sqlite3.Connection, query: str, arguments: Sequence[object], limit: int) -> list[Any]:
+    """Run a query that ends with a limit. A row whose key is no UTF-8 is skipped, and doesn't shorten the page."""
+    try:
+        return db.execute(query, (*arguments, limit)).fetchall()
+    except sqlite3.OperationalError as error:
+        if hasattr(error, "sqlite_errorcode"):  # it comes from SQLite, and not from Python's decoding
+            raise
+    db.text_factory = bytearray  # tells a text from a blob
+    try:
+        with closing(db.execute(query, (*arguments, ALL))) as rows:
+            decoded = (decode_stored(row[0].decode(errors="replace"), _with_texts, row) for row in rows)
+            return list(islice(filter(None, decoded), limit))
+    finally:
+        db.text_factory = str
+
+
+def _with_texts(row: Sequence[Any]) -> list[object]:
+    key, *rest = row  # a record is still of use with a damaged name of its queue
+    return [key.decode(), *(item.decode(errors="replace") if isinstance(item, bytearray) else item for item in rest)]
 
 
 def _count_queued(db: sqlite3.Connection, cursor: QueueCursor, until_ms: int, limit: int) -> QueueCount:

@@ -300,8 +300,18 @@ async def test_job_whose_consumed_signal_is_lost_is_a_dead_letter(start_host, da
         await job.result()
 
 
-@pytest.mark.parametrize("part", ["header", "body"])
-async def test_job_with_a_damaged_journal_is_a_dead_letter(start_host, data, part):
+@pytest.mark.parametrize(
+    ("part", "old", "new"),
+    [
+        ("header", b"kind", b"\xc1"),
+        ("header", b"pay", b"p\xe8y"),
+        ("header", b"pay", b"pby"),
+        ("header", b"outcome", b"outcomf"),
+        ("body", b"result", b"\xc1"),
+        ("body", b"builtins", b"b\xe8iltins"),
+    ],
+)
+async def test_job_with_a_damaged_journal_is_a_dead_letter(start_host, data, part, old, new):
     async def order(_):
         try:
             await step("pay", paid, "pay")
@@ -312,8 +322,9 @@ async def test_job_with_a_damaged_journal_is_a_dead_letter(start_host, data, par
     job = await (await start_host(Actor)).submit(script(order), ACTOR)
     await reach(job, "waiting")
     key = journal_of(key_of(str(ACTOR), Kind.JOB, job.id)) + "0"
-    data.table(key)[key] = data.table(key)[key]._replace(**{part: b"\xc1"})
+    entry = data.records[key]
+    data.records[key] = entry._replace(**{part: getattr(entry, part).replace(old, new)})
     await job.signal("go")
     with pytest.raises(JobFailedError, match="its journal is damaged"):
         await job.result()
-    assert not calls["refund"]
+    assert (calls["pay"], calls["refund"]) == (1, 0)
