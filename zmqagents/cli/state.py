@@ -245,7 +245,9 @@ def export(
 def import_(
     *,
     file: Annotated[str, typer.Argument(metavar="FILE", help="An export file; - reads the standard input.")],
-    partial: Annotated[bool, typer.Option("--partial", help="Accept an export that lacks its end.")] = False,
+    partial: Annotated[
+        bool, typer.Option("--partial", help="Accept empty input, or an export that lacks its end.")
+    ] = False,
     max_line: Annotated[int, typer.Option(metavar="MIB", min=1, help="The longest line to accept.")] = 256,
     url: StoreUrl = None,
     cluster: Cluster = None,
