@@ -242,7 +242,8 @@ def _batches(lines: Iterable[bytes]) -> Iterator[_Batch]:
         else:
             batch.records[key] = value
         size_bytes += len(line)
-        if sum(map(len, batch)) >= BATCH_ROWS or size_bytes >= BATCH_BYTES:
+        count = len(batch.rows) + len(batch.records) + len(batch.outcomes)
+        if count >= BATCH_ROWS or size_bytes >= BATCH_BYTES:
             yield batch
             batch = _Batch({}, {}, [])
             size_bytes = 0
