@@ -15,6 +15,8 @@ import re
 from collections.abc import AsyncIterator
 from typing import Any, BinaryIO
 
+import msgspec
+
 from zmqagents._input import CONVERT_ADVICE, ENCODING
 from zmqagents._platform.threads import in_daemon_thread
 from zmqagents.cli.session import CommandError
@@ -64,11 +66,11 @@ class Marks:
         self.lines += 1
         if "begin" in document:
             self._unfinished += 1
-            if document.pop("begin")["format"] > FORMAT:
+            if msgspec.convert(document.pop("begin")["format"], int) > FORMAT:
                 raise CommandError("a newer zmqagents wrote this export: upgrade to import it")
         if "end" in document:
             self._unfinished -= 1
-            self._announced += document.pop("end")["lines"]
+            self._announced += msgspec.convert(document.pop("end")["lines"], int)
         return document or None
 
     @property
