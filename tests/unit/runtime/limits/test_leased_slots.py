@@ -1,10 +1,10 @@
 """``per_cluster`` holds with more hosts than slots, also while hosts come and go."""
 
 import asyncio
+import itertools
 import random
 from collections import Counter
 from functools import partial
-from itertools import pairwise
 from unittest import mock
 
 import pytest
@@ -20,6 +20,7 @@ from zmqagents.runtime.limits import lessor
 from zmqagents.runtime.operations.requests import NoResponse, Operations
 
 SETTINGS = {"heartbeat_s": 1, "zmtp_heartbeat_s": 0.75, "drain_timeout_s": 30}
+NUMBERS = itertools.count()
 
 
 class Printer(RoutedAgent):
@@ -78,8 +79,10 @@ def shop(wired):
 
 
 def agent_at(host, agent_type="printer"):
+    """Return a new agent whose home is that host."""
     node = node_of(host)
-    return next(key for n in range(999) if node.directory.home(key := f"{agent_type}/{n}") == node.node_id)
+    keys = (f"{agent_type}/{number}" for number in NUMBERS)
+    return next(key for key in keys if node.directory.home(key) == node.node_id)
 
 
 def order(host, message="1", count=1, agent_type="printer"):
@@ -201,7 +204,7 @@ async def test_idle_host_accepts_one_call_without_a_queue(shop):
 async def test_rate_holds_with_more_hosts_than_starts(shop, limit):
     hosts = await shop.hosts(3, per_cluster=limit, per_minute=2)
     await finished(*(order(host, count=2) for host in hosts), within_s=200)
-    assert min(later - earlier for (_, earlier), (_, later) in pairwise(shop.starts)) > 30
+    assert min(later - earlier for (_, earlier), (_, later) in itertools.pairwise(shop.starts)) > 30
 
 
 @pytest.mark.parametrize("limit", [None, 5])
