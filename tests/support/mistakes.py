@@ -25,11 +25,10 @@ COPIED_STORE = "store-copied"
 IGNORED_EVENTS = "events-ignored"
 IMMOVABLE = "movable-ineffective"
 IDLE_HOSTS = "hosts-idle"
-TOO_MANY_HOSTS = "hosts-exceed-limit"
 SHARED_SESSION = "session-shared"
 SHARED_WORKFLOW = "workflow-shared"
 # No crash or partition causes these, so tools/chaos fails on them too.
-OF_DESIGN = (NOT_PERSISTED, IGNORED_EVENTS, IMMOVABLE, IDLE_HOSTS, TOO_MANY_HOSTS, SHARED_SESSION, COPIED_STORE)
+OF_DESIGN = (NOT_PERSISTED, IGNORED_EVENTS, IMMOVABLE, IDLE_HOSTS, SHARED_SESSION, COPIED_STORE)
 WARNINGS = (
     *OF_DESIGN,
     NO_SUBSCRIBERS,
