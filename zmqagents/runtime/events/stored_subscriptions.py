@@ -39,6 +39,7 @@ from zmqagents.runtime.operations.requests import Operations
 from zmqagents.runtime.schema import AGENT_SUBSCRIPTIONS, RECEIPT, subscriptions_of
 from zmqagents.runtime.serialization.exceptions import THE_STORE, mark_unavailable
 from zmqagents.runtime.tasks import Tasks
+from zmqagents.state.damage import decode_stored
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction, Write
 from zmqagents.state.store import Change
 
@@ -86,11 +87,8 @@ def _position_of(identity: str) -> int:
 
 def _decoded(records: Iterable[StoredRecord | None]) -> Iterator[_Stored]:
     for record in filter(None, records):
-        try:
-            header = _decode_header(record.header)
-        except ValueError, msgspec.DecodeError:  # it must not keep the others from being announced
-            logger.exception("subscription-damaged", "the stored subscription %.300r can't be read", record.key)
-        else:
+        header = decode_stored(record.key, _decode_header, record.header)
+        if header is not None:
             yield _Stored(RECEIPT.agent_in(record.key), header.identity, header.entry)
 
 
