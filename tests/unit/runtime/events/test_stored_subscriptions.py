@@ -394,7 +394,7 @@ async def test_damaged_record_does_not_hide_the_others(start, data, caplog):
     [record] = await store.get_records([key])
     await import_records(store, [record._replace(key=key + "0", header=b"\xc1")])
     assert await is_followed(await restart(start, host))
-    assert messages_named(caplog, "subscription-damaged")
+    assert messages_named(caplog, "record-unreadable")
 
 
 async def test_host_without_room_says_so_and_leaves_it_to_the_next(start, caplog, monkeypatch):
