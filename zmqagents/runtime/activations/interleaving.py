@@ -44,6 +44,8 @@ class OtherHandler:
 
     lineage: Collection[int] = ()
     """The message ids of this handler and of its direct and indirect callers."""
+    is_repeated_by_retry: bool = False
+    """Whether it is a call without an id of the application's, which would run again if its caller did."""
     has_begun: bool = False
     is_cut_off: bool = False
     has_left_no_changes: bool = False
@@ -95,6 +97,8 @@ class OtherChanges:
         self._position = position
         self._ticket_id = ticket_id
         self.has_warned = False
+        self.keeps_nested = False
+        """Whether a finished call of the holder to its own agent has left changes, which a retry would repeat."""
         self.is_holder_given_up: Callable[[], bool] = lambda: False
         """A function that returns whether the holder is a call whose caller has given up."""
         self.start_from(None)
@@ -222,8 +226,9 @@ class OtherChanges:
         is_part_of_holder = handler.is_cut_off and self._ticket_id in handler.lineage
         if is_part_of_holder:
             self._changes = deque(change for change in self._changes if change.author is not handler)
-        elif observed.is_in_doubt:
-            self._stays_mixed = True
+        else:
+            self.keeps_nested |= handler.is_repeated_by_retry and self._ticket_id in handler.lineage
+            self._stays_mixed |= observed.is_in_doubt
         self._separate()
 
     def _separate(self) -> None:

@@ -56,7 +56,10 @@ class Rollbacks:
             while not undoing.done():
                 with suppress(asyncio.CancelledError):
                     await asyncio.wait([undoing])
-            return undoing.result()
+            is_undone = undoing.result()
+            if is_undone and activation.pending_records is not None:  # the instance stays if its state is unchanged
+                activation.pending_records.discard()
+            return is_undone
 
     async def _undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> bool:
         agent = activation.agent

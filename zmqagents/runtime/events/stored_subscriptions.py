@@ -205,6 +205,9 @@ class StoredSubscriptions:
         new = _Stored(owner, identity, entry)
         if any(new.key in change.records for change in self._unsettled):
             return
+        for change in self._unsettled:
+            if change.added == identity:  # its first agent's rollback must no longer withdraw it
+                change.added = None
         with _as_state_error():
             if await self._store.get_records([new.key]) != [None]:
                 return
@@ -263,6 +266,8 @@ class StoredSubscriptions:
         """Count a change as begun, and undo it if the block raises before it is stored or waits for a commit."""
         if self._is_committed_with(activation):
             change.activation = activation
+        if activation is not None:
+            activation.seen_changes += 1  # so that its handler is not cut off, and finds its own change in a retry
         self._unsettled[change] = None
         self._touch(change.identities())
         try:

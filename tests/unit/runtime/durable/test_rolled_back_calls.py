@@ -43,6 +43,7 @@ class Deposit:
     fails_late: bool = False
     calls: str = ""
     """The gate of a call to another agent."""
+    passes_id: bool = False
 
 
 @dataclass
@@ -78,7 +79,8 @@ class Account(RoutedAgent):
         if message.nested:
             await self.send_message(Nested(message.nested), self.id)
         if message.calls:
-            await self.send_message(Work("bank", gate=message.calls), WORKER)
+            message_id = ctx.message_id if message.passes_id else None
+            await self.send_message(Work("bank", gate=message.calls), WORKER, message_id=message_id)
         started.append("deposit")
         await send_part("booked")
         if started.count("deposit") <= message.failures:
@@ -251,13 +253,36 @@ async def test_call_without_a_message_id_is_rolled_back_too(bank):
 
 @pytest.mark.parametrize("is_remote", [False, True])
 async def test_call_whose_nested_call_reaches_the_deadline_is_rolled_back(wired, start_host, is_remote):
-    host = await start_host(Account, Worker)
+    host = await start_host(Account, persistent(False)(type("Worker", (Worker,), {})))
     caller = await wired.host() if is_remote else host
     message = Deposit(gate="", calls="provider")
     with pytest.raises(TimeoutError):
         await caller.send_message(message, ANN, message_id="a", timeout_s=0.2)
     assert await caller.send_message(Deposit(0, gate=""), ANN) == 0
     assert await retried(caller, message) == {"balance": 100, "notes": []}
+
+
+@pytest.mark.parametrize("amount", [0, 100])
+@pytest.mark.parametrize("gate", ["bank", "provider"])  # the nested call has responded, or still runs
+async def test_retry_is_refused_if_it_would_call_a_persisted_agent_again(wired, start_host, gate, amount):
+    await start_host(Account)
+    await start_host(Worker)
+    caller = await wired.host()
+    gates["bank"].set()
+    with pytest.raises(TimeoutError):
+        await caller.send_message(Deposit(amount, calls=gate), ANN, message_id="a", timeout_s=5)
+    await caller.send_message(Deposit(0, gate=""), ANN)
+    with pytest.raises(DeliveryError, match=r"is not run again.*message_id=ctx\.message_id"):
+        await retried(caller, Deposit(amount, calls=gate))
+    assert ((await caller.agent_save_state(ANN))["balance"], started.count("bank")) == (0, 1)
+
+
+async def test_retry_runs_if_the_handler_passes_its_id_on(start_host):
+    host = await start_host(Account, Worker)
+    message = Deposit(calls="provider", passes_id=True)
+    await cut_off(host, await begin(host, message, "bank", message_id="a"))
+    assert await retried(host, message) == {"balance": 100, "notes": []}
+    assert started.count("bank") == 1
 
 
 async def test_call_that_raises_keeps_its_changes_and_its_exception(bank):
@@ -378,9 +403,11 @@ async def test_interleaved_call_that_races_with_the_rollback_is_kept_if_it_succe
     assert await retried(host) == {"balance": 100, "notes": [] if isinstance(error, StateError) else ["racing"]}
 
 
-async def test_answered_reentrant_call_keeps_its_changes(bank):
+async def test_answered_reentrant_call_keeps_its_changes_which_no_retry_repeats(bank):
     gates["nested"].set()
     await cut_off(bank, await begin(bank, Deposit(nested="nested"), message_id="a"))
+    with pytest.raises(DeliveryError, match="is not run again"):
+        await retried(bank, Deposit(nested="nested"))
     assert await bank.agent_save_state(ANN) == {"balance": 0, "notes": ["nested"]}
 
 

@@ -178,6 +178,25 @@ async def test_debit_is_not_hidden_by_a_credit_of_the_same_amount(host, by):
     assert await accounts_at_the_end(host) == {"checking": 100, "savings": 10}
 
 
+async def test_handler_that_has_changed_the_state_beside_another_finishes(host):
+    hung = await begin(host, Transfer(check="fraud"), "check")
+    await give_up(await begin(host, Transfer()))
+    await give_up(hung)
+    assert await accounts_at_the_end(host) == TRANSFERRED
+    assert started[-2:] == ["cancelled", "ended"]
+
+
+@pytest.mark.parametrize("is_callee_remote", [False, True])
+async def test_handler_finishes_if_its_retry_would_call_a_persisted_agent_again(start_host, is_callee_remote):
+    host = await start_host(Bank, *([] if is_callee_remote else [Worker]))
+    if is_callee_remote:
+        await start_host(Worker)
+    await time_out(host, Transfer(0), message_id="order-1")
+    gates["clearing"].set()
+    await host.send_message(Transfer(0), ANN, message_id="order-1")
+    assert started == ["check", "clearing", "ended"]
+
+
 async def test_debit_that_restores_the_stored_state_counts_as_a_change(start_host):
     host = await start_host(persistent(every_s=600)(bank()), Clearing)
     await host.send_message(Credit(0), ANN)
@@ -243,6 +262,25 @@ async def test_calls_that_only_read_do_not_keep_a_hung_handler_alive(caller):
     await caller.send_message(Credit(0), ANN)
     await give_up(call)
     assert started == ["check", "cancelled"]
+
+
+@pytest.mark.parametrize("by", ["call", "event", "earlier call"])
+async def test_change_of_another_handler_does_not_keep_a_hung_handler_alive(host, by):
+    await host.add_subscription(TypeSubscription("salaries", "bank"))
+    if by == "earlier call":
+        earlier = await begin(host, Transfer(check="slow"), "check")
+    call = await begin(host, Transfer(check="fraud"), "check")
+    if by == "call":
+        await host.send_message(Credit(5), ANN)
+    elif by == "event":
+        await host.publish_message(5, TopicId("salaries", "ann"))
+        await eventually(lambda: "salary" in started)
+    else:
+        gates["slow"].set()
+        gates["clearing"].set()
+        await earlier
+    await give_up(call)
+    assert started[-1] == "cancelled"
 
 
 async def test_handler_cannot_begin_a_change_after_it_was_cancelled(caller):

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.support.clusters import eventually
+from tests.support.clusters import eventually, instance_of
 from tests.unit.runtime.durable.workers import gates, started
 from zmqagents import JobConflictError, persistent
 
@@ -66,6 +66,10 @@ class Till(RoutedAgent):
 class Clerk(RoutedAgent):
     def __init__(self):
         super().__init__("Makes two charges for an order")
+
+    @rpc
+    async def on_text(self, message: str, ctx: MessageContext) -> None:
+        self.later = asyncio.create_task(self.on_order(Order(), ctx))
 
     @rpc
     async def on_order(self, message: Order, ctx: MessageContext) -> int:
@@ -152,6 +156,11 @@ async def test_conflict_is_found_before_a_commit_and_by_the_next_host(wired, sta
 async def test_handler_may_pass_its_own_id_on_with_several_messages(caller):
     for _ in range(2):
         assert await caller.send_message(Order(), CLERK, message_id="order-1") == 2
+
+
+async def test_task_may_pass_the_id_on_after_its_handler_has_ended(caller):
+    await caller.send_message("later", CLERK, message_id="order-1")
+    assert await instance_of(caller, str(CLERK)).later == 2
 
 
 async def test_id_that_a_handler_has_chosen_stands_for_one_message(caller):

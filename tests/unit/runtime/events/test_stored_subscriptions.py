@@ -69,6 +69,12 @@ class Reader(RoutedAgent):
             await Helper.register(self.runtime, name, lambda: Helper("Helps"))
             await self.runtime.add_subscription(TypeSubscription("tasks", name))
 
+    async def subscribe(self):
+        await self.runtime.add_subscription(TypeSubscription("news", "reader"))
+
+    async def pause(self):
+        await asyncio.sleep(5)
+
     async def hang(self):
         await asyncio.Event().wait()
 
@@ -406,3 +412,23 @@ async def test_host_without_room_says_so_and_leaves_it_to_the_next(start, caplog
         await start()
         await eventually(lambda: messages_named(caplog, "subscriptions-unannounced"))
     assert await is_followed(await start())
+
+
+@pytest.mark.parametrize("cls", [Reader, Serial])
+async def test_retry_of_a_call_that_has_only_subscribed_does_not_meet_its_own_subscription(start, data, cls):
+    host = await start(cls)
+    with pytest.raises(TimeoutError):
+        await host.send_message("subscribe pause", ANN, message_id="join", timeout_s=1)
+    await host.send_message("subscribe pause", ANN, message_id="join")
+    assert (await host.recipients(NEWS), len(stored(data))) == ([ANN], 1)
+
+
+async def test_rollback_of_the_first_agent_never_withdraws_a_shared_subscription(start):
+    host = await start(Serial)
+    first = asyncio.ensure_future(host.send_message("follow hang", ANN))
+    await asyncio.sleep(1)
+    await host.send_message("join", BOB)
+    first.cancel()
+    for _ in range(100):
+        await asyncio.sleep(0.05)
+        assert await host.recipients(TopicId("news", "bob")) == [BOB]
