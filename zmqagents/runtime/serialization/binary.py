@@ -73,13 +73,14 @@ class CborSerializer[T](StructuredSerializer[T]):
         self.read = _reader(cls, cbor2.loads)
 
 
-def _ignores_unknown_fields(cls: type[Any]) -> bool:
+def ignores_unknown_fields(cls: type[Any]) -> bool:
+    """Return whether a payload of this class can carry the unset tree."""
     return not issubclass(cls, RootModel) and getattr(cls, "model_config", {}).get("extra") in {None, "ignore"}
 
 
 def _writer(cls: type[Any], pack: Callable[[Any], bytes]) -> Callable[..., bytes]:
     instance = instance_of(cls)
-    carries_unset = _ignores_unknown_fields(cls)
+    carries_unset = ignores_unknown_fields(cls)
 
     def write(message: Any, zones: Any = None) -> bytes:
         data, tables = instance.dump(message, binary=True)
@@ -94,7 +95,7 @@ def _writer(cls: type[Any], pack: Callable[[Any], bytes]) -> Callable[..., bytes
 
 def _reader(cls: type[Any], unpack: Callable[[Part], Any]) -> Callable[[Part], Any]:
     instance = instance_of(cls)
-    carries_unset = _ignores_unknown_fields(cls)
+    carries_unset = ignores_unknown_fields(cls)
     may_correct = _CORRECTOR.concerns(cls, with_decimals=False)
 
     def read(payload: Part) -> Any:

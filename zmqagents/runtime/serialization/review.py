@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Any
 
-from pydantic import BaseModel
+from pydantic import BaseModel, PydanticUserError, TypeAdapter
 
 from zmqagents.protocol.wire.attached import Attached
 from zmqagents.runtime.serialization import json_text
@@ -25,7 +26,7 @@ from zmqagents.runtime.serialization.plain_data import SCALARS, has_only_scalars
 from zmqagents.runtime.serialization.pydantic_models import excludes_required_field, unset_tree
 from zmqagents.runtime.serialization.shape import UnfitError, bounded, is_ndarray
 from zmqagents.runtime.serialization.tagged.compiler import instance_of
-from zmqagents.runtime.serialization.validators import holds_validators
+from zmqagents.runtime.serialization.validators import has_validators, holds_validators
 from zmqagents.runtime.serialization.zones import ZONES
 
 # -- time zones ----------------------------------------------------------------------------------------------------
@@ -105,11 +106,29 @@ def _check_fields(value: Any, copy: Any) -> None:
             continue
         try:
             # NaN, an image, and a value that was converted to its declared type differ, but are written alike.
-            if _differs(member, other) and _written(value, name) != _written(copy, name):
+            is_changed = _differs(member, other) and _written(value, name) != _written(copy, name)
+            if is_changed and not _is_converted(value, name, other):
                 raise UnfitError(_advice(value, name))
         except UnfitError as error:
             error.path.insert(0, str(name))
             raise
+
+
+def _is_converted(owner: Any, name: str, arrived: Any) -> bool:
+    """Return whether a model's field has only got its declared type, as a URL does whose default is a string."""
+    sent = getattr(owner, name, None)
+    if not isinstance(owner, BaseModel) or type(sent) is type(arrived):
+        return False
+    try:
+        return _are_equal(_converter_of(owner.__class__, name)(sent), arrived)
+    except KeyError, ValueError, PydanticUserError:  # an extra field, an invalid value, or an arbitrary type
+        return False
+
+
+@lru_cache(maxsize=1024)
+def _converter_of(cls: Any, name: str) -> Callable[[Any], Any]:
+    annotation = cls.model_fields[name].annotation
+    return (lambda value: value) if has_validators(annotation) else TypeAdapter(annotation).validate_python
 
 
 def _are_equal(value: Any, copy: Any) -> bool:

@@ -7,12 +7,21 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, GetPydanticSchema, PlainValidator, WrapValidator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    GetPydanticSchema,
+    PlainValidator,
+    StringConstraints,
+    WrapValidator,
+)
 
 from zmqagents.runtime.serialization.annotations import contents, is_class, parts_and_fields, parts_of, reachable
 from zmqagents.runtime.serialization.rows import has_rows, is_table
 
 _ANNOTATED = (AfterValidator, BeforeValidator, PlainValidator, WrapValidator)
+_STRING_CHANGES = ("strip_whitespace", "to_lower", "to_upper")
 
 _TRUSTED_PACKAGES = frozenset(
     {"zmqagents", "pydantic", "sqlmodel", "autogen_core", "autogen_agentchat"}
@@ -22,8 +31,9 @@ _TRUSTED_PACKAGES = frozenset(
 
 
 def _has_validators(cls: Any) -> bool:
-    hooks = (hook for part in reachable(cls, _untrusted_parts) for hook in _hooks_of(part) if hook is not None)
-    return not all(map(_is_trusted, hooks))
+    parts = list(reachable(cls, _untrusted_parts))
+    hooks = (hook for part in parts for hook in _hooks_of(part) if hook is not None)
+    return not all(map(_is_trusted, hooks)) or any(map(_changes_strings, parts))
 
 
 has_validators: Callable[[Any], bool] = lru_cache(maxsize=4096)(_has_validators)
@@ -50,6 +60,14 @@ def _untrusted_parts(annotation: Any) -> list[Any]:
     if is_class(annotation) and _is_trusted(annotation):  # a lambda in its annotations may have no module
         return [inner for part in parts for inner in reachable(part, parts_of) if is_class(inner)]
     return parts
+
+
+def _changes_strings(part: Any) -> bool:
+    """Return whether pydantic strips strings there, or changes their case. Defaults and assignments escape that."""
+    if isinstance(part, StringConstraints):
+        return any(getattr(part, name) for name in _STRING_CHANGES)
+    config = getattr(part, "model_config", None) or getattr(part, "__pydantic_config__", None)
+    return isinstance(config, dict) and any(config.get(f"str_{name}") for name in _STRING_CHANGES)
 
 
 def _hooks_of(part: Any) -> list[Any]:

@@ -10,7 +10,15 @@ from autogen_core import AgentId, MessageContext, rpc
 
 from tests.support.clusters import eventually
 from tests.unit.runtime.durable.workers import WORKER, Serial, Work, Worker, done_by, gates, started
-from zmqagents import CallTimeoutError, JobCancelledError, JobFailedError, JobNotFoundError, RemoteCallError, Retry
+from zmqagents import (
+    CallTimeoutError,
+    JobCancelledError,
+    JobFailedError,
+    JobNotFoundError,
+    RemoteCallError,
+    Retry,
+    SerializationError,
+)
 
 DRAFTER = AgentId("drafter", "1")
 
@@ -127,6 +135,20 @@ async def test_job_that_leaves_an_unstorable_state_is_given_up_early(start_host,
         await job.result()
     assert (await job.status()).attempts == attempts
     assert await done_by(host, job.agent) == []
+
+
+async def test_job_whose_result_is_refused_is_not_retried(start_host):
+    class Careless(Worker):
+        @rpc
+        async def on_work(self, message: Work, ctx: MessageContext) -> dict:
+            started.append(message.name)
+            return {"receipt": object()}
+
+    host = await start_host(Careless)
+    job = await host.submit(Work("pay"), AgentId("careless", "1"), retry=Retry(attempts=3, backoff_s=0.01))
+    with pytest.raises(SerializationError, match="receipt"):
+        await job.result()
+    assert started == ["pay"]
 
 
 async def test_job_survives_another_job_that_corrupts_the_state(start_host):

@@ -31,7 +31,7 @@ from zmqagents.admin.raw import describe_response, json_payload
 from zmqagents.runtime.serialization.content_types import JSON, OF_AUTOGEN
 from zmqagents.runtime.serialization.opaque import OpaquePayload, OpaquePayloads
 from zmqagents.runtime.serialization.registry import PayloadRegistry
-from zmqagents.runtime.serialization.sameness import forms_of
+from zmqagents.runtime.serialization.sameness import are_equal_payloads, forms_of
 from zmqagents.sidecar.payloads import RelayedPayloads, opaque
 
 LONG = Decimal("1234567890.123456789")
@@ -275,3 +275,15 @@ def test_binary_format_keeps_decimals_nan_and_bytes_between_python_processes(ser
     cls = holder(kind, tuple[Line, PlainLine, float, float])
     message = cls(held=(Line(**VALUES), PlainLine(**VALUES), math.nan, -math.inf))
     assert repr(serializer(cls).deserialize(serializer(cls).serialize(message))) == repr(message)
+
+
+@pytest.mark.parametrize("body", [b'{"data":"aGk="}', b'{"amount":0.12345678901234567890123}'])
+def test_request_equals_itself_as_it_was_stored_without_a_mark(body):
+    class Transfer(BaseModel):
+        data: bytes = b""
+        amount: Decimal = Decimal(0)
+
+    registry = PayloadRegistry()
+    registry.add_class(Transfer)
+    retry = registry.encode(UnknownPayload("Transfer", "application/json", body), {})
+    assert are_equal_payloads(("Transfer", "application/json", body), retry, registry)

@@ -1,17 +1,20 @@
 """Which classes a value under ``Any`` may have, for its writer and for a reader that has never written it."""
 
+import collections
 import enum
 import json
 import re
 import sys
-from dataclasses import dataclass
+import types
+from dataclasses import dataclass, make_dataclass
 from http import HTTPStatus
 from typing import Any
 
+import msgpack
 import pytest
 from pydantic_core import core_schema
 
-from zmqagents import SerializationError
+from zmqagents import MsgpackSerializer, SerializationError
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.serialization.content_types import TAGGED_JSON
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
@@ -95,3 +98,14 @@ def test_key_finds_no_other_class_through_a_permitted_module(key):
     PayloadRegistry().add_factory(read)
     with pytest.raises(SerializationError, match="not part of any message"):
         read({}, key)
+
+
+def test_named_tuple_is_found_in_the_module_of_a_message_with_a_binary_format(monkeypatch):
+    module = types.ModuleType("plots")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    module.Point = collections.namedtuple("Point", "x y", module=module.__name__)  # noqa: PYI024
+    module.Plot = make_dataclass("Plot", [("data", Any)], module=module.__name__)
+    registry = PayloadRegistry()
+    registry.add(MsgpackSerializer(module.Plot))
+    payload = msgpack.packb({"$value": {"data": [1, 2]}, "$types": {"data": class_key(module.Point)}})
+    assert type(registry.decode("Plot", "application/msgpack", payload).data) is module.Point

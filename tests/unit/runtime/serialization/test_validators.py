@@ -166,7 +166,17 @@ def arrived(message, serializer=None):
     return registry.decode(*registry.encode(message, {}))
 
 
+class Trimmed(BaseModel, str_strip_whitespace=True):
+    separator: str = "\n"
+
+
+class Currency(BaseModel):
+    code: Annotated[str, pydantic.StringConstraints(to_upper=True)] = "eur"
+
+
 CHANGING = [
+    (Trimmed(), "separator"),
+    (Currency(), "code"),
     *((cls(amount=5), "amount") for cls in (Price, Total, Fee, Tip, AlwaysEqual, Tax)),
     (Basket(Item(amount=5)), "item.amount"),
     (Stamped(), "id"),
@@ -237,6 +247,24 @@ def test_default_that_a_validator_would_change_gets_its_own_advice():
         amount: Cents = 5
 
     with pytest.raises(SerializationError, match=r"amount: .* validate_default=True"):
+        PayloadRegistry().encode(Order(), {})
+
+
+@pytest.mark.parametrize("serializer", FORMATS)
+def test_default_that_only_gets_its_declared_type_passes(serializer):
+    class Site(BaseModel):
+        url: pydantic.HttpUrl = "https://a.example"
+        name: Annotated[str, AfterValidator(str.strip)] = ""
+
+    assert arrived(Site(), serializer).url == pydantic.HttpUrl("https://a.example")
+    assert arrived(Trimmed(separator=" , "), serializer).separator == ","
+
+
+def test_default_of_another_type_is_still_refused_if_a_validator_changes_it():
+    class Order(BaseModel):
+        amount: Cents = "5"
+
+    with pytest.raises(SerializationError, match="amount: a validator"):
         PayloadRegistry().encode(Order(), {})
 
 

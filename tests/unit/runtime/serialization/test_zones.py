@@ -92,6 +92,19 @@ def test_message_arrives_with_its_zone(message):
     assert repr(arrived(message)) == repr(message)
 
 
+class Strict(BaseModel, extra="forbid"):
+    at: datetime
+
+
+@pytest.mark.parametrize("serializer", FORMATS[1:])
+@pytest.mark.parametrize("make", [lambda at: Strict(at=at), lambda at: Open(at=at), RootModel[datetime]])
+def test_model_that_takes_no_unknown_field_keeps_its_zone_with_a_binary_format(make, serializer):
+    sender, receiver = (registry_for(make(NINE), serializer) for _ in range(2))
+    assert repr(receiver.decode(*sender.encode(make(NINE), {}))) == repr(make(NINE))
+    assert sender.encode(make(FIXED), {})[1] == serializer.data_content_type
+    assert sender.encode(make(NINE), {"*": [serializer.data_content_type]})[1] == serializer.data_content_type
+
+
 def test_zones_leave_the_rest_of_a_message_alone():
     assert arrived(Booking(at=NINE)).model_fields_set == {"at"}
     assert arrived(invoice(sent_at=NINE)).sent_at.tzinfo is BERLIN
