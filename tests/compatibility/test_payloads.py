@@ -12,6 +12,16 @@ from tests.compatibility.releases import PREVIOUS, run_python
 from tests.support.effort import soak
 from tests.support.processes import ROOT
 from zmqagents import __version__
+from zmqagents.runtime.serialization.content_types import JSON
+
+
+def is_changed_for_other_languages(own, other):
+    """A reader of only plain JSON no longer gets null or a string for NaN, and gets Base64 for a model's bytes."""
+    if own is None or other is None:
+        return False
+    if "no infinity or NaN" in own[0]:
+        return any(form in other[0] for form in ("null", 'inf"', '"nan"', "SerializationError"))
+    return "invalid utf-8 sequence" in other[0] and ("/w==" in own[0] or "SerializationError" in own[0])
 
 
 @pytest.mark.slow
@@ -24,6 +34,8 @@ def test_generated_messages_keep_their_payloads_and_identities(previous, monkeyp
 
     assert (theirs["version"], ours["version"]) == (PREVIOUS, __version__)
     for own, other in zip(ours["messages"], theirs["messages"], strict=True):
+        if is_changed_for_other_languages(own.get(JSON), other.get(JSON)):
+            del own[JSON], other[JSON]
         assert own == other
     kinds = Counter(kind for message in ours["messages"] for kind in message["kinds"])
     assert min(kinds[kind] for kind in ("plain", "unset", "types", "sorted", "refused")) > count / 100

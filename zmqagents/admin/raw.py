@@ -17,7 +17,7 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from zmqagents._text import check_text
-from zmqagents.runtime.api.serialization import NULL_NAME, VALUE_NAMES, as_foreign, content_types, parse_exactly
+from zmqagents.runtime.api.serialization import NULL_NAME, VALUE_NAMES, content_types, parse_exactly
 
 JSON = content_types.JSON
 DEFAULT = "default"  # AutoGen's default for an agent's key and a topic's source
@@ -46,7 +46,8 @@ def json_payload(text: str, type_name: str | None = None) -> tuple[str, str, byt
     Without ``type_name`` it is plain JSON. Raises the errors of ``json_message``.
     """
     content = json_message(type_name or NULL_NAME, text).payload
-    return as_foreign((type_name or VALUE_NAMES[type(json.loads(content))], JSON, content), {})
+    name = type_name or VALUE_NAMES[type(json.loads(content))]
+    return name, JSON, content if name in VALUE_NAMES.values() else content_types.marked(JSON, content)
 
 
 def describe_response(response: Any) -> dict[str, Any]:

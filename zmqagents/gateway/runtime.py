@@ -15,10 +15,11 @@ from zmqagents.errors import ConfigError
 from zmqagents.gateway.tracing import tracer_provider
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.serialization import JSON, OpaquePayload, OpaquePayloads, PayloadRegistry, content_types
+from zmqagents.runtime.api.serialization import OpaquePayload, OpaquePayloads, PayloadRegistry, content_types
 
 __all__ = ["JSON", "PROTOBUF", "OpaquePayload", "OpaqueRuntime"]
 
+JSON = content_types.JSON
 PROTOBUF = content_types.PROTOBUF
 
 

@@ -19,7 +19,7 @@ from pydantic_core import to_json
 
 from zmqagents.langgraph_log.entries import pieces_of
 from zmqagents.runtime.api.records import Payload
-from zmqagents.runtime.api.serialization import JSON, json_text
+from zmqagents.runtime.api.serialization import content_types, json_text
 
 EARLIER_ITEMS = "(earlier items)"
 UNREADABLE = "(not shown: it includes a file or an earlier turn's value, or has a custom serializer)"
@@ -103,7 +103,7 @@ class GraphWrites:
             if not channel.startswith(_ROUTING_CHANNELS):
                 written.setdefault(_CHANNEL_LABELS.get(channel, channel), []).append(_decode(channel, value))
         values = {channel: items if len(items) > 1 else items[0] for channel, items in written.items()}
-        return "", JSON, to_json(values, bytes_mode="base64", inf_nan_mode="strings", fallback=str)
+        return "", content_types.JSON, to_json(values, bytes_mode="base64", inf_nan_mode="strings", fallback=str)
 
 
 def _decode(channel: str, value: _Value) -> Any:

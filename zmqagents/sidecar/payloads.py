@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 import msgspec
 
 from zmqagents.protocol.wire.frames import MessagePayload
 from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.api.serialization import JSON, Accepts, OpaquePayload, OpaquePayloads, as_foreign, content_types
+from zmqagents.runtime.api.serialization import OpaquePayload, OpaquePayloads, content_types
 
 
 class _Tagged(msgspec.Struct):
@@ -20,7 +19,7 @@ def opaque(type_name: str, content_type: str, payload: MessagePayload) -> Opaque
     """Wrap a payload in a class of its own name, which statistics, spans and ``inspect`` then show."""
     data = content_types.unmarked(content_type, bytes(payload))
     if content_type == content_types.TAGGED_JSON:  # a stored message, whose sender didn't know that C# would read it
-        content_type, data = JSON, bytes(msgspec.json.decode(data, type=_Tagged).value)
+        content_type, data = content_types.JSON, bytes(msgspec.json.decode(data, type=_Tagged).value)
     return OpaquePayload.named(type_name)(type_name, content_type, data)
 
 
@@ -28,7 +27,7 @@ class RelayedPayloads(OpaquePayloads):
     """Announces the content types that the C# hosts read, so that senders write what a direct call would carry."""
 
     def __init__(self) -> None:
-        super().__init__((JSON, content_types.OCTETS, content_types.PROTOBUF))
+        super().__init__((content_types.JSON, content_types.OCTETS, content_types.PROTOBUF), is_foreign=True)
         self._of_hosts: dict[str, tuple[str, ...]] = {}
 
     def learn(self, hosts: Iterable[Record]) -> bool:
@@ -40,11 +39,6 @@ class RelayedPayloads(OpaquePayloads):
     def readable(self) -> dict[str, tuple[str, ...]]:
         """Return the content types by type name, for this process's record."""
         return super().readable() | self._of_hosts
-
-    def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, bytes]:
-        """Encode a message, and mark it as foreign: a Python receiver or a store doesn't see that it is from C#."""
-        name, content_type, payload = super().encode(message, accepts)
-        return as_foreign((name, content_type, bytes(payload)), accepts)
 
     def decode(self, type_name: str, content_type: str, payload: MessagePayload) -> OpaquePayload:
         """Wrap a payload of any content type. Only its C# reader can tell whether it is valid."""

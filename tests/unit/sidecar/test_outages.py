@@ -17,8 +17,9 @@ from zmqagents import BackpressureError, MessageTooLargeError, PeerLost, RemoteC
 from zmqagents.errors import StateStoreError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.runtime.api.client import internals_of
-from zmqagents.runtime.api.serialization import JSON, OpaquePayloads, content_types
+from zmqagents.runtime.api.serialization import OpaquePayloads, content_types
 from zmqagents.runtime.schema import MESSAGE
+from zmqagents.runtime.serialization.content_types import JSON
 from zmqagents.runtime.serialization.exceptions import THE_STORE, UNAVAILABLE, ExceptionRegistry
 from zmqagents.sidecar import setup
 from zmqagents.sidecar.payloads import opaque

@@ -35,7 +35,7 @@ from zmqagents.errors import InvalidAnswerError
 from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 from zmqagents.runtime.api.current_job import current_run
 from zmqagents.runtime.api.jobs import time_of
-from zmqagents.runtime.api.serialization import JSON, json_text
+from zmqagents.runtime.api.serialization import content_types, json_text
 
 REPEAT_MS = 5_000  # for so long, a user can't write after the declining turn has failed
 
@@ -97,7 +97,7 @@ class Deadlines:
         if closed is not None and closed != opened:
             self.delete(closed.request_id)
         if opened is not None and closed != opened:
-            query = ConversationQuery.__name__, JSON, json_text.encode({"deadline_of": opened.request_id})
+            query = ConversationQuery.__name__, content_types.JSON, json_text.encode({"deadline_of": opened.request_id})
             internals_of(self.runtime).remind_with_state(
                 str(self.agent), _name_of(opened.request_id), query, due_ms=opened.due_ms, every_ms=REPEAT_MS
             )

@@ -20,7 +20,7 @@ from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.runtime.api.agents import send_part
 from zmqagents.runtime.api.current_job import send_piece
 from zmqagents.runtime.api.records import Payload
-from zmqagents.runtime.api.serialization import JSON
+from zmqagents.runtime.api.serialization import content_types
 
 
 class _TextFrom(Struct, frozen=True, gc=False):
@@ -65,6 +65,6 @@ async def send_text(_: ToolErrors, part: TurnPart) -> None:
 def _encode(message: ConversationPart) -> Payload | None:
     """Encode a part faster than the runtime, which spends most of its time on proving that JSON loses nothing."""
     try:
-        return ConversationPart.__name__, JSON, json.encode(message)
+        return ConversationPart.__name__, content_types.JSON, json.encode(message)
     except UnicodeEncodeError, TypeError:  # a lone surrogate, or a subclass of str
         return None

@@ -13,7 +13,7 @@ from zmqagents.protocol.wire.frames import MessagePayload
 from zmqagents.runtime.serialization.attachments import Encoded
 from zmqagents.runtime.serialization.content_types import unmarked
 from zmqagents.runtime.serialization.exceptions import wire_text
-from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry, encode_unchanged
+from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry, as_foreign, encode_unchanged
 
 
 class OpaquePayload(UnknownPayload):
@@ -38,8 +38,10 @@ def shown_class(message: Any) -> type:
 class OpaquePayloads(PayloadRegistry):
     """Reads every message as an ``OpaquePayload``, in one of the content types that its final reader knows."""
 
-    def __init__(self, content_types: tuple[str, ...]) -> None:
+    def __init__(self, content_types: tuple[str, ...], *, is_foreign: bool = False) -> None:
+        """With ``is_foreign``, what it encodes is marked, since a receiver or a store can't see that it is from C#."""
         super().__init__()
+        self._is_foreign = is_foreign
         self._content_types = content_types
 
     def readable(self) -> dict[str, tuple[str, ...]]:
@@ -52,9 +54,9 @@ class OpaquePayloads(PayloadRegistry):
 
     def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, Encoded]:
         """Encode a message, passing an opaque payload through unchanged."""
-        if isinstance(message, OpaquePayload):
-            return encode_unchanged(message, accepts)
-        return super().encode(message, accepts)
+        encode = encode_unchanged if isinstance(message, OpaquePayload) else super().encode
+        name, content_type, payload = encoded = encode(message, accepts)
+        return as_foreign((name, content_type, bytes(payload)), accepts) if self._is_foreign else encoded
 
     def from_foreign(self, type_name: str, content_type: str, payload: MessagePayload) -> MessagePayload:
         """Return the payload as it is, since no Python class of this process reads it."""

@@ -20,7 +20,7 @@ from zmqagents import (
 from zmqagents.runtime.durable.core.message import DAY_MS, RetryPolicy
 from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
 from zmqagents.runtime.durable.retention import purge
-from zmqagents.runtime.durable.store.approvals import Answer, read_requests
+from zmqagents.runtime.durable.store.approvals import Answer, read_listed
 from zmqagents.runtime.runtime import internals_of
 from zmqagents.runtime.schema import OWNED
 
@@ -137,13 +137,13 @@ async def test_user_reaches_no_factory_event_reminder_or_task_that_outlives_its_
 
 async def test_request_that_is_decided_while_the_inbox_is_read_is_not_listed(host, monkeypatch):
     async def decide_and_read(*arguments):
-        monkeypatch.setattr(reader, read_requests)
+        monkeypatch.setattr(reader, read_listed)
         await decide(host, request, True)
-        return await read_requests(*arguments)
+        return await read_listed(*arguments)
 
     await waiting(host, claim)
     [request] = await inbox(host)
-    monkeypatch.setattr(reader := f"{read_requests.__module__}.read_requests", decide_and_read)
+    monkeypatch.setattr(reader := f"{read_listed.__module__}.read_listed", decide_and_read)
     assert await inbox(host) == []
 
 
