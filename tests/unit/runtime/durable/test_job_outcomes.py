@@ -15,6 +15,7 @@ from zmqagents import (
     JobCancelledError,
     JobFailedError,
     JobNotFoundError,
+    MessageTooLargeError,
     RemoteCallError,
     Retry,
     SerializationError,
@@ -137,18 +138,23 @@ async def test_job_that_leaves_an_unstorable_state_is_given_up_early(start_host,
     assert await done_by(host, job.agent) == []
 
 
-async def test_job_whose_result_is_refused_is_not_retried(start_host):
+@pytest.mark.parametrize(
+    ("receipt", "error", "runs"),
+    [(object(), SerializationError, 1), ("x" * 2**21, MessageTooLargeError, 3)],
+    ids=["unserializable", "large"],
+)
+async def test_job_with_a_refused_result_is_retried_only_for_its_size(start_host, receipt, error, runs):
     class Careless(Worker):
         @rpc
         async def on_work(self, message: Work, ctx: MessageContext) -> dict:
             started.append(message.name)
-            return {"receipt": object()}
+            return {"receipt": receipt}
 
-    host = await start_host(Careless)
+    host = await start_host(Careless, max_message_bytes=2**20)
     job = await host.submit(Work("pay"), AgentId("careless", "1"), retry=Retry(attempts=3, backoff_s=0.01))
-    with pytest.raises(SerializationError, match="receipt"):
+    with pytest.raises(error):
         await job.result()
-    assert started == ["pay"]
+    assert started == ["pay"] * runs
 
 
 async def test_job_survives_another_job_that_corrupts_the_state(start_host):
