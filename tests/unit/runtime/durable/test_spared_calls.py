@@ -305,6 +305,26 @@ async def test_deadline_holds_if_the_caller_is_lost(wired, host):
     assert started == ["check", "clearing", "cancelled"]
 
 
+@pytest.mark.parametrize(
+    ("amount", "lasts_s", "times_out"), [(0, 0.5, True), (10, 0.5, True), (0, 9, True), (10, 9, False)]
+)
+async def test_call_of_a_background_task_times_out_unless_its_handler_is_spared(start_host, amount, lasts_s, times_out):
+    tasks = []
+
+    @rpc
+    async def on_credit(self, message: Credit, ctx: MessageContext) -> None:
+        tasks.append(asyncio.create_task(self.send_message(Work("clearing", gate="clearing"), WORKER)))
+        self.accounts["checking"] += message.amount
+        await asyncio.sleep(lasts_s)
+
+    host = await start_host(bank(on_credit=on_credit), Clearing)
+    await asyncio.gather(host.send_message(Credit(amount), ANN, timeout_s=1), return_exceptions=True)
+    await asyncio.sleep(20)
+    gates["clearing"].set()
+    [outcome] = await asyncio.gather(*tasks, return_exceptions=True)
+    assert type(outcome) is (CallTimeoutError if times_out else str)
+
+
 async def test_large_state_is_compared_for_a_call_with_a_deadline(start_host):
     host = await start_host(persistent(every_s=5)(bank(padding="x" * MAX_COMPARED_BYTES)), Clearing)
     await host.send_message(Credit(0), ANN)
