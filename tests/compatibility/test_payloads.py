@@ -4,6 +4,7 @@ No capture could show this: the order of a set depends on the version of Python,
 """
 
 import json
+import re
 from collections import Counter
 
 import pytest
@@ -17,11 +18,12 @@ from zmqagents.runtime.serialization.content_types import JSON
 
 def is_changed_for_other_languages(own, other):
     """A reader of only plain JSON no longer gets null or a string for NaN, and gets Base64 for a model's bytes."""
-    if own is None or other is None:
+    if JSON not in own or JSON not in other:
         return False
-    if "no infinity or NaN" in own[0]:
-        return any(form in other[0] for form in ("null", 'inf"', '"nan"', "SerializationError"))
-    return "invalid utf-8 sequence" in other[0] and ("/w==" in own[0] or "SerializationError" in own[0])
+    now, before = own[JSON][0], other[JSON][0]
+    if "no infinity or NaN" in now:
+        return bool(re.search(r"\b(inf|nan)\b", other["repr"]))
+    return "invalid utf-8 sequence" in before and ("/w==" in now or "surrogates not allowed" in now)
 
 
 @pytest.mark.slow
@@ -34,7 +36,7 @@ def test_generated_messages_keep_their_payloads_and_identities(previous, monkeyp
 
     assert (theirs["version"], ours["version"]) == (PREVIOUS, __version__)
     for own, other in zip(ours["messages"], theirs["messages"], strict=True):
-        if is_changed_for_other_languages(own.get(JSON), other.get(JSON)):
+        if is_changed_for_other_languages(own, other):
             del own[JSON], other[JSON]
         assert own == other
     kinds = Counter(kind for message in ours["messages"] for kind in message["kinds"])
