@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections import deque
 
+from zmqagents.config import DEFAULT_ZMTP_TIMEOUT_S
+
 PACKET_BYTES = 1_400
 PACKET_OVERHEAD_BYTES = 100  # the headers of TCP/IP and Ethernet, and CURVE's
 PING_BYTES = 10
@@ -89,5 +91,5 @@ class Crossing:
         self._carry_part(
             connection.listener, PING_BYTES, lambda: self._carry_part(connection.dialler, PING_BYTES, None)
         )
-        network.after(connection.heartbeat_s, expire)
+        network.after(DEFAULT_ZMTP_TIMEOUT_S, expire)
         network.after(connection.heartbeat_s, self._ping)

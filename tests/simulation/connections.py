@@ -12,17 +12,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence, Sized
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
+from zmqagents.config import DEFAULT_ZMTP_HEARTBEAT_S, DEFAULT_ZMTP_TIMEOUT_S
 from zmqagents.protocol.wire.ids import NodeId
-from zmqagents.transport.zeromq.stopwatch import SLOW_S
 
 if TYPE_CHECKING:
     from tests.simulation.network import Network
 
 FIRST_DIAL_WAIT_S = 0.05
 LAST_DIAL_WAIT_S = 1.0
-HEARTBEAT_S = 0.75  # the interval of PINGs, and their timeout
-OVERLOADED_HEARTBEAT_S = 5.0
-ZMTP_TIMEOUT_S = 2 * HEARTBEAT_S
+HEARTBEAT_S = DEFAULT_ZMTP_HEARTBEAT_S
+ZMTP_TIMEOUT_S = HEARTBEAT_S + DEFAULT_ZMTP_TIMEOUT_S  # the longest silence
 LOSS_SEEN_AFTER_S = 0.002
 HANDSHAKE_S = 0.003
 HANDSHAKE_ROUND_TRIPS = 3  # after the one of TCP
@@ -50,12 +49,6 @@ class Host(Protocol):
 
     def shaken(self, source: NodeId, connection: Connection) -> None:
         """A connection that ``source`` has dialled is complete; its program need not know yet."""
-
-    def handed_over(self, source: NodeId, connection: Connection) -> None:
-        """The connection has replaced an open one of ``source``."""
-
-    def slow_handshake(self, endpoint: str) -> None:
-        """A handshake that it has dialled was slow."""
 
     def hung_up(self) -> None:
         """A connection that somebody else had dialled has ended."""
@@ -196,7 +189,7 @@ class Dial:
         round_trip_s = network.round_trip_s(self.owner, listener)
         takes_s = HANDSHAKE_S + network.delay_s() + HANDSHAKE_ROUND_TRIPS * round_trip_s
         takes_s = max(takes_s, listener.admits_from_s - network.now_s)
-        network.after(round_trip_s + takes_s, lambda: finish(listener, takes_s > SLOW_S))
+        network.after(round_trip_s + takes_s, lambda: finish(listener, takes_s > 1))
 
     def _shake_hands(self, listener: Host, is_slow: bool) -> None:
         if self.closed or not self.owner.alive:
@@ -207,36 +200,15 @@ class Dial:
             self._attempt()
             return
         network.hand_over(self)
-        self._connect(listener, is_slow)
+        self._connect(listener)
 
-    def _connect(self, listener: Host, is_slow: bool) -> None:
+    def _connect(self, listener: Host) -> None:
         network = self._network
         self.connection = Connection(network, self.owner, listener, self)
         network.connections.append(self.connection)
         self._wait_s = FIRST_DIAL_WAIT_S
         listener.shaken(self.owner.node_id, self.connection)
         self._tell(self._events.up)
-        if is_slow:
-            self._tell(lambda: self.owner.slow_handshake(self.endpoint))
-
-    def renew(self) -> None:
-        """Replace a connection whose heartbeat is outdated. One for data stays open until its successor is up."""
-        old = self.connection
-        if not self.is_up or old.heartbeat_s == self.owner.heartbeat_s:
-            return
-        if self.kind == "gossip":
-            old.close()
-            return
-
-        def replace(listener: Host, is_slow: bool) -> None:
-            if old.open and not self._network.is_silent(self.owner, listener):
-                old.open = False
-                self._network.connections = [one for one in self._network.connections if one is not old]
-                self._connect(listener, is_slow)
-                listener.handed_over(self.owner.node_id, self.connection)
-                listener.hung_up()
-
-        self._begin_handshake(old.listener, replace)
 
     def lost(self) -> None:
         """The connection broke."""

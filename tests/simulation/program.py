@@ -34,13 +34,6 @@ class Program:
     def shaken(self, source: NodeId, connection: Connection) -> None:
         """A connection with our ROUTER is complete: libzmq knows it by the routing id."""
 
-    def handed_over(self, source: NodeId, connection: Connection) -> None:
-        """Our ROUTER gives the routing id of an open connection to this one."""
-        self._accepted[source] = connection
-
-    def slow_handshake(self, endpoint: str) -> None:
-        """A handshake that we have dialled was slow."""
-
     def hung_up(self) -> None:
         """A connection with our ROUTER has ended."""
 

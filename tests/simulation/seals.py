@@ -146,8 +146,8 @@ class Sealer(Seals):
         self.sealing.network.tap(parts)
         self.shell.node.receive(path, parts, now_s)
 
-    def seal_was_stale(self, node_id):
-        self.shell.node.seal_was_stale(node_id)
+    def seal_was_stale(self, node_id, now_s):
+        self.shell.node.seal_was_stale(node_id, now_s)
 
     def receive_from_forwarder(self, path, parts, now_s):
         self.shell.node.receive_from_forwarder(path, parts, now_s)

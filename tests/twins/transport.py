@@ -170,15 +170,6 @@ class Dial:
             self._next = self._loop.call_later(self._wait_ms / 1_000, self._attempt)
             self._reports.down()
 
-    def renew(self) -> None:
-        """Replace the wire of a path without reporting it down, unless a fault prevents a new one."""
-        old = self.wire
-        hub, here, there = self.owner.hub, self.owner.node_id, old.listener.node_id
-        if hub.listener(self._endpoint) is old.listener and hub.passes(here, there) and hub.passes(there, here):
-            self.wire = Wire(hub, self, old.listener)
-            old.listener.connected(self.wire)  # which ends the old one
-            self._next = self._loop.call_soon(self._reports.up)
-
     def _attempt(self) -> None:
         hub, here = self.owner.hub, self.owner.node_id
         listener = hub.listener(self._endpoint)
@@ -238,7 +229,7 @@ class Wire:
         self.dial = dial
         self.listener = listener
         self._hub = hub
-        self.timeout_ms = dial.owner.timeout_ms
+        self.timeout_ms = dial.owner.options.zmtp_timeout_ms
         self._expiry: asyncio.TimerHandle | None = None
         here, there = dial.owner.node_id, listener.node_id
         self.there = Pipe(hub, here, there, dial.limit, partial(listener.accept, self))
@@ -278,7 +269,6 @@ class MemoryTransport:
         self.hub = hub
         self.node_id: NodeId = b""
         self.options = TransportOptions()
-        self._is_overloaded = False
         self._ports: list[int] = []
         self._events: TransportEvents | None = None  # None: not bound, or closed
         self._paths: dict[int, Dial | None] = {}  # None: its endpoint can't be dialled
@@ -360,24 +350,6 @@ class MemoryTransport:
         if parts[0].startswith(GOSSIP_PREFIX):
             for wire in self._subscribers:
                 wire.back.put(parts)
-
-    @property
-    def timeout_ms(self):
-        """That of new connections."""
-        options = self.options.for_overload() if self._is_overloaded else self.options
-        return options.zmtp_timeout_ms
-
-    def set_overloaded(self, *, is_overloaded):
-        self._is_overloaded = is_overloaded
-
-    def renew(self, target):
-        dial = self._paths.get(target) or self._subscriptions.get(target)
-        if dial is None or dial.wire is None or dial.wire.timeout_ms == self.timeout_ms:
-            return
-        if dial.gossip:
-            dial.wire.lose()
-        else:
-            dial.renew()
 
     async def refuses(self, endpoint):
         return self.hub.listener(endpoint) is None

@@ -46,7 +46,7 @@ class SealedPaths:
         try:
             opened = self._seals.open(parts)
         except StaleSealError as error:
-            node.seal_was_stale(error.source)
+            node.seal_was_stale(error.source, now_s)
             raise
         if opened is not None:
             node.receive(path, opened, now_s)

@@ -189,7 +189,7 @@ class Candidates:
         self._direct_attempts += candidate.reason is Reason.FORWARDED
 
     def _try_s(self, reason: Reason) -> float:
-        return self._state.stretch * RULES[reason].try_s
+        return self._state.limits.stretch * RULES[reason].try_s
 
     def _postpone(self, candidate: Candidate, now_s: float, *, soon: bool = False) -> None:
         """End the attempt and schedule the next one, with exponential backoff unless ``soon``."""

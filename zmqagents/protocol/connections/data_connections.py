@@ -113,9 +113,9 @@ class DataConnections:
         self.detach(connection)
         del self._by_path[path]
 
-    def up(self, connection: DataConnection) -> Peer | None:
+    def up(self, connection: DataConnection, now_s: float) -> Peer | None:
         """Record a completed handshake. Returns the peer, if it is known."""
-        connection.dial.succeeded()
+        connection.dial.succeeded(now_s)
         if connection.node_id is None:
             return None
         peer = self._state.peer(connection.node_id)
@@ -124,9 +124,9 @@ class DataConnections:
 
     def down(self, connection: DataConnection, now_s: float) -> Peer | None:
         """Record a lost or refused connection, whose socket reconnects. Returns the peer whose path broke, if any."""
-        connection.dial.lost(now_s)
-        connection.refused = False
         peer = self.peer_on(connection.path)
+        connection.dial.lost(now_s, heard_s=math.inf if peer is None else peer.heard_s)
+        connection.refused = False
         if peer is None or peer.dialled != connection.path or not peer.dialled_up:
             return None
         peer.dialled_up = False
@@ -161,7 +161,7 @@ class DataConnections:
             if connection.again_s is not None:
                 if connection.again_s <= now_s:
                     self.reopen(connection)
-            elif connection.dial.is_overdue(now_s, stretch=self._state.stretch):
+            elif connection.dial.is_overdue(now_s, stretch=self._state.limits.stretch):
                 connection.dial.move(now_s)
                 self.reopen(connection)
 

@@ -2,20 +2,28 @@
 
 If a process has died and another has taken its port, two records name one endpoint. Both members share the connection,
 so its state proves nothing about either; the one that sends no gossip is dead.
+
+**First handshakes are paced.** Forty members that start together need 1,560 connections. If they dial them all at once,
+PONGs wait behind the handshakes, connections time out, and more handshakes follow. With two at a time in each process,
+a fast machine still has its mesh in a moment, and a slow one builds it at its own pace.
 """
 
 from __future__ import annotations
 
 import math
+from heapq import nsmallest
 
 from zmqagents.protocol.effects import Subscribe, Unsubscribe
-from zmqagents.protocol.liveness.dial import Dial
+from zmqagents.protocol.liveness.dial import EXTRA_HANDSHAKES, MAX_HANDSHAKE_S, Dial
+from zmqagents.protocol.members.overlay import CLIQUE_MAX
 from zmqagents.protocol.state import NodeState
-from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.ids import NodeId, scattered
 from zmqagents.protocol.wire.records import Record
 
 SILENT_BEATS = 3  # missed heartbeats on a connection that is up: another node's PUB may be at that endpoint
 UNHEARD_BEATS = 3.5  # heartbeats that a PUB has missed before a forwarder is asked for them: one may be lost or late
+MAX_OPENING = 2  # first handshakes at a time, in a cluster of more than CLIQUE_MAX
+OPENS_WITHIN_S = 1.0  # or longer if the last one was slow; after that, the member is probably behind NAT
 
 
 class GossipConnections:
@@ -26,6 +34,10 @@ class GossipConnections:
         self.wanted: dict[NodeId, None] = {}
         """Members whose gossip we want, directly or by a forwarder."""
         self._dials: dict[NodeId, Dial] = {}
+        self.queued: dict[NodeId, Dial] = {}
+        """The dials that wait for their turn. They are no evidence yet."""
+        self._opening: list[NodeId] = []
+        self._opens_within_s = OPENS_WITHIN_S
         self._users: dict[str, list[NodeId]] = {}
         self._shared_since_s: dict[str, float] = {}
 
@@ -59,18 +71,17 @@ class GossipConnections:
     # -- subscriptions -----------------------------------------------------------------------------------------
 
     def subscribe(self, record: Record, now_s: float) -> None:
-        """Subscribe to the member's gossip at the endpoints of its current record."""
+        """Subscribe to the member's gossip at the endpoints of its current record. Call ``dial_queued`` afterwards."""
         node_id = record.node_id
         self.wanted[node_id] = None
         own = self._state.membership.own.gossip_endpoints  # a connection with our own PUB is no evidence
         endpoints = tuple(endpoint for endpoint in record.gossip_endpoints if endpoint not in own)
-        known = self._dials.get(node_id)
+        known = self._dials.get(node_id) or self.queued.get(node_id)
         if known is not None and known.endpoints == endpoints:
             return
         self._drop(node_id)
         if endpoints:
-            self._dials[node_id] = Dial(endpoints, now_s)
-            self._use(node_id, now_s)
+            self.queued[node_id] = Dial(endpoints, now_s)
 
     def unsubscribe(self, node_id: NodeId) -> None:
         """End the subscription to the member's gossip."""
@@ -78,6 +89,33 @@ class GossipConnections:
         self._drop(node_id)
 
     # -- dialling ----------------------------------------------------------------------------------------------
+
+    def dial_queued(self, now_s: float) -> None:
+        """Start the dials whose turn has come. Each node takes the members in another order."""
+        if not self.queued:
+            return
+        self._opening = [node_id for node_id in self._opening if self._is_opening(node_id, now_s)]
+        count = len(self.queued)
+        if len(self.wanted) >= CLIQUE_MAX:
+            count = max(MAX_OPENING - len(self._opening), 0)
+        own = int.from_bytes(scattered(self._state.node_id), "big")
+        for node_id in nsmallest(count, self.queued, key=lambda other: int.from_bytes(scattered(other), "big") ^ own):
+            self._dials[node_id] = Dial(self.queued.pop(node_id).endpoints, now_s)
+            self._opening.append(node_id)
+            self._use(node_id, now_s)
+
+    def _is_opening(self, node_id: NodeId, now_s: float) -> bool:
+        dial = self._dials.get(node_id)
+        if dial is None or dial.complete or dial.refused:
+            return False
+        return now_s - dial.since_s < self._opens_within_s
+
+    def up(self, dial: Dial, now_s: float) -> None:
+        """Record a completed handshake."""
+        is_first = not dial.complete
+        dial.succeeded(now_s)
+        if is_first and dial.handshake_s is not None:
+            self._opens_within_s = min(OPENS_WITHIN_S + EXTRA_HANDSHAKES * dial.handshake_s, MAX_HANDSHAKE_S)
 
     def refused(self, node_id: NodeId, now_s: float) -> None:
         """Record a refused connection, and dial the member's next endpoint, if any."""
@@ -96,7 +134,7 @@ class GossipConnections:
             heard_s = peer.gossip_heard_s if peer is not None else -math.inf
             if heard_s > dial.tried_s and not dial.met:
                 dial.meets()
-            if dial.is_overdue(now_s, silent_after_s, stretch=self._state.stretch):
+            if dial.is_overdue(now_s, silent_after_s, stretch=self._state.limits.stretch):
                 old = dial.endpoint
                 dial.move(now_s)
                 self._leave(node_id, old)
@@ -109,6 +147,7 @@ class GossipConnections:
         self._shared_since_s = dict.fromkeys(self._shared_since_s, now_s)
 
     def _drop(self, node_id: NodeId) -> None:
+        self.queued.pop(node_id, None)
         dial = self._dials.pop(node_id, None)
         if dial is not None:
             self._leave(node_id, dial.endpoint)

@@ -6,6 +6,7 @@ endpoint is dialled; and the failure detector (``liveness/failure_detector.py``)
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from zmqagents.protocol.connections.candidates import Reason
@@ -13,10 +14,10 @@ from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.connections.handshake import Handshaker
 from zmqagents.protocol.connections.idle import IdleConnections
 from zmqagents.protocol.connections.redundant import RedundantConnections
+from zmqagents.protocol.connections.wrong_clocks import WrongClocks
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.evidence import NEVER_UP_AFTER_S, is_out_of_reach
 from zmqagents.protocol.liveness.failure_detector import FailureDetector
-from zmqagents.protocol.liveness.overload import OverloadDetector
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId, PathId
 
@@ -40,7 +41,7 @@ class LostConnections:
         self._gossip = dialling.gossip
         self.declare_dead = declare_dead
         self.detector = FailureDetector(state, dialling, declare_dead)
-        self.overload = OverloadDetector(state, dialling.dialled, self.detector.is_busy)
+        self.clocks = WrongClocks(state, dialling.attachments)
         self.redundant = RedundantConnections(state, handshaker, dialling)
         self.idle = IdleConnections(state, dialling)
 
@@ -104,8 +105,8 @@ class LostConnections:
     def gossip_down(self, endpoint: str, now_s: float) -> None:
         """Handle a lost connection with a member's PUB."""
         for node_id, dial in self._gossip.at(endpoint):
-            dial.lost(now_s)
             peer = self._state.peers.get(node_id)
+            dial.lost(now_s, heard_s=math.inf if peer is None else peer.heard_s)
             if peer is not None:
                 self.redundant.redial(peer, now_s)
 
@@ -138,13 +139,14 @@ class LostConnections:
         if not self.detector.tick(now_s):
             return
         self._dialling.leave_silent(now_s)
+        if not self.detector.has_stalled(now_s):  # else fresh seals may wait behind those that have aged here
+            self.clocks.tick(now_s)
         self._check_all(now_s)
-        self.overload.tick(now_s)
         self.idle.tick(now_s)
         self._dialling.tick(now_s)
 
     def _check_all(self, now_s: float) -> None:
-        stretch = self._state.stretch
+        stretch = self._state.limits.stretch
         for node_id in self._gossip.nodes():
             gossip = self._gossip.dial_to(node_id)
             if gossip is not None and not gossip.up:

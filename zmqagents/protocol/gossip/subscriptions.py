@@ -43,6 +43,7 @@ class GossipSubscriptions:
         if change.change is MemberEvent.UPDATED:
             if node_id in self._heard:
                 self._connections.subscribe(change.record, now_s)
+                self._connections.dial_queued(now_s)
             return
         if change.change is MemberEvent.JOINED:
             self._ring.add(node_id)
@@ -78,3 +79,4 @@ class GossipSubscriptions:
             for node_id in sorted(self._heard - wanted):
                 self._connections.unsubscribe(node_id)
             self._heard &= wanted
+        self._connections.dial_queued(now_s)

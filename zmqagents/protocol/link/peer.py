@@ -47,6 +47,24 @@ class LivenessState(Struct):
     """The current backoff; 0 before the first SEEK."""
 
 
+class PathTiming(Struct):
+    """How slow the way to the peer is; maintained by ``liveness/timing.py``."""
+
+    handshake_s: float | None = None
+    """How long a handshake takes. It outlasts the path, until the next one has been measured."""
+    path: PathId | None = None
+    """The path that is being measured."""
+    shortest_s: float = math.inf
+    """The shortest handshake that has been measured on it."""
+    token: int = 0
+    """That of the last PING."""
+    pinged_s: float | None = None
+    """When that was sent; None unless on this path."""
+    ping_at_s: float = -math.inf
+    wait_s: float = 0.0
+    """The current backoff; 0 before the first PING."""
+
+
 class SyncProgress(Struct):
     """What the peer has sent of its membership table in this session; maintained by ``gossip/``."""
 
@@ -120,6 +138,8 @@ class Peer(Struct):
     """The mistake for which its link was closed, until that is up again."""
     has_wrong_clock: bool = False
     """Whether a seal of it was refused for its age before it was a member. Nothing waits for its record then."""
+    is_cut_by_clock: bool = False
+    """Whether forwarders are no path to this member, because all its seals are stale."""
     bad_handshake: str = ""
     """What was wrong with its handshake, if that keeps the link down."""
 
@@ -138,6 +158,7 @@ class Peer(Struct):
     # State that belongs to a single component.
     hello_timer: HelloTimer = field(default_factory=HelloTimer)
     liveness: LivenessState = field(default_factory=LivenessState)
+    timing: PathTiming = field(default_factory=PathTiming)
     sync: SyncProgress = field(default_factory=SyncProgress)
 
     def __post_init__(self) -> None:

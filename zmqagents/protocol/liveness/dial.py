@@ -16,8 +16,20 @@ import math
 from dataclasses import dataclass, field
 
 TRY_S = 1.0  # per endpoint in the first round: a SYN, its retransmission, and a CURVE handshake on a slow network
+TRY_AFTER_SILENCE_S = 0.1  # one redial: the endpoint has just been silent for seconds, and little time is left
 MAX_DOUBLINGS = 2  # of that timeout: few, so that a peer is found soon after a partition heals
 REFUSALS_EACH = 8  # some 5 s on one endpoint, with waits of 50 ms doubling to 1 s
+TIMED_OUT_AFTER_S = 2.5  # of silence: a connection that is lost then has probably timed out, and was not reset
+
+HANDSHAKE_ROUND_TRIPS = 4  # of TCP, ZMTP's greeting and CURVE
+MAX_HANDSHAKE_S = 5.0  # a dial that takes longer has waited for something else than its link
+EXTRA_HANDSHAKES = 4
+"""How many of its handshakes a link gets on top of each wait. A poor link loses some of their packets."""
+
+
+def handshake_of(*, round_trip_s: float) -> float:
+    """Return how long a handshake takes on a link with this round trip."""
+    return min(HANDSHAKE_ROUND_TRIPS * round_trip_s, MAX_HANDSHAKE_S)
 
 
 @dataclass(slots=True)
@@ -41,6 +53,10 @@ class Dial:
     """Endpoints at which other nodes were found since the target was last heard."""
     moves: int = 0
     """Endpoints left without a refusal since the target was last heard."""
+    handshake_s: float | None = None
+    """How long the first handshake at the last proven endpoint took; None if a refusal has delayed it."""
+    has_timed_out: bool = False
+    """Whether the last connection was lost after a long silence."""
 
     def __post_init__(self) -> None:
         self.tried_s = self.since_s
@@ -58,15 +74,18 @@ class Dial:
         """
         return self.refusals + self.mistakes >= max(len(self.endpoints), 1)
 
-    def succeeded(self) -> None:
-        """Record a completed handshake."""
+    def succeeded(self, now_s: float) -> None:
+        """Record a completed handshake. That of a reconnect can't be timed, since the outage precedes it."""
+        if not self.proven and not self.refusals:
+            self.handshake_s = min(now_s - self.tried_s, MAX_HANDSHAKE_S)
         self.up = self.complete = self.proven = True
         self.refusals = 0
 
-    def lost(self, now_s: float) -> None:
-        """Record that the connection was lost; its socket reconnects."""
+    def lost(self, now_s: float, *, heard_s: float = math.inf) -> None:
+        """Record that the connection was lost; its socket reconnects. ``heard_s`` is when the target was last heard."""
         if self.up:
             self.since_s = self.tried_s = now_s
+            self.has_timed_out = now_s - heard_s >= TIMED_OUT_AFTER_S
         self.up = False
 
     def meets(self) -> None:
@@ -79,7 +98,12 @@ class Dial:
         if len(self.endpoints) < 2 or (self.up and self.met):
             return False
         wait_s = stretch * (silent_after_s if self.up else TRY_S)
-        return now_s - self.tried_s >= wait_s * (1 << min(self.moves // len(self.endpoints), MAX_DOUBLINGS))
+        wait_s *= 1 << min(self.moves // len(self.endpoints), MAX_DOUBLINGS)
+        if self.proven and not self.up:
+            if self.has_timed_out:
+                wait_s = stretch * TRY_AFTER_SILENCE_S
+            wait_s += EXTRA_HANDSHAKES * (self.handshake_s or 0.0)
+        return now_s - self.tried_s >= wait_s
 
     def move(self, now_s: float) -> None:
         """Dial the next endpoint."""
@@ -109,3 +133,4 @@ class Dial:
         if not self.up:
             self.since_s = self.tried_s = now_s
         self.refusals = self.mistakes = 0
+        self.has_timed_out = False

@@ -4,10 +4,10 @@ This is SWIM's indirect probe (Das, Gupta, Motivala 2002). If no helper is conne
 dead, which it can refute. If one is, the fault lies between the two of us: the suspect stays a member that is
 unreachable from here, and its link is reset, so that no call waits for a connection that may never come.
 
-Guarantees: within PROBE_WAIT_S of a round of probes, the suspect is vouched for or marked dead; each suspicion resets a
-link once. Rejected: SWIM's wait between suspicion and death, because the evidence here is a lost connection, not a lost
-datagram, and a death can be refuted anyway. Rejected: responding to probes from gossip; only a node that is currently
-connected to a member vouches for it.
+Guarantees: within PROBE_WAIT_S of a round of probes, plus a handshake, the suspect is vouched for or marked dead; each
+suspicion resets a link once. Rejected: SWIM's wait between suspicion and death, because the evidence here is a lost
+connection, not a lost datagram, and a death can be refuted anyway. Rejected: responding to probes from gossip; only a
+node that is currently connected to a member vouches for it.
 """
 
 from __future__ import annotations
@@ -46,6 +46,9 @@ class Evidence(Protocol):
 
     def has_stalled(self, now_s: float) -> bool:
         """Return whether this process was suspended, and has resumed only just now."""
+
+    def handshake_s(self, node_id: NodeId) -> float:
+        """Return how long a handshake with the member takes."""
 
 
 class _Suspicion(Struct):
@@ -151,7 +154,10 @@ class Suspicions:
             return
         suspicion.unanswered = {helper.node_id for helper in helpers}
         suspicion.unasked = set(suspicion.unanswered)
-        suspicion.ends_s, suspicion.again_s = now_s + self._state.stretch * PROBE_WAIT_S, _NO_TIME_S
+        # The nearest helper sets the time, or one distant member would delay every failover on a LAN.
+        nearest_s = min(self._evidence.handshake_s(helper.node_id) for helper in helpers)
+        suspicion.ends_s = now_s + self._state.limits.stretch * PROBE_WAIT_S + nearest_s
+        suspicion.again_s = _NO_TIME_S
         for helper in helpers:
             record = self._state.membership.get(helper.node_id)
             if record is not None:

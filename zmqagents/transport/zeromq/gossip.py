@@ -12,9 +12,8 @@ from zmqagents.transport.base import TransportEvents, TransportOptions
 from zmqagents.transport.zeromq.curve import KeyPair
 from zmqagents.transport.zeromq.dialling import Connection, ConnectionCallbacks
 from zmqagents.transport.zeromq.monitor import Monitor
-from zmqagents.transport.zeromq.options import get_int, key_advice_for, set_timeouts
+from zmqagents.transport.zeromq.options import key_advice_for
 from zmqagents.transport.zeromq.reading import Reader
-from zmqagents.transport.zeromq.stopwatch import HandshakeStopwatch
 
 
 class Subscriber:
@@ -64,7 +63,6 @@ class Subscriber:
             target,
             callbacks,
             disconnect=self._disconnect,
-            stopwatch=HandshakeStopwatch(self._options, partial(self._events.on_slow_handshake, key), is_gossip=True),
             redial_ms=self._options.reconnect_max_ms,
             pairs=self._pairs,
             key_advice=key_advice_for(self._options),
@@ -82,17 +80,6 @@ class Subscriber:
             connection.close()
             self._disconnect(target)
 
-    def use(self, options: TransportOptions) -> None:
-        """Give later connections the heartbeat of these options."""
-        set_timeouts(self._socket, options, is_keyed=bool(self._pairs))
-
-    def renew(self, endpoint: str) -> None:
-        """Reconnect, if connected with an outdated heartbeat."""
-        connection = self._connections.get(_canonical(endpoint))
-        if connection is not None and self._is_outdated(connection):
-            connection.reconnect()
-            self._reader.touch()
-
     def detach(self) -> None:
         """Stop reading and reporting. Another thread may then call ``close``."""
         for connection in self._connections.values():
@@ -107,9 +94,6 @@ class Subscriber:
         self._monitor.close()
         self._socket.close()
 
-    def _is_outdated(self, connection: Connection) -> bool:
-        return connection.heartbeat_ms != get_int(self._socket, zmq.HEARTBEAT_IVL)
-
     def _disconnect(self, endpoint: Endpoint) -> None:
         self._monitor.disconnect(endpoint)
         self._reader.touch()
@@ -118,10 +102,7 @@ class Subscriber:
         connection = self._connections.get(endpoint) or self._connections.get(_canonical(endpoint))
         if connection is None:
             return
-        if event == zmq.Event.CONNECTED and self._is_outdated(connection):  # libzmq reconnects with the old options
-            connection.reconnect()
-        else:
-            connection.handle(event, value)
+        connection.handle(event, value)
         self._reader.touch()
 
 

@@ -94,7 +94,7 @@ class TestSharedEndpoint:
     def bench(self) -> Bench:
         bench = Bench()
         bench.want("a", "x")
-        bench.dial(A).succeeded()
+        bench.dial(A).succeeded(0.0)
         assert bench.want("b", "x") == [], "it is connected"
         return bench
 

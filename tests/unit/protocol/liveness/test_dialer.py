@@ -41,14 +41,14 @@ def test_success_forgets_refusals() -> None:
     dial = make_dial(2)
     dial.record_refusal()
     dial.record_refusal()
-    dial.succeeded()
+    dial.succeeded(0.0)
     assert (dial.up, dial.refused) == (True, False)
 
 
 def test_endpoint_that_had_been_connected_is_refused_for_all_of_them() -> None:
     dial = make_dial(3)
     dial.record_refusal()
-    dial.succeeded()
+    dial.succeeded(0.0)
     dial.lost(NOW_S + 1)
     dial.record_refusal()
     assert dial.refused
@@ -56,7 +56,7 @@ def test_endpoint_that_had_been_connected_is_refused_for_all_of_them() -> None:
 
 def test_success_proves_the_endpoint_that_was_connected_and_no_other() -> None:
     dial = make_dial(12)
-    dial.succeeded()
+    dial.succeeded(0.0)
     while not dial.record_refusal():
         assert dial.refused
     assert (dial.endpoint, dial.proven) == ("b", False)
@@ -64,7 +64,7 @@ def test_success_proves_the_endpoint_that_was_connected_and_no_other() -> None:
 
 def test_dial_is_down_since_its_connection_was_lost() -> None:
     dial = make_dial(1)
-    dial.succeeded()
+    dial.succeeded(0.0)
     dial.lost(NOW_S + 5)
     dial.lost(NOW_S + 9)
     assert (dial.up, dial.since_s) == (False, NOW_S + 5)
@@ -72,7 +72,7 @@ def test_dial_is_down_since_its_connection_was_lost() -> None:
 
 def test_restarted_dial_is_down_since_then_and_needs_a_fresh_refusal() -> None:
     dial = make_dial(2)
-    dial.succeeded()
+    dial.succeeded(0.0)
     dial.lost(NOW_S + 1)
     dial.record_refusal()
     dial.restart(NOW_S + 5)
@@ -84,7 +84,7 @@ def test_restarted_dial_is_down_since_then_and_needs_a_fresh_refusal() -> None:
 def test_dial_has_been_complete_once_it_was_connected_at_any_endpoint() -> None:
     dial = make_dial(2)
     assert not dial.complete
-    dial.succeeded()
+    dial.succeeded(0.0)
     for _ in range(REFUSALS_EACH):
         dial.record_refusal()
     assert (dial.proven, dial.complete) == (False, True)
@@ -116,7 +116,7 @@ def test_endpoint_gets_more_time_on_a_slow_link() -> None:
 
 def test_connected_endpoint_is_overdue_only_if_the_target_must_still_respond() -> None:
     dial = make_dial(2)
-    dial.succeeded()
+    dial.succeeded(0.0)
     assert not dial.is_overdue(NOW_S + 1_000)
     assert dial.is_overdue(NOW_S + 3, silent_after_s=3)
     dial.meets()
@@ -127,7 +127,7 @@ def test_reaching_the_target_resets_the_backoff() -> None:
     dial = make_dial(2)
     for _ in range(8):
         dial.move(NOW_S)
-    dial.succeeded()
+    dial.succeeded(0.0)
     dial.meets()
     dial.lost(NOW_S)
     assert dial.is_overdue(NOW_S + TRY_S)
@@ -137,10 +137,10 @@ def test_endpoints_of_other_nodes_count_as_refused_until_the_target_is_reached()
     dial = make_dial(2)
     seen = []
     for _ in range(2):
-        dial.succeeded()
+        dial.succeeded(0.0)
         dial.mistaken(NOW_S)
         seen.append((dial.endpoint, dial.up, dial.refused))
     assert seen == [("b", False, False), ("a", False, True)]
-    dial.succeeded()
+    dial.succeeded(0.0)
     dial.meets()
     assert not dial.refused

@@ -81,7 +81,7 @@ def test_member_at_our_own_address_is_sought_later_unless_it_refuses(bench, refu
 
 
 def test_member_that_was_connected_once_is_not_sought(bench: Bench) -> None:
-    bench.dial.succeeded()
+    bench.dial.succeeded(0.0)
     bench.dial.lost(bench.now_s)
     assert bench.seek(60.0) == []
 
