@@ -68,50 +68,6 @@ async def test_endpoint_refuses_once_its_node_has_closed(a, b):
     assert await a.transport.refuses(b.endpoint)
 
 
-# Overload
-
-
-async def test_path_is_renewed_once_after_an_overload_without_going_down(a, b):
-    a.transport.set_overloaded(is_overloaded=True)
-    await a.dial(1, b.endpoint)
-    a.transport.set_overloaded(is_overloaded=False)
-    a.transport.renew(1)
-    a.transport.renew(1)
-    assert a.send(1, b"meanwhile")
-    await a.seen.saw("up", 1, times=2)
-    a.transport.renew(1)
-    assert a.seen.events == [("up", 1), ("up", 1)]
-    assert a.send(1, b"again")
-    await b.seen.saw("message", a.id, [b"again"])
-    assert b.send(a.id, b"back")
-    await a.seen.saw("message", 1, [b"back"])
-
-
-async def test_subscription_is_renewed_once_after_an_overload_and_carries_gossip_again(a, b):
-    a.transport.set_overloaded(is_overloaded=True)
-    await a.follow(b)
-    a.transport.set_overloaded(is_overloaded=False)
-    a.seen.events.clear()
-    for _ in range(2):
-        a.transport.renew(b.gossip_endpoint)
-        await a.follow(b)
-    assert a.seen.named("gossip down") == [("gossip down", b.gossip_endpoint)]
-
-
-async def test_lost_connections_return_with_the_present_heartbeat(node, a, b):
-    await a.dial(1, b.endpoint)
-    await a.follow(b)
-    a.transport.set_overloaded(is_overloaded=True)
-    await b.close()
-    node("successor", at_ports_of(b.bound))
-    await a.seen.saw("up", 1, times=2)
-    await a.seen.saw("gossip up", b.gossip_endpoint, times=2)
-    a.seen.events.clear()
-    for target in (1, b.gossip_endpoint, 2, "unknown"):
-        a.transport.renew(target)
-    assert a.seen.events == []
-
-
 # Messages
 
 

@@ -37,9 +37,6 @@ class Recorder(TransportEvents):
     def __init__(self) -> None:
         self.events: list[Event] = []
         self.then: Callable[[Event], None] | None = None
-        self.slow: list[str] = []
-        """Apart from the events, since a busy machine can make any handshake slow."""
-        self._news = asyncio.Event()
 
     def is_late(self) -> bool:
         return False
@@ -67,9 +64,6 @@ class Recorder(TransportEvents):
 
     def on_gossip_refused(self, endpoint: str) -> None:
         self._add("gossip refused", endpoint)
-
-    def on_slow_handshake(self, endpoint: str) -> None:
-        self.slow.append(endpoint)
 
     def on_invalid(self, reason: str) -> None:
         self._add("stray", reason)

@@ -1,11 +1,10 @@
-"""Handshakes with a cluster key that take longer than 2 s, through a proxy that delays everything."""
+"""Handshakes with a cluster key that take seconds, through a proxy that delays everything."""
 
 import asyncio
 import contextlib
 
 import pytest
 
-from tests.contract.transports import LockedTransport, Node
 from tests.support.agents import Echo, agent
 from tests.support.clusters import endpoint_of, eventually, within
 from tests.support.forwarders import new_lab
@@ -13,7 +12,6 @@ from tests.support.messages import Text
 from tests.support.timeouts import DEADLINE_S
 from zmqagents.endpoints import parse_endpoint
 from zmqagents.keys import make_key
-from zmqagents.transport.base import TransportOptions
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -50,39 +48,17 @@ async def distant(endpoint):
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_heartbeat_variable_lets_a_process_join_through_a_distant_seed(cluster, monkeypatch):
-    monkeypatch.setenv("ZMQAGENTS_ZMTP_HEARTBEAT_S", "5")
+async def test_process_knows_the_cluster_when_it_has_joined_through_a_distant_seed(cluster):
     worker = await cluster.host(Echo, **SETTINGS)
     async with distant(endpoint_of(worker)) as seed:
-        caller = await cluster.host(seeds=[seed], **SETTINGS)
+        caller = await cluster.host(seeds=[seed], join_timeout_s=5, **SETTINGS)
+        assert len(caller.peers()) == 1
         assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
 
 
-async def test_process_attaches_to_a_distant_forwarder_with_the_same_heartbeat(cluster):
+async def test_process_attaches_to_a_distant_forwarder(cluster):
     async with new_lab() as lab:
-        forwarder = await lab.forwarder(cluster=cluster.name, cluster_key=KEY, zmtp_heartbeat_s=5)
+        forwarder = await lab.forwarder(cluster=cluster.name, cluster_key=KEY)
         async with distant(forwarder.endpoints[0]) as broker_url:
-            await cluster.host(broker_url=broker_url, zmtp_heartbeat_s=5, **SETTINGS)
+            await cluster.host(broker_url=broker_url, **SETTINGS)
             await eventually(lambda: forwarder.relay.attached)
-
-
-async def test_overloaded_process_completes_and_reports_a_slow_handshake_with_a_healthy_one():
-    a, b = Node(LockedTransport, "a"), Node(LockedTransport, "b")
-    a.transport.set_overloaded(is_overloaded=True)
-    try:
-        async with distant(b.endpoint) as endpoint:
-            await a.dial(1, endpoint)
-            assert a.seen.slow == [endpoint]
-    finally:
-        await a.close()
-        await b.close()
-
-
-@pytest.mark.parametrize("heartbeat_s", [0.75, 5], ids=["neither has it", "the seed lacks it"])
-async def test_slow_handshake_is_reported_with_the_setting(cluster, caplog, monkeypatch, heartbeat_s):
-    monkeypatch.setattr("zmqagents.transport.zeromq.dialling._QUICK_S", ())  # report the first failure
-    monkeypatch.setattr(TransportOptions, "for_overload", lambda self: self)  # a seed that doesn't raise its limit
-    worker = await cluster.host(**SETTINGS)
-    async with distant(endpoint_of(worker)) as seed:
-        await cluster.host(seeds=[seed], zmtp_heartbeat_s=heartbeat_s, join_timeout_s=0, **SETTINGS)
-        await eventually(lambda: "ZMQAGENTS_ZMTP_HEARTBEAT_S" in caplog.text)

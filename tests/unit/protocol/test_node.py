@@ -369,6 +369,7 @@ class TestTime:
     def test_tick_is_safe_to_call_early_and_twice(self, wire: Wire) -> None:
         wire.pass_time(0.0)
         wire.node.take_effects()
+        wire.hear()
         for _ in range(3):
             wire.pass_time(0.0)
         assert wire.node.take_effects() == []

@@ -11,10 +11,8 @@ import zmq
 
 from tests.contract.transports import eventually
 from zmqagents.endpoints import parse_numeric
-from zmqagents.transport.base import TransportOptions
 from zmqagents.transport.zeromq.curve import KeyPair
 from zmqagents.transport.zeromq.dialling import Connection, ConnectionCallbacks
-from zmqagents.transport.zeromq.stopwatch import HandshakeStopwatch
 
 ENDPOINT = "tcp://127.0.0.1:5555"
 CONNECTED, SUCCEEDED, DISCONNECTED, RETRIED = (
@@ -44,7 +42,7 @@ class DiallingSocket:
             self._key = value
 
     def get(self, option: int) -> int:
-        return {zmq.HANDSHAKE_IVL: 3_000, zmq.HEARTBEAT_IVL: 750}[option]
+        return {zmq.HANDSHAKE_IVL: 12_000}[option]
 
     def connect(self, endpoint: str) -> None:
         self.calls.append("connect " + endpoint)
@@ -72,7 +70,6 @@ class Dialled:
             parse_numeric(ENDPOINT),
             callbacks,
             disconnect=lambda endpoint: self.socket.disconnect(str(endpoint)),
-            stopwatch=HandshakeStopwatch(TransportOptions(), lambda: None, is_gossip=False),
             redial_ms=10,
             pairs=pairs,
         )
@@ -234,12 +231,24 @@ async def test_unanswered_handshake_is_reported_only_for_a_peer_that_never_compl
     if was_up:  # it is stopped for a while
         dialled.hear((CONNECTED, 7), (SUCCEEDED, 0), (DISCONNECTED, 7), (RETRIED, 50))
     dialled.said.clear()
+    monkeypatch.setattr("zmqagents.transport.zeromq.dialling._SILENT_AFTER_S", 0.01)
+    witness = Dialled()
     dialled.hear((CONNECTED, 7))
-    now = asyncio.get_running_loop().time()
-    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now + 3)
-    dialled.hear((int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL), 111))
+    witness.hear((CONNECTED, 7))
+    await eventually(lambda: bool(witness.said), "the report")
     assert len(dialled.said) == (not was_up)
     assert all("another program listens there" in line for line in dialled.said)
+    dialled.hear((SUCCEEDED, 0))  # the report has not ended the handshake
+    assert dialled.connection.up
+
+
+async def test_handshake_that_has_ended_in_time_is_not_reported(dialled, monkeypatch):
+    monkeypatch.setattr("zmqagents.transport.zeromq.dialling._SILENT_AFTER_S", 0.01)
+    witness = Dialled()
+    dialled.hear((CONNECTED, 7), (SUCCEEDED, 0))
+    witness.hear((CONNECTED, 7))
+    await eventually(lambda: bool(witness.said), "the report")
+    assert dialled.said == ["up"]
 
 
 async def test_closed_connection_reports_and_dials_nothing(dialled: Dialled) -> None:

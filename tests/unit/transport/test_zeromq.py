@@ -69,16 +69,16 @@ def test_every_socket_has_its_options_set(make_socket: MakeSocket, kind: int) ->
         zmq.IMMEDIATE: 0,
         zmq.MAXMSGSIZE: 4_096 if kind == zmq.PUB else 128 << 20,
         zmq.HEARTBEAT_IVL: 0 if kind in {zmq.PUB, zmq.ROUTER} else 750,
-        zmq.HEARTBEAT_TIMEOUT: 750,
-        zmq.HEARTBEAT_TTL: 1_500,
+        zmq.HEARTBEAT_TIMEOUT: 2_750,
+        zmq.HEARTBEAT_TTL: 3_500,
         zmq.RECONNECT_IVL: 50,
         zmq.RECONNECT_IVL_MAX: 1_000,
-        zmq.CONNECT_TIMEOUT: 8_000 if kind in {zmq.PUB, zmq.ROUTER} else 2_000,
-        zmq.HANDSHAKE_IVL: 8_000 if kind in {zmq.PUB, zmq.ROUTER} else 2_000,
+        zmq.CONNECT_TIMEOUT: 2_000,
+        zmq.HANDSHAKE_IVL: 8_000,
         zmq.TCP_KEEPALIVE: 1,
         zmq.TCP_KEEPALIVE_IDLE: 1 if kind == zmq.ROUTER else 10,
         zmq.TCP_KEEPALIVE_INTVL: 1 if kind == zmq.ROUTER else 5,
-        zmq.TCP_MAXRT: 1_500 if kind == zmq.ROUTER else 0,
+        zmq.TCP_MAXRT: 3_500 if kind == zmq.ROUTER else 0,
         zmq.TCP_KEEPALIVE_CNT: 3,
         zmq.BACKLOG: 1_024,
     }
@@ -100,10 +100,9 @@ def test_ttl_is_left_out_if_it_would_overflow_in_the_receiver(
     make_socket: MakeSocket, kind: int, heartbeat_ms: int, ttl_ms: int
 ) -> None:
     options = TransportOptions(zmtp_heartbeat_ms=heartbeat_ms, zmtp_timeout_ms=heartbeat_ms)
-    for used in (options, options.for_overload()):
-        made = make_socket(kind)
-        prepare(made, NODE_ID, used)
-        assert (made.get(zmq.HEARTBEAT_IVL), made.get(zmq.HEARTBEAT_TTL)) == (heartbeat_ms, ttl_ms)
+    made = make_socket(kind)
+    prepare(made, NODE_ID, options)
+    assert (made.get(zmq.HEARTBEAT_IVL), made.get(zmq.HEARTBEAT_TTL)) == (heartbeat_ms, ttl_ms)
 
 
 def test_dealer_has_the_node_id_as_its_routing_id(make_socket: MakeSocket) -> None:

@@ -17,7 +17,7 @@ from zmqagents.protocol.effects import Subscribe, Unsubscribe
 from zmqagents.protocol.liveness.dial import EXTRA_HANDSHAKES, MAX_HANDSHAKE_S, Dial
 from zmqagents.protocol.members.overlay import CLIQUE_MAX
 from zmqagents.protocol.state import NodeState
-from zmqagents.protocol.wire.ids import NodeId, scattered
+from zmqagents.protocol.wire.ids import NodeId, order_of
 from zmqagents.protocol.wire.records import Record
 
 SILENT_BEATS = 3  # missed heartbeats on a connection that is up: another node's PUB may be at that endpoint
@@ -36,7 +36,7 @@ class GossipConnections:
         self._dials: dict[NodeId, Dial] = {}
         self.queued: dict[NodeId, Dial] = {}
         """The dials that wait for their turn. They are no evidence yet."""
-        self._opening: list[NodeId] = []
+        self._opening: set[NodeId] = set()
         self._opens_within_s = OPENS_WITHIN_S
         self._users: dict[str, list[NodeId]] = {}
         self._shared_since_s: dict[str, float] = {}
@@ -71,7 +71,7 @@ class GossipConnections:
     # -- subscriptions -----------------------------------------------------------------------------------------
 
     def subscribe(self, record: Record, now_s: float) -> None:
-        """Subscribe to the member's gossip at the endpoints of its current record. Call ``dial_queued`` afterwards."""
+        """Subscribe to the member's gossip at the endpoints of its current record, when its turn has come."""
         node_id = record.node_id
         self.wanted[node_id] = None
         own = self._state.membership.own.gossip_endpoints  # a connection with our own PUB is no evidence
@@ -82,6 +82,7 @@ class GossipConnections:
         self._drop(node_id)
         if endpoints:
             self.queued[node_id] = Dial(endpoints, now_s)
+            self.dial_queued(now_s)
 
     def unsubscribe(self, node_id: NodeId) -> None:
         """End the subscription to the member's gossip."""
@@ -94,21 +95,18 @@ class GossipConnections:
         """Start the dials whose turn has come. Each node takes the members in another order."""
         if not self.queued:
             return
-        self._opening = [node_id for node_id in self._opening if self._is_opening(node_id, now_s)]
+        self._opening = {node_id for node_id in self._opening if self._is_opening(node_id, now_s)}
         count = len(self.queued)
         if len(self.wanted) >= CLIQUE_MAX:
             count = max(MAX_OPENING - len(self._opening), 0)
-        own = int.from_bytes(scattered(self._state.node_id), "big")
-        for node_id in nsmallest(count, self.queued, key=lambda other: int.from_bytes(scattered(other), "big") ^ own):
+        for node_id in nsmallest(count, self.queued, key=order_of(self._state.node_id)):
             self._dials[node_id] = Dial(self.queued.pop(node_id).endpoints, now_s)
-            self._opening.append(node_id)
+            self._opening.add(node_id)
             self._use(node_id, now_s)
 
     def _is_opening(self, node_id: NodeId, now_s: float) -> bool:
-        dial = self._dials.get(node_id)
-        if dial is None or dial.complete or dial.refused:
-            return False
-        return now_s - dial.since_s < self._opens_within_s
+        dial = self._dials[node_id]
+        return not (dial.complete or dial.refused) and now_s - dial.since_s < self._opens_within_s
 
     def up(self, dial: Dial, now_s: float) -> None:
         """Record a completed handshake."""
@@ -148,6 +146,7 @@ class GossipConnections:
 
     def _drop(self, node_id: NodeId) -> None:
         self.queued.pop(node_id, None)
+        self._opening.discard(node_id)
         dial = self._dials.pop(node_id, None)
         if dial is not None:
             self._leave(node_id, dial.endpoint)

@@ -8,7 +8,7 @@ from zmqagents.protocol.connections.gossip_connections import GossipConnections
 from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.members.overlay import CLIQUE_MAX, FULL_MESH_MAX, Ring
 from zmqagents.protocol.state import NodeState
-from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.ids import NodeId, order_of
 
 REVIEW_EVERY_S = 0.1  # in large clusters, so that a burst of joins changes the connections only once
 SHED_ABOVE = 80
@@ -43,7 +43,6 @@ class GossipSubscriptions:
         if change.change is MemberEvent.UPDATED:
             if node_id in self._heard:
                 self._connections.subscribe(change.record, now_s)
-                self._connections.dial_queued(now_s)
             return
         if change.change is MemberEvent.JOINED:
             self._ring.add(node_id)
@@ -70,7 +69,7 @@ class GossipSubscriptions:
         self._stale, self._crowded = False, crowded
         self._review_at_s = now_s + REVIEW_EVERY_S
         wanted = self._ring.neighbours(self._state.node_id, mesh_max=CLIQUE_MAX if crowded else FULL_MESH_MAX)
-        for node_id in sorted(wanted - self._heard):
+        for node_id in sorted(wanted - self._heard, key=order_of(self._state.node_id)):
             record = self._state.membership.get(node_id)
             if record is not None:
                 self._connections.subscribe(record, now_s)
@@ -79,4 +78,3 @@ class GossipSubscriptions:
             for node_id in sorted(self._heard - wanted):
                 self._connections.unsubscribe(node_id)
             self._heard &= wanted
-        self._connections.dial_queued(now_s)

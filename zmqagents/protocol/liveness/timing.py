@@ -17,9 +17,8 @@ from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
 
-QUICK_HANDSHAKE_S = 0.03  # a shorter one adds too little to be worth another PING
-FIRST_WAIT_S = 1.0  # between PINGs; it doubles
-LAST_WAIT_S = 32.0
+QUICK_HANDSHAKE_S = 0.05  # a shorter one adds too little to be worth another PING
+FIRST_WAIT_S = 1.0  # between PINGs; it doubles, so a delay is forgotten within about as long as it has lasted
 _FIRST_TOKEN = 1 << 31  # those of a link count up from 1
 
 
@@ -45,6 +44,8 @@ class PathTimer:
         timing = peer.timing
         if path is None or now_s < timing.ping_at_s:
             return
+        if peer.has_direct_path and not peer.link.up:  # its handshake is under way, or was refused
+            return
         for dial in self._dials_to(peer.node_id):
             if dial.up and dial.handshake_s is not None:
                 _record(timing, dial.handshake_s)
@@ -52,7 +53,7 @@ class PathTimer:
             timing.ping_at_s = math.inf
             return
         timing.token = max(timing.token + 1, _FIRST_TOKEN)
-        timing.wait_s = min(2 * timing.wait_s or FIRST_WAIT_S, LAST_WAIT_S)
+        timing.wait_s = 2 * timing.wait_s or FIRST_WAIT_S
         timing.pinged_s = now_s
         timing.ping_at_s = now_s + timing.wait_s
         self._state.send_on_link(path, peer, f.Ping(timing.token, 0))

@@ -14,7 +14,7 @@ connection is shut down. To libzmq it looks as if the peer had gone, and the fai
 - Watching begins with the first message, so a slow handshake is safe.
 - Any byte counts, so a large message on a slow link is safe.
 - If this process was frozen or starved, its full receive window may have silenced the peer. So the silence must last
-  from one check to the next, and nothing may wait to be read at either.
+  from one check to another that is CHECK_S later, and nothing may wait to be read at either.
 - libzmq closes descriptors without notice, and their numbers are reused. So a connection is identified by its inode.
 
 **Rejected.** PINGs from the ROUTER, which can abort libzmq (``options.py``). A timeout for the program's silence,
@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import select
 import socket as sockets
@@ -43,8 +44,9 @@ from zmqagents.transport.zeromq.options import TTL_PROPERTY
 logger = Log(__name__)
 
 CHECK_S = 0.5
-"""The time between two checks. It is a slow link's round trip, and delays the detection by at most as much."""
+"""The longest time between two checks. It is a slow link's round trip."""
 
+_TICK_S = 0.01  # the kernel's resolution of a silence
 _LAST_DATA_RECEIVED = struct.Struct("=52xI")  # tcpi_last_data_recv in Linux's struct tcp_info, in ms before now
 
 
@@ -59,7 +61,9 @@ class _Connection:
     due_s: float
     """Before this time, it can't have been silent for long enough to need a check."""
     suspected_s: float | None = None
-    """The time of the last check, if that found it silent."""
+    """The time of the first of the latest checks that have all found it silent."""
+    expires_s: float = math.inf
+    """When it is shut down if it stays silent; infinite unless it is suspected."""
 
     def is_at(self, descriptor: int) -> bool:
         """Return whether the descriptor refers to this connection. Raises OSError if it is closed."""
@@ -103,7 +107,8 @@ class SilenceWatch:
             if connection.due_s <= now_s and not self._check(connection):
                 del self._connections[connection.descriptor]
         if self._connections:
-            self._timer = self._loop.call_later(CHECK_S, self._check_all)
+            expiries = [one.expires_s for one in self._connections.values() if one.expires_s > now_s]
+            self._timer = self._loop.call_at(min([now_s + CHECK_S, *expiries]), self._check_all)
 
     def _watch(self, node_id: NodeId, header: zmq.Frame, now_s: float) -> None:
         """Watch the connection of a message anew.
@@ -119,13 +124,14 @@ class SilenceWatch:
                 descriptor=descriptor,
                 inode=os.fstat(descriptor).st_ino,
                 ttl_s=ttl_s,
-                due_s=now_s + ttl_s - 2 * CHECK_S,  # the message may be one check old
+                due_s=now_s + ttl_s - 3 * CHECK_S,  # the message may be one check old
             )
 
     def _check(self, connection: _Connection) -> bool:
         """Shut the connection down if its peer is frozen. Returns whether it is still to be watched."""
         now_s = self._loop.time()
         suspected_s, connection.suspected_s = connection.suspected_s, None
+        connection.expires_s = math.inf
         try:
             if not connection.is_at(connection.descriptor):
                 return False
@@ -133,13 +139,17 @@ class SilenceWatch:
         except OSError:
             return False
         left_s = connection.ttl_s - silent_s
-        if left_s > CHECK_S:
-            connection.due_s = now_s + left_s - CHECK_S
+        if left_s > 2 * CHECK_S:
+            connection.due_s = now_s + left_s - 2 * CHECK_S
             return True
         if _has_input(connection.descriptor):  # it is our libzmq that is late
             return True
-        if left_s > 0 or suspected_s is None or silent_s < now_s - suspected_s:
-            connection.suspected_s = now_s
+        if suspected_s is None or silent_s < now_s - suspected_s:
+            suspected_s = now_s
+        expires_s = max(now_s + left_s, suspected_s + CHECK_S)
+        if now_s < expires_s - _TICK_S:
+            connection.suspected_s = suspected_s
+            connection.expires_s = expires_s
             return True
         with contextlib.suppress(OSError):  # it has ended, or no descriptor is free; the next checks will tell
             self._hang_up(connection)

@@ -10,10 +10,10 @@ from zmqagents.protocol import effects as e
 from zmqagents.protocol.connections.forwarders import (
     ASK_AGAIN_S,
     ASK_LATER_S,
+    HUNG_AFTER_S,
     MAX_CONTACTED,
     MAX_FORWARDERS,
     MAX_ROSTER,
-    SILENT_AFTER_S,
 )
 from zmqagents.protocol.link.link import LinkStatus
 from zmqagents.protocol.node import Node
@@ -126,7 +126,7 @@ class TestAttaching:
         wire.up()
         assert len([frame for frame in wire.pass_time(3 * ASK_AGAIN_S) if isinstance(frame, f.Attach)]) == 3
         wire.listing()
-        assert not any(isinstance(frame, f.Attach) for frame in wire.pass_time(SILENT_AFTER_S))
+        assert not any(isinstance(frame, f.Attach) for frame in wire.pass_time(HUNG_AFTER_S))
 
     def test_node_is_synchronised_once_a_forwarder_has_sent_its_roster(self, wire: Wire) -> None:
         wire.up()
@@ -163,7 +163,7 @@ class TestAttaching:
     def test_silent_forwarder_is_pinged_and_then_not_used(self, wire: Wire) -> None:
         wire.up()
         wire.listing()
-        said = wire.pass_time(SILENT_AFTER_S)
+        said = wire.pass_time(HUNG_AFTER_S)
         assert f.Ping(0, 0) in said
         assert wire.attached
         wire.pass_time(0.5)

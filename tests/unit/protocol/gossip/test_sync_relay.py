@@ -68,9 +68,10 @@ class Listener:
 
     def _take(self) -> list[e.Effect]:
         effects = self.node.take_effects()
-        for effect in effects:
+        for effect in effects:  # which grows
             if isinstance(effect, e.Subscribe):
                 self.node.gossip_up(effect.endpoint, self.now_s)
+                effects += self.node.take_effects()
         return effects
 
     def say(self, name: int | str, *frames: f.Frame, session: int = 1) -> list[f.Frame]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from tests.unit.protocol.builders import make_record, node_id, request
@@ -82,7 +84,16 @@ class TestOwnConnectionOfThePeer:
         bench.lost.gossip_refused(GOSSIP, bench.now_s)
         bench.pass_time(60.0)
         assert bench.buried == []
-        assert 55 <= bench.pings() <= 61
+
+    @pytest.mark.parametrize(("is_heard", "count"), [(True, 60), (False, 240)])
+    def test_connection_is_tested_more_often_while_it_is_silent(self, bench, is_heard, count):
+        peer = bench.accept()
+        peer.timing.path, peer.timing.ping_at_s = peer.path, math.inf
+        bench.dialling.gossip.subscribe(bench.record, bench.now_s)
+        for _ in range(60):
+            peer.heard_s = bench.now_s if is_heard else 0.0
+            bench.pass_time(1.0)
+        assert 0.8 * count <= bench.pings() <= count
 
     def test_member_is_dead_soon_after_its_connection_refuses_a_ping(self, bench: Bench) -> None:
         bench.accept()
@@ -188,6 +199,7 @@ class TestAsleep:
         assert bench.buried == [PEER]
 
     def test_timeouts_restart_after_a_sleep(self, bench: Bench) -> None:
+        bench.state.peer(PEER).heard_s = bench.now_s
         bench.lost.gossip_down(GOSSIP, bench.now_s)
         bench.pass_time(1.5)
         bench.now_s += 5.0
@@ -195,6 +207,14 @@ class TestAsleep:
         assert bench.buried == []
         bench.pass_time(0.7)
         assert bench.buried[0] == PEER
+
+    def test_own_sleep_is_not_counted_as_the_members_silence(self, bench):
+        bench.state.peer(PEER).heard_s = bench.now_s
+        bench.now_s += 60.0
+        bench.pass_time(0.3)
+        bench.lost.gossip_down(GOSSIP, bench.now_s)
+        bench.pass_time(1.9)
+        assert bench.buried == []
 
     def test_suspicions_are_dropped_after_a_sleep(self, bench: Bench) -> None:
         bench.state.membership.merge(encode_record(make_record("helper")), bench.now_s)

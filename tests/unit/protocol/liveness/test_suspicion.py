@@ -64,6 +64,9 @@ class Bench:
     def has_stalled(self, now_s: float) -> bool:
         return self.stalled
 
+    def handshake_s(self, node_id):
+        return 0.0
+
     def accuse(self) -> dict[NodeId, f.Probe]:
         self.suspicions.accuse(SUSPECT, self.now_s)
         return self.probes()
