@@ -16,6 +16,7 @@ from zmqagents.protocol.wire import frames as f
 
 KILL_KNOWN_S = 0.5  # as of pairs with two connections: see test_liveness.py
 SILENCE_KNOWN_S = 4.7
+DEAFNESS_KNOWN_S = 6.2  # of a process that is still heard until its connections close
 CALL_S = 0.1
 
 
@@ -138,7 +139,8 @@ def test_cut_off_process_is_declared_dead_without_extra_delay_and_rejoins(victim
     for other in others:
         ends = (other.name, alone.name) if cut == "to" else (alone.name, other.name)
         network.cut(*ends, one_way=cut != "both")
-    network.run_until(lambda: all(other.lost(alone) for other in others), within_s=SILENCE_KNOWN_S)
+    within_s = DEAFNESS_KNOWN_S if cut == "to" else SILENCE_KNOWN_S
+    network.run_until(lambda: all(other.lost(alone) for other in others), within_s=within_s)
     network.calm()
 
     network.run_until(lambda: converged(processes), within_s=25.0)

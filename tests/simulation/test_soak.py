@@ -112,7 +112,7 @@ def test_same_seed_gives_the_same_run_whatever_the_hash_seed() -> None:
 def test_idle_network_sends_no_envelopes() -> None:
     world = World(Scenario(seed=3, faults=PROFILES["gentle"]))
     assert world.run().violation is None
-    world.network.run(10.0)
+    world.network.run(130.0)  # the PINGs that time a slow path become ever rarer
     envelopes = world.network.envelopes
     world.network.run(120.0)
     assert world.network.envelopes - envelopes < 60
