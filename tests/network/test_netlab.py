@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import signal
+import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.network.namespaces import Lab, lab, namespaces
+from tests.support.clusters import eventually
 from tests.support.requirements import require_network_namespaces
-from tests.support.timeouts import DEADLINE_S
+from tests.support.timeouts import DEADLINE_S, NEVER_S
 from tools.netlab_program.lab import PREFIX
-from tools.netlab_program.shell import NetlabError
-from tools.netlab_program.topologies import Node, Port, Topology, nat, one_nat
+from tools.netlab_program.shell import NetlabError, run, socket_in
+from tools.netlab_program.topologies import Node, Port, Topology, flat, nat, one_nat
 
 pytestmark = pytest.mark.network
 
@@ -25,6 +31,7 @@ ROOT = Path(__file__).parents[2]
 NETLAB = str(ROOT / "tools" / "netlab")
 LOCK = Path("/tmp/zmqagents-netlab-tests.lock")
 USED = "cut", "one-nat", "nat"
+PORT = 7_000  # in a namespace of its own
 
 # Dials a port where nobody listens: refused if packets arrive both ways, and otherwise nothing is heard.
 DIAL = """
@@ -59,7 +66,7 @@ def alone() -> Iterator[None]:
         try:
             yield
         finally:
-            for name in USED:
+            for name in filter(mine, USED):
                 netlab("down", name)
 
 
@@ -173,3 +180,98 @@ def test_hosts_behind_two_routers_do_not_reach_each_other() -> None:
                 command, capture_output=True, text=True, check=True, timeout=DEADLINE_S
             ).stdout.strip()
             assert shown == heard, (host, to)
+
+
+@contextlib.contextmanager
+def datagrams(one: str, other: str, address: str) -> Iterator[tuple[socket.socket, socket.socket]]:
+    """UDP sockets in two namespaces, connected to each other; the address is that of the other."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket_in(one, family, socket.SOCK_DGRAM) as near, socket_in(other, family, socket.SOCK_DGRAM) as far:
+        near.settimeout(DEADLINE_S)
+        far.settimeout(DEADLINE_S)
+        far.bind((address, PORT))
+        near.connect((address, PORT))
+        near.send(b"hello")
+        far.connect(far.recvfrom(100)[1])
+        yield near, far
+
+
+def crossing_s(sender: socket.socket, receiver: socket.socket) -> float:
+    began_s = time.monotonic()
+    sender.send(b"timed")
+    assert receiver.recv(100) == b"timed"
+    return time.monotonic() - began_s
+
+
+def test_commands_delay_and_pause_the_uplink_of_a_router_while_it_is_in_use() -> None:
+    assert netlab("up", "one-nat").returncode == 0
+    with datagrams("zmqa-lab-one-nat-in1", "zmqa-lab-one-nat-out1", "203.0.113.1") as (inside, outside):
+        assert netlab("degrade", "one-nat", "router", "--round-trip-ms", "200").returncode == 0
+        assert crossing_s(inside, outside) >= 0.1
+        assert crossing_s(outside, inside) >= 0.1
+        assert netlab("degrade", "one-nat", "router").returncode == 0
+        began_s = time.monotonic()
+        assert netlab("pause", "one-nat", "router", "1").returncode == 0
+        crossing_s(outside, inside)
+        assert time.monotonic() - began_s >= 1.0
+    refused = netlab("degrade", "one-nat", "router", "--loss-percent", "101")
+    assert (refused.returncode, "from 0 to 100 %" in refused.stderr) == (1, True)
+
+
+@pytest.mark.parametrize("address", ["10.99.0.2", "fd00:99::2"])
+def test_pause_holds_or_drops_packets_but_lets_neighbours_be_found(address: str) -> None:
+    with lab(flat(("a", "b"))) as net:
+        net.pause("a", 0.0)
+        with datagrams(net.namespace("a"), net.namespace("b"), address) as (near, far):
+            net.pause("a", NEVER_S)
+            run("ip", "-n", net.namespace("a"), "neighbour", "flush", "all")
+            near.send(b"held")
+            until_s = time.monotonic() + DEADLINE_S
+            while "lladdr" not in run("ip", "-n", net.namespace("a"), "neighbour", "show", address):
+                assert time.monotonic() < until_s
+            net.pause("a", 0.0)
+            assert far.recv(100) == b"held"
+
+            net.pause("a", NEVER_S, drop=True)
+            near.send(b"dropped")
+            far.settimeout(0.2)
+            with pytest.raises(TimeoutError):
+                far.recv(100)
+
+
+def test_tcp_retransmits_across_a_lossy_cable() -> None:
+    data = os.urandom(200_000)
+    with lab(flat(("a", "b"))) as net, contextlib.ExitStack() as stack:
+        client, server = (
+            stack.enter_context(socket_in(net.namespace(host), socket.AF_INET, socket.SOCK_STREAM)) for host in "ab"
+        )
+        server.bind((net.address("b"), PORT))
+        server.listen()
+        client.settimeout(DEADLINE_S)
+        client.connect((net.address("b"), PORT))
+        accepted = stack.enter_context(server.accept()[0])
+        accepted.settimeout(DEADLINE_S)
+        net.degrade("a", round_trip_s=0.002, loss=0.05)
+        with ThreadPoolExecutor(1) as thread, accepted.makefile("rb") as stream:
+            thread.submit(client.sendall, data)
+            assert stream.read(len(data)) == data
+        assert "bytes_retrans" in run(*net.inside("a"), "ss", "--tcp", "--info")
+
+
+@pytest.mark.parametrize("how", ["removed", "left by a killed test"])
+async def test_relay_ends_with_its_lab(how: str) -> None:
+    with lab(flat(("a", "b"))) as net:
+        net.degrade("a", loss=0.5)
+        net.degrade("a")
+        switch = f"{net.label}-switch"
+        [relay] = (psutil.Process(int(pid)) for pid in run("ip", "netns", "pids", switch).split())
+        if how != "removed":
+            run("ip", "netns", "del", switch)
+    await eventually(lambda: has_ended(relay))
+
+
+def has_ended(process: psutil.Process) -> bool:
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True

@@ -2,7 +2,7 @@
 
 This machine's own network is not touched: the bridges have a namespace too. A cut drops packets on arrival, so neither
 side is notified, as with a pulled cable; it may be one-way. A broken connection is reset instead, as by a router that
-has lost its entry, while new ones are let through.
+has lost its entry, while new ones are let through. A poor cable has a relay in it; see relay.py.
 
 All names start with ``zmqa-``, so that ``remove`` can find leftovers. The namespaces alone describe a lab: two commands
 that work on one lab share no file.
@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from tools.netlab_program.poor_cable import PoorCable
 from tools.netlab_program.shell import NetlabError, namespaces, run
 from tools.netlab_program.topologies import Node, Topology
 
@@ -25,6 +26,7 @@ PREFIX = "zmqa-"
 _SWITCH = "switch"
 _OF_A_TEST = re.compile(rf"{PREFIX}(\d+)-")
 GRACE_S = 3.0  # between SIGTERM and SIGKILL for processes still running in a removed host
+MAX_DELAY_S = 3_600.0  # of a round trip or a pause
 
 _LOOK_S = 0.02
 
@@ -147,6 +149,30 @@ class Lab:
             run("tc", "-n", self.namespace(name), "qdisc", "add", "dev", f"eth{at}", *shaper)
             run("tc", "-n", f"{self.label}-{_SWITCH}", "qdisc", "add", "dev", f"port{number}-{at}", *shaper)
 
+    def degrade(self, name: str, *, round_trip_s: float = 0.0, loss: float = 0.0, seed: int = 0) -> None:
+        """Give a host's cable, or a router's uplink, that round trip and that share of lost packets in each direction.
+
+        This replaces the previous values, so the defaults make the cable good again. The seed decides which packets of
+        a sequence are lost. Raises NetlabError.
+        """
+        _check_delay("a round trip", round_trip_s)
+        if not 0 <= loss <= 1:
+            raise NetlabError(f"the loss must be from 0 to 100 %, not {100 * loss:g} %")
+        self._uplink(name).tell("degrade", round_trip_s=round_trip_s, loss=loss, seed=seed)
+
+    def pause(self, name: str, duration_s: float, *, drop: bool = False) -> None:
+        """Start a pause of a host's cable, or a router's uplink, in both directions, and return at once.
+
+        Packets are held and then delivered, as by a radio, unless they are to be dropped. Raises NetlabError.
+        """
+        _check_delay("a pause", duration_s)
+        self._uplink(name).tell("pause", duration_s=duration_s, drop=drop)
+
+    def _uplink(self, name: str) -> PoorCable:
+        ports = self.node(name).ports
+        cable = f"port{self.topology.names.index(name)}-{len(ports) - 1}"
+        return PoorCable(f"{self.label}-{_SWITCH}", cable, ports[-1].network)
+
     def cut(self, sender: str, receiver: str) -> None:
         """From now on nothing of ``sender`` arrives at ``receiver``; both ways need two calls."""
         self._change("add", "cut", sender, receiver)
@@ -252,6 +278,11 @@ def _end_processes(names: list[str], grace_s: float) -> None:
                 os.kill(pid, signal.SIGKILL if late else signal.SIGTERM)
         told |= pids
         time.sleep(_LOOK_S)
+
+
+def _check_delay(what: str, delay_s: float) -> None:
+    if not 0 <= delay_s <= MAX_DELAY_S:
+        raise NetlabError(f"{what} must take from 0 to {MAX_DELAY_S:g} s, not {delay_s:g} s")
 
 
 def _addresses(node: Node) -> list[str]:

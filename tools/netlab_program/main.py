@@ -26,6 +26,10 @@ examples:
   tools/netlab cut flat a b                              drop packets from a to b, but not from b to a
   tools/netlab cut flat b a                              now nothing passes
   tools/netlab heal flat a b                             undo the first
+  tools/netlab degrade flat a --round-trip-ms 420        delay the packets of a host, or of a router's uplink
+  tools/netlab degrade flat a --loss-percent 5           instead, lose that many in each direction
+  tools/netlab degrade flat a                            make the cable good again
+  tools/netlab pause flat a 2                            hold its packets for 2 s; with --drop, lose them
   tools/netlab list                                      the existing labs, including those of tests
   tools/netlab down nat                                  stop what runs in it, and remove it
   tools/netlab down --all                                remove all of them
@@ -65,6 +69,17 @@ def make_parser() -> argparse.ArgumentParser:
         command.add_argument("topology", choices=NAMES)
         command.add_argument("sender")
         command.add_argument("receiver")
+    command = commands.add_parser("degrade", help="set the delay and loss of a host's cable or a router's uplink")
+    command.add_argument("topology", choices=NAMES)
+    command.add_argument("host")
+    command.add_argument("--round-trip-ms", type=float, default=0.0, metavar="MS", help="half each way (default: 0)")
+    command.add_argument("--loss-percent", type=float, default=0.0, metavar="P", help="each way (default: 0)")
+    command.add_argument("--seed", type=int, default=0, help="decides which packets are lost (default: 0)")
+    command = commands.add_parser("pause", help="start a pause of a host's cable or a router's uplink")
+    command.add_argument("topology", choices=NAMES)
+    command.add_argument("host")
+    command.add_argument("seconds", type=float)
+    command.add_argument("--drop", action="store_true", help="lose the packets, instead of delivering them afterwards")
     command = commands.add_parser("down", help="end what runs in a lab, and remove it")
     which = command.add_mutually_exclusive_group(required=True)
     which.add_argument("topology", choices=NAMES, nargs="?")
@@ -158,6 +173,11 @@ def perform(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int
         command = [*lab.inside(options.host), *_command(parser, options.argv)]
         sys.stdout.flush()
         os.execvp(command[0], command)  # noqa: S606 - in this process's place: signals reach the command
+    elif options.command == "degrade":
+        round_trip_s, loss = options.round_trip_ms / 1_000, options.loss_percent / 100
+        lab.degrade(options.host, round_trip_s=round_trip_s, loss=loss, seed=options.seed)
+    elif options.command == "pause":
+        lab.pause(options.host, options.seconds, drop=options.drop)
     elif options.command == "cut":
         lab.cut(options.sender, options.receiver)
     else:

@@ -1,10 +1,15 @@
-"""Runs the programs that build a lab: ``ip`` and ``nft``."""
+"""Runs the programs that build a lab: ``ip`` and ``nft``, and reaches into its namespaces."""
 
 from __future__ import annotations
 
+import os
+import socket
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 TIMEOUT_S = 10.0  # each takes milliseconds
+NAMESPACES = Path("/var/run/netns")  # where ip keeps a file for each
 
 
 class NetlabError(Exception):
@@ -25,3 +30,15 @@ def run(*command: str, text: str = "") -> str:
 def namespaces() -> list[str]:
     """The names of all existing network namespaces."""
     return [line.split()[0] for line in run("ip", "netns", "list").splitlines() if line]
+
+
+def socket_in(namespace: str, family: socket.AddressFamily, kind: socket.SocketKind) -> socket.socket:
+    """A socket that belongs to that namespace. A thread of its own creates it, so the caller stays where it is."""
+
+    def create() -> socket.socket:
+        with (NAMESPACES / namespace).open("rb") as file:
+            os.setns(file, os.CLONE_NEWNET)
+        return socket.socket(family, kind)
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(create).result()
