@@ -1,4 +1,4 @@
-"""The net lab's topologies and command line; what it makes is tested in tests/network."""
+"""The net lab's topologies, queues and command line; what it makes is tested in tests/network."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 
 from tools.netlab_program.lab import Lab
 from tools.netlab_program.main import describe, main, make_parser
+from tools.netlab_program.relay import Direction
 from tools.netlab_program.shell import NetlabError
 from tools.netlab_program.topologies import MAX_HOSTS, NAMES, Topology, flat, named, nat
 
@@ -81,3 +82,30 @@ def test_without_root_it_says_what_to_do(monkeypatch: pytest.MonkeyPatch, capsys
 
 def test_topology_without_cuts_has_none() -> None:
     assert Topology("t", "about", ()).cuts == ()
+
+
+def survivors(name: str, seed: int) -> list[bytes]:
+    direction = Direction(name)
+    direction.degrade(round_trip_s=0.4, loss=0.05, seed=seed)
+    for number in range(2_000):
+        direction.put(b"%d" % number, now_s=0.0)
+    assert direction.take(now_s=0.19) == []
+    return direction.take(now_s=0.2)
+
+
+def test_seed_decides_which_frames_each_direction_loses() -> None:
+    assert 1_870 < len(survivors("up", 1)) < 1_930
+    assert survivors("up", 1) == survivors("up", 1)
+    assert survivors("down", 1) != survivors("up", 1) != survivors("up", 2)
+
+
+@pytest.mark.parametrize(("drop", "delivered"), [(False, [b"on its way", b"during", b"late"]), (True, [b"late"])])
+def test_pause_affects_the_frames_that_are_due_in_it(drop: bool, delivered: list[bytes]) -> None:
+    direction = Direction("up")
+    direction.degrade(round_trip_s=0.4, loss=0.0, seed=0)
+    direction.put(b"on its way", now_s=0.9)
+    direction.pause(duration_s=2.0, drop=drop, now_s=1.0)
+    direction.put(b"during", now_s=2.0)
+    direction.put(b"late", now_s=2.9)
+    assert direction.take(now_s=2.99) == []
+    assert direction.take(now_s=3.2) == delivered
