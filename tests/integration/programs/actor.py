@@ -29,6 +29,7 @@ class Actor:
     def __init__(self, runtime: ZmqAgentRuntime) -> None:
         self._runtime = runtime
         self._resting = False
+        self._gone: list[str] = []
 
     async def call(self, agent_type: str, key: str, number: int, timeout_s: float | None = None) -> dict[str, Any]:
         """One call with a Number: its response, or the name of its exception."""
@@ -185,6 +186,16 @@ class Actor:
         """The label, the state and the path of each other process."""
         shown = ("instance_id", "state", "path", "forwarder")
         return [{name: getattr(peer, name) for name in shown} for peer in self._runtime.peers()]
+
+    async def watch_peers(self) -> None:
+        """Note each peer that is reported gone, until the runtime stops."""
+        async for peer, is_there in self._runtime.peer_changes():
+            if not is_there:
+                self._gone.append(peer.instance_id)
+
+    async def gone(self) -> list[str]:
+        """The labels that ``watch_peers`` has noted."""
+        return self._gone
 
     async def missing_forwarders(self) -> list[str]:
         """Those of its own that it is not attached to."""

@@ -40,6 +40,19 @@ class Tally(RoutedAgent):
         self.total = state["total"]
 
 
+class Dawdler(RoutedAgent):
+    """Lists its calls among those of the tallies, and responds three seconds later."""
+
+    def __init__(self) -> None:
+        super().__init__("a dawdler")
+
+    @message_handler
+    async def on_add(self, message: Add, ctx: MessageContext) -> Number:
+        Tally.executed.append((self.id.key, message.number))
+        await asyncio.sleep(3.0)
+        return Number(os.getpid())
+
+
 class Asker(Tally):
     """A tally that has the helper call it back after the given milliseconds; responds with its count."""
 
@@ -199,7 +212,7 @@ class Counter(Listener):
 KINDS: dict[str, type[RoutedAgent]] = {
     cls.__name__.lower(): cls
     for cls in (
-        *(Tally, Asker, Helper, Spinner, Sleeper, Choosy, Stopper, Holder, Partner),
+        *(Tally, Dawdler, Asker, Helper, Spinner, Sleeper, Choosy, Stopper, Holder, Partner),
         *(Listener, Reporter, Counter),
     )
 }
