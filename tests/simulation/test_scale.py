@@ -9,6 +9,7 @@ import pytest
 
 from tests.simulation.crowd import Cell, World
 from tests.simulation.scale import ScaleReport, decoding_once, print_report, run_scale, show_scale, start_all
+from zmqagents.protocol.gossip.subscriptions import SHED_ABOVE
 from zmqagents.protocol.members.overlay import BESIDE, CLIQUE_MAX
 
 
@@ -124,7 +125,7 @@ def test_hundred_nodes_that_start_together_dial_few_and_close_what_they_do_not_u
     assert world.run_until(world.converged, "the start") < 3.0
     world.run(7.0)
     assert world.converged()
-    assert max(cell.connects for cell in cells) < 60
+    assert max(cell.connects for cell in cells) < SHED_ABOVE
     assert max(cell.open_files for cell in cells) < 100
 
 

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from tests.unit.protocol.builders import event, make_record, node_id, reply, request
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
-from zmqagents.protocol.connections.discovered import CROWD
 from zmqagents.protocol.link.events import EventLimits
 from zmqagents.protocol.link.link import LinkLimits
 from zmqagents.protocol.liveness.failure_detector import VERIFY_EVERY_S
@@ -716,9 +715,3 @@ class TestRaces:
         wire.node.path_down(dial.path, wire.now_s)
         wire.node.path_up(dial.path, wire.now_s)
         assert wire.frames_during(5.0).count(ping) > 1
-
-    @pytest.mark.parametrize("joining", [CROWD, CROWD + 1])
-    def test_only_many_joining_members_are_a_mass_start(self, wire: Wire, joining: int) -> None:
-        records = [encode_record(make_record(number, phase=Phase.JOINING)) for number in range(joining)]
-        wire.node.receive_gossip(encode_gossip(Delta(PEER, records)), wire.now_s)
-        assert wire.node.membership.is_crowded == (joining > CROWD)

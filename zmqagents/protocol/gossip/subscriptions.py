@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from zmqagents.protocol.connections.gossip_connections import GossipConnections
 from zmqagents.protocol.members.membership import MemberChange, MemberEvent
-from zmqagents.protocol.members.overlay import CLIQUE_MAX, FULL_MESH_MAX, Ring
+from zmqagents.protocol.members.overlay import Ring
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId, order_of
 
@@ -29,7 +29,6 @@ class GossipSubscriptions:
         self._heard: set[NodeId] = set()
         self._quiet: dict[NodeId, None] = {}
         self._stale = False
-        self._crowded = False
         self._review_at_s = 0.0
 
     def changed(self, change: MemberChange, now_s: float) -> None:
@@ -60,15 +59,14 @@ class GossipSubscriptions:
 
     def settle(self, now_s: float) -> None:
         """Connect and disconnect as the changes require; in large clusters at most every REVIEW_EVERY_S."""
-        crowded = self._state.membership.is_crowded
-        if not self._stale and crowded == self._crowded:
+        if not self._stale:
             return
         if self._state.membership.is_large and now_s < self._review_at_s:
             self._state.wake_by(self._review_at_s)
             return
-        self._stale, self._crowded = False, crowded
+        self._stale = False
         self._review_at_s = now_s + REVIEW_EVERY_S
-        wanted = self._ring.neighbours(self._state.node_id, mesh_max=CLIQUE_MAX if crowded else FULL_MESH_MAX)
+        wanted = self._ring.neighbours(self._state.node_id)
         for node_id in sorted(wanted - self._heard, key=order_of(self._state.node_id)):
             record = self._state.membership.get(node_id)
             if record is not None:

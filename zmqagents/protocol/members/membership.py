@@ -19,7 +19,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from zmqagents.errors import LocalProtocolError, RemoteProtocolError, WireCode
-from zmqagents.protocol.members.overlay import FULL_MESH_MAX, ring_position
+from zmqagents.protocol.members.overlay import FULL_MESH_MAX
 from zmqagents.protocol.wire.bounds import MAX_UINT
 from zmqagents.protocol.wire.frames import DeathEntry, VersionEntry
 from zmqagents.protocol.wire.ids import NodeId
@@ -39,8 +39,6 @@ from zmqagents.protocol.wire.records import (
 MAX_NODES = 8_192  # SPEC.md section 10
 MAX_TOMBSTONES = 4_096
 TOMBSTONE_LIFE_S = 600.0  # far longer than stale gossip circulates
-CROWDED_S = 5.0  # after the last sign of a mass start
-MESH_TURN_S = 0.3  # for each member to connect to all others afterwards: 63 handshakes take some 0.2 s of CPU time
 MAX_PUSH_BYTES = 1 << 17  # 32 parts that are small enough for a slow link
 
 
@@ -87,7 +85,6 @@ class Membership:
         self._tombstones: OrderedDict[NodeId, tuple[int, float]] = OrderedDict()  # id -> (version, since_s)
         self._held: set[bytes] = set()  # the entries' bytes, to recognise known records without decoding them
         self._digest = 0
-        self._crowded_until_s: float | None = None
         self.changes = 0
         """The number of changes of the table."""
         self.refutations = 0
@@ -158,16 +155,7 @@ class Membership:
     @property
     def is_large(self) -> bool:
         """Whether updates must be relayed, because the overlay is no full mesh (SPEC.md section 6.3)."""
-        return len(self._entries) > FULL_MESH_MAX or self.is_crowded
-
-    @property
-    def is_crowded(self) -> bool:
-        """Whether so many nodes are joining that a full mesh might be built only to be torn down."""
-        return self._crowded_until_s is not None
-
-    def expect_crowd(self, now_s: float) -> None:
-        """Record that many nodes are starting together."""
-        self._crowded_until_s = now_s + CROWDED_S
+        return len(self._entries) > FULL_MESH_MAX
 
     def unheld(self, records: Iterable[bytes]) -> list[bytes]:
         """Return the records that are not in the table byte for byte; merging the others would change nothing."""
@@ -279,20 +267,12 @@ class Membership:
         self._put(_Entry(encode_record(renewed), renewed, _mark(renewed)))
 
     def expire(self, now_s: float) -> None:
-        """Drop expired tombstones and expectations."""
-        if self._crowded_until_s is not None and self._crowded_until_s + self._mesh_delay_s() <= now_s:
-            self._crowded_until_s = None
+        """Drop expired tombstones."""
         while self._tombstones:
             node_id, (_, since_s) = next(iter(self._tombstones.items()))
             if now_s - since_s < TOMBSTONE_LIFE_S and len(self._tombstones) <= MAX_TOMBSTONES:
                 return
             del self._tombstones[node_id]
-
-    def _mesh_delay_s(self) -> float:
-        """Return the wait for this node's turn to complete the full mesh. All at once would be a second mass start."""
-        if self.live_count > FULL_MESH_MAX:
-            return 0.0
-        return ring_position(self._own_id) * (self.live_count - 1) * MESH_TURN_S
 
     # -- anti-entropy ------------------------------------------------------------------------------------------
 

@@ -65,11 +65,11 @@ class Ring:
         if index < len(members) and members[index] == entry:
             del members[index]
 
-    def neighbours(self, own: NodeId, *, mesh_max: int = FULL_MESH_MAX) -> set[NodeId]:
+    def neighbours(self, own: NodeId) -> set[NodeId]:
         """Return the members that ``own`` listens to; it must be on the ring."""
         members = self._in_order()
         count = len(members)
-        if count <= mesh_max:
+        if count <= FULL_MESH_MAX:
             found = {entry[_POSITION_BYTES:] for entry in members}
         else:
             at = bisect_left(members, _with_position(own))

@@ -119,10 +119,3 @@ def test_seek_is_forwarded_only_to_a_linked_member(bench: Bench) -> None:
     bench.seeking.asked(asker, f.Seek(SOUGHT, ASKER), bench.now_s)
     bench.seeking.asked(bench.state.peers[HELPER], f.Seek(ASKER, SOUGHT), bench.now_s)
     assert bench.sent() == []
-
-
-def test_member_is_sought_during_a_mass_start_only_if_a_frame_waits_for_it(bench: Bench) -> None:
-    bench.state.membership.expect_crowd(bench.now_s)
-    assert bench.seek(1.0) == []
-    bench.state.peer(SOUGHT).link.send(f.Cancel(1))
-    assert bench.seek(0.25) == [(HELPER, f.Seek(SOUGHT, OWN))]
