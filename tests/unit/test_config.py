@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from zmqagents.config import POLICIES, Placement, RuntimeConfig, Settings, make_config
+from zmqagents.config import POLICIES, Placement, RuntimeConfig, Settings, make_config, zmtp_timeout_of
 from zmqagents.errors import ConfigError
 from zmqagents.keys import curve_secret, make_key
 from zmqagents.protocol.members.placement import Policy
@@ -362,3 +362,8 @@ def test_heartbeat_variable_stretches_the_join_unless_that_is_set(heartbeat: str
     config = make_config({}, environment)
     assert (config.zmtp_heartbeat_s, config.join_timeout_s) == (float(heartbeat), join_timeout_s)
     assert make_config({"join_timeout_s": 3}, environment).join_timeout_s == 3
+
+
+@pytest.mark.parametrize(("heartbeat_s", "timeout_s"), [(0.075, 0.275), (0.75, 2.75), (2, 2.75), (5, 5)])
+def test_timeout_of_a_ping_follows_its_interval(heartbeat_s, timeout_s):
+    assert zmtp_timeout_of(heartbeat_s) == pytest.approx(timeout_s)

@@ -9,6 +9,7 @@ from zmqagents.protocol.connections.gossip_connections import GossipConnections
 from zmqagents.protocol.effects import Subscribe, Unsubscribe
 from zmqagents.protocol.liveness.dial import Dial
 from zmqagents.protocol.liveness.evidence import NEVER_UP_AFTER_S, is_out_of_reach
+from zmqagents.protocol.members.overlay import CLIQUE_MAX
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire.ids import NodeId
 
@@ -124,3 +125,41 @@ def test_nothing_is_kept_of_a_shared_endpoint_once_its_members_are_gone(bench: B
     bench.drop(A)
     bench.drop(B)
     assert vars(bench.gossip) == vars(GossipConnections(bench.state))
+
+
+class TestPacing:
+    @pytest.fixture
+    def bench(self):
+        """With two dials under way, and ten that wait."""
+        bench = Bench()
+        for number in range(CLIQUE_MAX - 1):
+            assert bench.want(f"early{number}", f"early{number}") == [Subscribe(f"early{number}")]
+            bench.gossip.up(bench.dial(node_id(f"early{number}")), NOW_S)
+        bench.opening = [effect for number in range(12) for effect in bench.want(f"n{number}", f"n{number}")]
+        return bench
+
+    def dialled_after(self, bench, seconds):
+        bench.gossip.dial_queued(NOW_S + seconds)
+        return len(bench.done())
+
+    def test_two_first_handshakes_are_under_way_at_a_time(self, bench):
+        assert bench.opening == [Subscribe("n0"), Subscribe("n1")]
+        assert self.dialled_after(bench, 0.01) == 0
+        bench.gossip.up(bench.dial(node_id("n0")), NOW_S + 0.01)
+        assert self.dialled_after(bench, 0.01) == 1
+
+    def test_silent_members_give_up_their_turn(self, bench):
+        assert [self.dialled_after(bench, seconds) for seconds in (0.9, 1.0, 1.9, 2.0)] == [0, 2, 0, 2]
+
+    def test_turns_are_longer_after_a_slow_handshake(self, bench):
+        bench.gossip.up(bench.dial(node_id("n0")), NOW_S + 0.5)
+        assert [self.dialled_after(bench, seconds) for seconds in (0.5, 2.9, 3.0)] == [1, 0, 1]
+
+    def test_waiting_member_is_wanted_but_not_judged(self, bench):
+        assert node_id("n5") in bench.gossip.wanted
+        assert bench.gossip.dial_to(node_id("n5")) is None
+
+    def test_member_that_has_gone_meanwhile_is_not_dialled(self, bench):
+        for number in range(2, 12):
+            assert bench.drop(node_id(f"n{number}")) == []
+        assert self.dialled_after(bench, 10) == 0

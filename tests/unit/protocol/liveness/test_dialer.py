@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from zmqagents.protocol.liveness.dial import MAX_DOUBLINGS, REFUSALS_EACH, TRY_S, Dial
 
 NOW_S = 10.0
@@ -144,3 +146,22 @@ def test_endpoints_of_other_nodes_count_as_refused_until_the_target_is_reached()
     dial.succeeded(0.0)
     dial.meets()
     assert not dial.refused
+
+
+def test_only_a_first_handshake_without_refusals_is_timed():
+    dial, refused = Dial(("x",), 10.0), Dial(("x",), 10.0)
+    dial.succeeded(11.5)
+    dial.lost(20.0)
+    dial.succeeded(60.0)
+    refused.record_refusal()
+    refused.succeeded(11.5)
+    assert (dial.handshake_s, refused.handshake_s) == (1.5, None)
+
+
+@pytest.mark.parametrize(("handshake_s", "silent_s", "wait_s"), [(0, 0, 1), (0, 3.5, 0.1), (2, 0, 9), (2, 3.5, 8.1)])
+def test_lost_endpoint_is_left_soon_after_a_silence_and_late_on_a_slow_link(handshake_s, silent_s, wait_s):
+    dial = Dial(("x", "y"), 0.0)
+    dial.succeeded(handshake_s)
+    dial.lost(100.0, heard_s=100.0 - silent_s)
+    assert not dial.is_overdue(100.0 + wait_s - 0.01)
+    assert dial.is_overdue(100.0 + wait_s + 0.01)
