@@ -37,6 +37,7 @@ class Recorder(TransportEvents):
     def __init__(self) -> None:
         self.events: list[Event] = []
         self.then: Callable[[Event], None] | None = None
+        self._news = asyncio.Event()
 
     def is_late(self) -> bool:
         return False

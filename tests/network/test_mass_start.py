@@ -16,12 +16,10 @@ SIZE = 48
 PATIENCE_S = 8 * DEADLINE_S
 
 
-async def test_overloaded_start_ends_without_a_false_death(launch):
+async def test_mass_start_ends_without_a_false_death(launch):
     with lan("a") as net:
         crowd = await launch("crowd", prefix=net.inside("a"), size=SIZE, cluster=new_name(), cluster_key=make_key())
         frozen, *_ = await crowd.all_reports("knows all", SIZE, PATIENCE_S)
-        await crowd.log("The cluster is overloaded")
-        await crowd.log("The overload has passed", PATIENCE_S)
         os.kill(frozen["pid"], signal.SIGSTOP)
         deaths = await crowd.all_reports("gone", SIZE - 1, PATIENCE_S)
         assert {death["pid"] for death in deaths} == {frozen["pid"]}

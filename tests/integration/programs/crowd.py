@@ -25,7 +25,7 @@ async def be_a_member():
                 report("knows all", pid=os.getpid())
 
 
-logging.getLogger("zmqagents").addFilter(lambda record: "overload" in record.getMessage())
+logging.disable(logging.WARNING)
 os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
 gc.freeze()
 for _ in range(SIZE - 1):

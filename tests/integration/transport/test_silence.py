@@ -169,6 +169,7 @@ async def test_peer_gets_another_check_after_this_process_was_frozen(site, monke
     monkeypatch.setattr(silence, "_silent_s", lambda _: 59.0)
     assert site.watch._check(connection)
     assert not is_closed(far)
+    connection.suspected_s -= silence.CHECK_S
     assert not site.watch._check(connection)
     await eventually(lambda: is_closed(far))
 
