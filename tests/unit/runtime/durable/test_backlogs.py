@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
+from unittest import mock
 
 import pytest
 from autogen_core import AgentId
 from msgspec.structs import replace
 
 from tests.support import phases
-from tests.support.clusters import eventually, node_of
+from tests.support.clusters import eventually, node_of, within
 from tests.support.internals import lifecycle_of, limit_scheduler
 from tests.support.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore
@@ -20,7 +21,8 @@ from zmqagents import JobCancelledError, JobNotFoundError, concurrency
 from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, Wait, encode
 from zmqagents.runtime.durable.scheduler import reader, scheduler
-from zmqagents.runtime.durable.store import storage
+from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
+from zmqagents.runtime.durable.store import retries, storage
 from zmqagents.runtime.schema import key_of
 
 NAMES = [f"{number:03}" for number in range(120)]
@@ -370,3 +372,23 @@ async def test_result_of_a_forgotten_job_is_not_served_from_memory(host):
     await host.forget(WORKER)
     with pytest.raises(JobNotFoundError):
         await job.result()
+
+
+async def test_stop_does_not_spin_when_a_backlog_is_yet_to_be_read(host, data, monkeypatch):
+    monkeypatch.setattr(retries, "RETRY_S", 0.01)
+    await host.submit(Work("long", gate="never"), AgentId("serial", "2"))
+    await submit_all(host, NAMES[:40])
+    await eventually(lambda: queues_of(data)["pending/serial"] <= 13)
+    queued_records = MemoryRecordStore.queued_records
+
+    async def fail_for_backlogs(self, queue, after, limit):
+        if queue.startswith("backlog/"):
+            raise StoreError("the store is down")
+        return await queued_records(self, queue, after, limit)
+
+    monkeypatch.setattr(MemoryRecordStore, "queued_records", fail_for_backlogs)
+    gates["g"].set()
+    await asyncio.sleep(0.1)
+    with mock.patch.object(DueQueue, "_synchronize", autospec=True, side_effect=DueQueue._synchronize) as refills:
+        await within(host.stop(), 2)
+    assert not refills.call_count
