@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import reduce
+from unittest.mock import Mock
 
 import pytest
 from autogen_core import AgentId
@@ -21,6 +22,7 @@ from zmqagents.runtime.dispatch import failures, ordering
 from zmqagents.runtime.durable.core import message
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind, Wait, decode_header
+from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.store import retries
 from zmqagents.state.engine import RejectedError
 
@@ -225,3 +227,13 @@ async def test_reminder_outlasts_a_failed_activation_and_a_lost_peer(start_host,
     gates["end"].set()
     await start_host(Soloist)
     await eventually(lambda: calls["None"])
+
+
+async def test_journal_settles_when_its_write_is_aborted_before_it_has_begun(monkeypatch):
+    journal = Journal(Mock(), JOB, is_abandoned=bool, tokens=[], commit_events=Mock())
+    monkeypatch.setattr(journal, "_next_changes", lambda: Mock(needs_events=True))
+    written = asyncio.Event()
+    journal.write_soon(written.set, at_once=True)
+    journal.abort()
+    await within(journal.settle(), 1)
+    assert written.is_set()
