@@ -60,6 +60,14 @@ async def test_no_more_states_are_saved_while_many_are_in_transit(
     assert not running.handoff.packers
 
 
+async def test_states_stop_waiting_for_their_turn_once_the_sockets_are_closed(wired, monkeypatch):
+    monkeypatch.setattr(states, "MAX_IN_TRANSIT_BYTES", 0)
+    running = lifecycle_of(await wired.host(Counter)).running
+    running.handoff.pack("counter/a")
+    await running.driver.close()
+    await eventually(lambda: not running.handoff.packers)
+
+
 async def test_agent_whose_state_is_too_large_migrates_without_it_and_logs_the_loss(wired, caplog):
     limit_bytes = 1 << 20
 
