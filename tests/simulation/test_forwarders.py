@@ -12,8 +12,10 @@ from tests.simulation.process import Call, Process, converged
 from tests.simulation.seals import Sealing
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
+from zmqagents.protocol.gossip.sync import PULL_EVERY_S
 from zmqagents.protocol.members.membership import MemberEvent
 from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.records import Phase
 
 
 def behind_nat(network: Network, *names: str, refuses: bool = False) -> list[Process]:
@@ -406,3 +408,17 @@ def test_nodes_at_different_forwarders_alone_learn_of_each_other_and_calls_betwe
     network.run_until(lambda: path_kind(a, b) == "forwarded", within_s=2.0)
     call = a.call(b)
     network.run_until(lambda: answered([call]), within_s=2.0)
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_newcomer_pulls_again_as_soon_as_the_members_can_respond(network: Network, members: int) -> None:
+    """They have no path for a response until the forwarder has announced the newcomer, and then they send HELLO."""
+    forwarder = Forwarder(network, "f1")
+    names = "abc"[:members]
+    attach(network, behind_nat(network, *names), forwarder)
+    for name in names:
+        network.cut(name, "new")
+    newcomer = Process(network, "new", joining=True)
+    newcomer.attach(forwarder)
+    network.run_until(lambda: newcomer.node.record.phase is Phase.ACTIVE, within_s=PULL_EVERY_S / 2)
+    assert newcomer.node.is_synchronised()
