@@ -14,6 +14,7 @@ A node announces one instance, named by its node id, and queries the others. ``a
   wildcard address: otherwise the whole network could ask what runs here. Elsewhere, only answers are filtered.
 * The goodbye is sent once, as in RFC 6762 section 10.1, and not three times in 250 ms, as zeroconf does. A record that
   stays in a cache costs one failed connection.
+* Nothing draws from the global generator of ``random``, which the application may have seeded; see ``jitter``.
 * A host without multicast is no error. One warning says what to use instead.
 
 zeroconf limits its cache (10,000 records) and packet sizes; what is stored in addition is limited in ``advert`` and
@@ -28,9 +29,9 @@ import asyncio
 import errno
 import logging
 import os
-import random
 import socket
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zeroconf import (  # type: ignore[attr-defined]  # the DNS classes are exported, but missing in its __all__
@@ -47,6 +48,7 @@ from zeroconf import (  # type: ignore[attr-defined]  # the DNS classes are expo
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from zmqagents._logging import Log
+from zmqagents._platform import environment
 from zmqagents.discovery.advert import MAX_PEERS, PeerFilter, clusters_seen, dialable, write_txt
 from zmqagents.discovery.interfaces import (
     MAX_INTERFACES,
@@ -58,6 +60,7 @@ from zmqagents.discovery.interfaces import (
     multicast_error,
     with_permission_hint,
 )
+from zmqagents.discovery.jitter import Answers, answer_truncated_queries_at_once, delay_answers_ourselves
 from zmqagents.discovery.oneshot import ask
 from zmqagents.discovery.threaded import THREAD_NAME, ThreadedDiscovery
 from zmqagents.errors import ConfigError
@@ -78,11 +81,13 @@ ANSWERS_S = 1.0  # how long late answers to the one-shot query are used
 QUERY_EVERY_S = 10.0  # and up to half as much again, at random
 ANSWERS_PER_S = 20  # the interval grows so that all nodes of a link together multicast no more than this
 MAX_RESOLVING = 16  # queries under way for records that came without their TXT; ours never do
-RESOLVE_TIMEOUT_MS = 3_000  # zeroconf's own default: three queries
+RESOLVE_QUERIES = 3  # for each of those, ANSWERS_S apart
 
 _TYPE_PTR = 12  # RFC 1035 section 3.2.2
+_TYPE_A, _TYPE_TXT, _TYPE_AAAA, _TYPE_SRV = 1, 16, 28, 33
 _CLASS_IN = 1  # RFC 1035 section 3.2.4
 _FLAGS_QUERY = 0
+_FLAGS_ANSWER = 0x8400  # an authoritative response
 _LINK_IS_GONE = (errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL, errno.ENODEV)
 
 
@@ -128,7 +133,8 @@ class MdnsFinder:
         self._announcing: asyncio.Task[Any] | None = None
         self._queries: list[asyncio.DatagramTransport] = []
         self._queries_timer: asyncio.TimerHandle | None = None
-        self._query_id = random.randrange(1, 1 << 16)
+        self._query_id = environment.current.entropy.randrange(1, 1 << 16)
+        """It must differ from that of other processes, since zeroconf ignores a copy of a recent packet."""
         self._resolving: dict[str, asyncio.Task[None]] = {}
         self._asked_s: float | None = None
         self._last_found_s = 0.0
@@ -185,6 +191,7 @@ class MdnsFinder:
             self._zeroconf = AsyncZeroconf(
                 interfaces=[local.index if local.is_ipv6 else local.address for local in joinable(locals_)]
             )
+            delay_answers_ourselves(self._zeroconf.zeroconf, partial(_multicast, self._zeroconf.zeroconf))
             await self._zeroconf.zeroconf.async_wait_for_start()
         except (OSError, Error) as error:
             logger.warning(
@@ -195,6 +202,7 @@ class MdnsFinder:
                 self._zeroconf = None
             return
         zeroconf = self._zeroconf.zeroconf
+        answer_truncated_queries_at_once(zeroconf)
         if not beyond:
             _bind_to_interface(zeroconf, locals_[0].interface)
         zeroconf.async_add_listener(_Listener(self._on_change), None)
@@ -214,7 +222,8 @@ class MdnsFinder:
             zeroconf.async_send(query)
         loop = asyncio.get_running_loop()
         while repeatedly:
-            interval_s = max(QUERY_EVERY_S, len(self._heard) / ANSWERS_PER_S) * random.uniform(1.0, 1.5)
+            jitter = environment.current.random.uniform(1.0, 1.5)
+            interval_s = max(QUERY_EVERY_S, len(self._heard) / ANSWERS_PER_S) * jitter
             self._heard.clear()
             peer_filter.repeat()
             answered_s = self._answered_s
@@ -315,9 +324,16 @@ class MdnsFinder:
             self._resolving[name] = asyncio.create_task(self._resolve(zeroconf, info), name=f"mdns resolve {name:.80}")
 
     async def _resolve(self, zeroconf: Zeroconf, info: AsyncServiceInfo) -> None:
-        """Query the records of an instance that came without its TXT record."""
+        """Query the records of an instance that came without its TXT record.
+
+        Not with ``async_request``, which draws from the application's random generator.
+        """
         try:
-            await info.async_request(zeroconf, RESOLVE_TIMEOUT_MS)
+            for _ in range(RESOLVE_QUERIES):
+                zeroconf.async_send(_query_for(info))
+                await asyncio.sleep(ANSWERS_S)  # ``_on_change`` reports a complete answer at once
+                if info.load_from_cache(zeroconf):
+                    break
             if info.text:
                 self._read(info)
         except Error as error:
@@ -369,6 +385,26 @@ def _service_info(own: Advertisement) -> AsyncServiceInfo | None:
         server=f"{label}.local.",
         parsed_addresses=list(dict.fromkeys(str(address).partition("%")[0] for address, _port in endpoints)),
     )
+
+
+def _query_for(info: AsyncServiceInfo) -> DNSOutgoing:
+    """Return a query for the records of an instance, and for its addresses once its host is known."""
+    query = DNSOutgoing(_FLAGS_QUERY)
+    for record_type in (_TYPE_SRV, _TYPE_TXT):
+        query.add_question(DNSQuestion(info.name, record_type, _CLASS_IN))
+    if info.server is not None:
+        for record_type in (_TYPE_A, _TYPE_AAAA):
+            query.add_question(DNSQuestion(info.server, record_type, _CLASS_IN))
+    return query
+
+
+def _multicast(zeroconf: Zeroconf, answers: Answers) -> None:
+    response = DNSOutgoing(_FLAGS_ANSWER)
+    for answer in answers:
+        response.add_answer_at_time(answer, 0)
+    for additional in {record for records in answers.values() for record in records}.difference(answers):
+        response.add_additional_answer(additional)
+    zeroconf.async_send(response)
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:

@@ -12,12 +12,12 @@ import sys
 import textwrap
 import threading
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
-from zeroconf import DNSOutgoing, ServiceListener, Zeroconf  # type: ignore[attr-defined]
+from zeroconf import DNSIncoming, DNSOutgoing, DNSQuestion, ServiceListener, Zeroconf  # type: ignore[attr-defined]
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from tests.support.clusters import eventually
@@ -26,8 +26,9 @@ from tests.unit.discovery.seen import DEADLINE_S, Seen, advertisement, random_cl
 from zmqagents.discovery import Advertisement
 from zmqagents.discovery import mdns as mdns_module
 from zmqagents.discovery.advert import write_txt
-from zmqagents.discovery.interfaces import MDNS_GROUP_IPV4, MDNS_PORT, LocalAddress, bind_for_multicast
+from zmqagents.discovery.interfaces import MDNS_GROUP_IPV4, MDNS_PORT, LocalAddress, bind_for_multicast, list_adapters
 from zmqagents.discovery.mdns import SERVICE_TYPE, MdnsDiscovery, MdnsFinder
+from zmqagents.discovery.oneshot import ask
 from zmqagents.errors import ConfigError
 
 pytestmark = pytest.mark.integration
@@ -355,6 +356,54 @@ async def test_record_of_another_implementation_is_resolved_when_only_its_pointe
         pointer.add_answer_at_time(info.dns_pointer(), 0)
         zeroconf.zeroconf.async_send(pointer)
         assert (await seen.node(other)).endpoints == ("tcp://127.0.0.1:1234",)
+
+
+def test_programs_that_seed_the_global_generator_send_different_queries() -> None:
+    ids = set()
+    for _ in range(5):
+        random.seed(42)
+        ids.add(MdnsFinder("loopback", 0)._query_id)
+    random.seed()
+    assert len(ids) > 1  # zeroconf ignores a copy of a recent query
+
+
+@pytest.mark.parametrize("flags", [0, 0x0200], ids=["whole", "truncated"])
+async def test_query_is_answered_without_drawing_from_the_global_generator(flags: int) -> None:
+    own, answered = advertisement(random_cluster()), asyncio.Event()
+    query = DNSOutgoing(flags)
+    query.add_question(DNSQuestion(SERVICE_TYPE, 12, 1))
+
+    def on_answer(data: bytes) -> None:
+        if any(record.name == instance(own) for record in DNSIncoming(data).answers()):
+            answered.set()
+
+    before = random.getstate()
+    async with joined(own):
+        [loopback] = MdnsFinder("127.0.0.1", 0)._choose(list_adapters())
+        with closing(await ask(query.packets()[0], loopback, on_answer)):
+            await asyncio.wait_for(answered.wait(), DEADLINE_S)
+    assert random.getstate() == before
+
+
+async def test_multicast_query_is_answered_after_the_announcement_is_over() -> None:
+    own = advertisement(random_cluster())
+    async with joined(own) as (discovery, _seen):
+        await discovery.settled()
+        async with stranger() as zeroconf:
+            query = DNSOutgoing(0)
+            query.add_question(DNSQuestion(SERVICE_TYPE, 12, 1))
+            zeroconf.zeroconf.async_send(query)
+            await eventually(lambda: zeroconf.zeroconf.cache.entries_with_name(instance(own)))
+
+
+async def test_record_is_requested_without_drawing_from_the_global_generator() -> None:
+    pointer = DNSOutgoing(0x8400)
+    pointer.add_answer_at_time(AsyncServiceInfo(SERVICE_TYPE, instance(advertisement("other"))).dns_pointer(), 0)
+    async with joined(advertisement(random_cluster())) as (discovery, _seen), stranger() as zeroconf:
+        before = random.getstate()
+        zeroconf.zeroconf.async_send(pointer)
+        await eventually(lambda: finder_of(discovery)._resolving)
+    assert random.getstate() == before
 
 
 async def test_callback_that_raises_is_reported_and_the_next_peer_is_still_discovered() -> None:
