@@ -6,6 +6,7 @@ import logging
 import signal
 import socket
 import sys
+from contextlib import asynccontextmanager
 from importlib import import_module
 
 import pytest
@@ -28,6 +29,7 @@ from zmqagents import ConfigError, SerializationError, ZmqAgentRuntime
 from zmqagents.drop_in import GrpcWorkerAgentRuntime, GrpcWorkerAgentRuntimeHost
 from zmqagents.keys import make_key
 from zmqagents.runtime.cluster import membership
+from zmqagents.transport.zeromq.refusal import is_refused
 from zmqagents.transport.zeromq.transport import ZeroMqTransport
 
 pytestmark = pytest.mark.integration
@@ -357,10 +359,68 @@ class TestLifecycle:
         assert len(second.peers()) == 1
 
 
+def has_ipv6():
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
+
+
+needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
+
+
+@asynccontextmanager
+async def host_at(name, port=None):
+    port = port or free_port()
+    host = GrpcWorkerAgentRuntimeHost(f"{name}:{port}")
+    host.start()
+    try:
+        yield port
+    finally:
+        await host.stop()
+
+
 class TestAddresses:
-    @pytest.mark.parametrize("name", ["127.0.0.1", "LOCALHOST", "dns:///localhost", "0.0.0.0", "[::]"])
-    def test_worker_finds_a_host_of_this_machine_at_one_address(self, name):
-        assert GrpcWorkerAgentRuntime(f"{name}:50051").config.forwarders() == ("tcp://127.0.0.1:50051",)
+    @needs_ipv6
+    @pytest.mark.parametrize(
+        ("listening", "dialled"),
+        [
+            ("0.0.0.0", ["0.0.0.0", "[::]", "localhost", "127.0.0.1", "[::1]"]),
+            ("[::]", ["0.0.0.0", "[::]", "localhost", "127.0.0.1", "[::1]"]),
+            ("localhost", ["0.0.0.0", "[::]", "LOCALHOST", "dns:///localhost", "127.0.0.1"]),
+            ("[::1]", ["[::]", "localhost", "[::1]"]),
+        ],
+    )
+    async def test_workers_meet_at_a_host_of_this_machine(self, listening, dialled, new_worker, monkeypatch, caplog):
+        monkeypatch.setenv("ZMQAGENTS_CLUSTER_KEY", make_key())
+        async with host_at(listening) as port:
+            workers = [new_worker(f"{name}:{port}", listen="loopback") for name in dialled]
+            for worker in workers:
+                await worker.start()
+            assert len(workers[-1].peers()) == len(workers) - 1
+            assert not warnings_in(caplog)
+
+    @needs_ipv6
+    @pytest.mark.parametrize("name", ["0.0.0.0", "localhost"])
+    async def test_host_without_a_key_does_not_add_ipv6(self, name, monkeypatch):
+        monkeypatch.setenv("ZMQAGENTS_INSECURE_LAN", "1")
+        async with host_at(name) as port:
+            assert await is_refused(f"tcp://[::1]:{port}")
+
+    @needs_ipv6
+    async def test_host_at_0_0_0_0_and_its_workers_use_ipv4_if_ipv6_has_the_port_taken(self, new_worker, monkeypatch):
+        monkeypatch.setenv("ZMQAGENTS_CLUSTER_KEY", make_key())
+        with socket.create_server(("::1", free_port()), family=socket.AF_INET6) as taken:
+            async with host_at("0.0.0.0", taken.getsockname()[1]) as port:
+                await new_worker(f"localhost:{port}", listen="loopback").start()
+
+    @pytest.mark.parametrize("name", ["0.0.0.0", "[::]"])
+    async def test_wildcards_work_on_a_machine_without_ipv6(self, name, new_worker, monkeypatch):
+        monkeypatch.setenv("ZMQAGENTS_CLUSTER_KEY", make_key())
+        monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
+        async with host_at(name) as port:
+            await new_worker(f"{name}:{port}", listen="loopback").start()
 
     @pytest.mark.parametrize(
         ("text", "endpoints"),

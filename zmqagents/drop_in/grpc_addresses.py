@@ -13,7 +13,9 @@ from zmqagents._secrets import quoted
 from zmqagents.endpoints import SEALED, TCP, Endpoint, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
 
+_LOCALHOST = "localhost"
 _LOOPBACK = "127.0.0.1"
+_ANY_IPV4 = "0.0.0.0"  # noqa: S104 - the user may write it
 
 # A path has a colon, so 'dns:50051' is a machine that is called "dns".
 _URI = re.compile(r"(?P<scheme>dns|ipv4|ipv6):(?://(?P<authority>[^/]*))?/?(?P<path>.*:.*)?")
@@ -26,13 +28,18 @@ def scheme_of(address: str) -> str:
 
 
 def endpoints_to_dial(address: str) -> list[Endpoint]:
-    """Return the endpoints of a worker's ``host_address``, whose ports may be 0. Raises ConfigError."""
+    """Return the endpoints of a worker's ``host_address``, whose ports may be 0. Raises ConfigError.
+
+    ``localhost`` stands for the loopback address of either family. The worker chooses one when it starts.
+    """
     endpoints = []
     for endpoint in _parse("host_address", address):
-        if _is_wildcard(endpoint):  # programs give their host and their workers one address
-            endpoints.append(Endpoint(_LOOPBACK, endpoint.port))
-        else:
+        if not _is_wildcard(endpoint):
             endpoints.append(endpoint)
+        elif endpoint.is_ipv6:  # programs give their host and their workers one address
+            endpoints.append(Endpoint(_LOCALHOST, endpoint.port))
+        else:
+            endpoints.append(Endpoint(_LOOPBACK, endpoint.port))
     return endpoints
 
 
@@ -40,6 +47,14 @@ def endpoints_to_bind(address: str) -> list[Endpoint]:
     """Return the numeric endpoints of a host's ``address``, whose ports may be 0. Raises ConfigError."""
     endpoints = [numeric for endpoint in _parse("address", address) for numeric in _resolve(endpoint, address)]
     return list(dict.fromkeys(endpoints))
+
+
+def with_ipv6(endpoints: list[Endpoint]) -> list[Endpoint]:
+    """Replace ``0.0.0.0`` with ``[::]`` if that listens on both families here, as gRPC's server does."""
+    if not socket.has_dualstack_ipv6():
+        return endpoints
+    widened = (Endpoint("::", port) if host == _ANY_IPV4 else Endpoint(host, port) for host, port in endpoints)
+    return list(dict.fromkeys(widened))
 
 
 def _parse(argument: str, address: str) -> list[Endpoint]:
@@ -73,8 +88,8 @@ def _parse_target(target: str) -> Endpoint:
         port = 0
     else:
         host, port = parse_endpoint(f"tcp://{target}")
-    if host.lower() == "localhost":  # not ::1 as well, where a worker would report that no host responds
-        host = _LOOPBACK
+    if host.lower() == _LOCALHOST:
+        host = _LOCALHOST
     return Endpoint(host, port)
 
 
@@ -85,7 +100,9 @@ def _is_wildcard(endpoint: Endpoint) -> bool:
 
 def _resolve(endpoint: Endpoint, address: str) -> list[Endpoint]:
     if _is_wildcard(endpoint) and not socket.has_dualstack_ipv6():  # gRPC, too, accepts [::] without IPv6
-        return [Endpoint("0.0.0.0", endpoint.port)]  # noqa: S104
+        return [Endpoint(_ANY_IPV4, endpoint.port)]
+    if endpoint.host == _LOCALHOST:  # whatever the system's resolver says
+        return [Endpoint(_LOOPBACK, endpoint.port)]
     if ip_or_none(endpoint.host) is not None:
         return [endpoint]
     try:

@@ -16,6 +16,7 @@ import os
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any
@@ -27,7 +28,7 @@ from zmqagents._logging import Log
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._secrets import quoted
 from zmqagents.config import RuntimeConfig, keys_from_environment, make_config
-from zmqagents.drop_in.grpc_addresses import endpoints_to_bind, endpoints_to_dial, scheme_of
+from zmqagents.drop_in.grpc_addresses import endpoints_to_bind, endpoints_to_dial, scheme_of, with_ipv6
 from zmqagents.endpoints import SEALED, is_loopback
 from zmqagents.errors import ConfigError
 from zmqagents.forwarder import Forwarder, ForwarderSettings
@@ -175,8 +176,9 @@ class GrpcWorkerAgentRuntimeHost:
     messages, and workers write ``sealed://``. Workers that are connected directly keep working without it.
 
     Args:
-        address: ``HOST:PORT`` to listen on. ``0.0.0.0`` and ``[::]`` stand for all addresses of this machine, and
-            port 0 for a free one, which is logged. After ``sealed://``, a cluster key is turned into a forwarder key.
+        address: ``HOST:PORT`` to listen on. ``0.0.0.0`` and ``[::]`` stand for all addresses of this machine, but
+            without a key, ``0.0.0.0`` leaves out IPv6. Port 0 stands for a free one, which is logged. After
+            ``sealed://``, a cluster key is turned into a forwarder key.
         extra_grpc_config: Ignored.
 
     Raises:
@@ -206,6 +208,8 @@ class GrpcWorkerAgentRuntimeHost:
             insecure_lan=config.insecure_lan,
             zmtp_heartbeat_s=config.zmtp_heartbeat_s,
         )
+        # A firewall that protects a host without a key may cover only IPv4.
+        self._preferred_bind = tuple(map(str, with_ipv6(endpoints) if keys else endpoints))
 
     def start(self) -> None:
         """Listen in the running event loop.
@@ -217,7 +221,7 @@ class GrpcWorkerAgentRuntimeHost:
         if self._forwarder is not None:
             raise RuntimeError("Host runtime is already started.")
         try:
-            self._forwarder = Forwarder(self._settings, keeps_records=True)
+            self._forwarder = self._listen()
         except ConfigError as error:  # its text is for the forwarder's command line
             if error.__cause__ is None:  # not the socket's error, but that of the user key
                 raise
@@ -225,8 +229,14 @@ class GrpcWorkerAgentRuntimeHost:
                 f"the host can't listen at address={quoted(self._address)}: {error.__cause__}. Write an address of this"
                 " machine, with a free port"
             ) from None
-        if self._forwarder.endpoints != self._settings.bind:
+        if self._forwarder.endpoints != self._forwarder.settings.bind:
             logger.info("forwarder-listening", "the host listens at %s", ", ".join(self._forwarder.endpoints))
+
+    def _listen(self) -> Forwarder:
+        if self._preferred_bind != self._settings.bind:
+            with suppress(ConfigError):  # another program may have the port for IPv6 alone
+                return Forwarder(replace(self._settings, bind=self._preferred_bind), keeps_records=True)
+        return Forwarder(self._settings, keeps_records=True)
 
     async def stop(self, grace: float | None = 5) -> None:
         """Stop listening, once the workers have acknowledged that, or after ``grace`` seconds, but two at most.
@@ -237,7 +247,7 @@ class GrpcWorkerAgentRuntimeHost:
         forwarder = self._require_started()
         self._forwarder = None
         drain_s = min(max(grace or 0, 0), self._settings.drain_s)
-        forwarder.settings = replace(self._settings, drain_s=drain_s)
+        forwarder.settings = replace(forwarder.settings, drain_s=drain_s)
         await forwarder.stop()
 
     async def stop_when_signal(self, grace: float | None = 5, signals: Sequence[signal.Signals] = EXIT_SIGNALS) -> None:
