@@ -82,9 +82,13 @@ namespace ZmqAgents.Nodes
             _node.Table.Merge(record, _node.Now);
         }
 
+        /// <summary>Pulls after each handshake until the peer has responded.</summary>
+        /// <remarks>
+        /// It has no path for a response until its forwarder announces this node, and then it repeats the handshake.
+        /// </remarks>
         public void LinkUp(Peer peer)
         {
-            if (!peer.IsPulled)
+            if (!peer.HasTold)
             {
                 Pull(peer);
             }
@@ -162,7 +166,6 @@ namespace ZmqAgents.Nodes
 
         private void Pull(Peer peer)
         {
-            peer.IsPulled = true;
             _lastPulled = peer.Id;
             _pullAt = _node.Now + Math.Max(PullEvery, _node.Table.Count * BytesPerEntry / BytesPerSecond);
             _node.Peers.Control(peer, new SyncPull { Token = 1, Entries = _node.Table.Entries() });
