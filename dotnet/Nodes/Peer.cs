@@ -48,10 +48,7 @@ namespace ZmqAgents.Nodes
         /// <summary>The version of our record that was last sent to it.</summary>
         public long ToldVersion { get; set; }
 
-        /// <summary>Whether it has been sent SYNC_PULL since its link came up.</summary>
-        public bool IsPulled { get; set; }
-
-        /// <summary>Whether it has responded to that SYNC_PULL.</summary>
+        /// <summary>Whether it has responded to a SYNC_PULL since its link came up.</summary>
         public bool HasTold { get; set; }
 
         /// <summary>When the last path was lost; infinity if there is one.</summary>

@@ -127,7 +127,7 @@ namespace ZmqAgents.Nodes
             peer.Incoming = new Reassembler();
             peer.Done.Clear();
             peer.Controls.Clear();
-            peer.IsPulled = peer.HasTold = false;
+            peer.HasTold = false;
             StopHellos(peer);
             _node.Traffic.LinkLost(peer, saidBye ? left.Item1.Concat(left.Item2).ToList() : left.Item2);
         }
