@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, precondition, rule
 
 from tests.property.machines import Machine, assert_seen, walk
-from tests.unit.protocol.agents.wiring import STEP_S, Call, Site, Wiring, active_at
+from tests.unit.protocol.agents.wiring import QUIET, STEP_S, Call, Site, Wiring, active_at
+from zmqagents.protocol.agents.activations import ActivationState
 from zmqagents.protocol.agents.census import BUSY_S
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
@@ -310,6 +312,92 @@ class FaultlessPlacement(Placement):
     """The same without a fault: hosts come and go, and what is sent arrives at last."""
 
     wants_faults = False
+
+
+class Rifts(Machine):
+    """Hosts join under ``rebalance``. Some pairs of them can't reach each other, but the caller reaches all."""
+
+    LIMITS = replace(QUIET, reach_wait_s=2.0)
+    ENDED_S = 20.0  # for a rift to be noticed, a census to give up, and a call to wait at both ends
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.wiring = Wiring()
+        self.wiring.patience_s = 2.0
+        self.sites = [self.wiring.join(CALLER, limits=self.LIMITS)]
+        for name in HOSTS:
+            phase = Phase.ACTIVE if name == 2 else Phase.JOINING
+            self.sites.append(self.wiring.join(name, ["worker"], phase=phase, policy="rebalance", limits=self.LIMITS))
+        self.apart: set[tuple[int, int]] = set()
+        self.calls = [self.sites[CALLER].call(key, f"first {key}") for key in KEYS]
+        self.events: list[str] = []
+        self.wiring.settle()
+
+    @rule(name=st.sampled_from([1, 3]), envelopes=st.integers(0, 4), is_parted=st.booleans())
+    def host_joins(self, name: int, envelopes: int, is_parted: bool) -> None:
+        """A rift may then lose an ADOPT, or its response."""
+        if self.sites[name].node.record.phase is not Phase.JOINING:
+            return
+        self.sites[name].become(Phase.ACTIVE)
+        while news := self.wiring.ready(self.wiring.news):
+            self.wiring.deliver_news(news[0])
+        for _ in range(envelopes):
+            for wire in self.wiring.ready(self.wiring.wires)[:1]:
+                self.wiring.deliver(wire)
+        if is_parted:
+            self.rift_opens((min(name, 2), max(name, 2)))
+
+    @rule(pair=st.sampled_from([(1, 2), (1, 3), (2, 3)]))
+    def rift_opens(self, pair: tuple[int, int]) -> None:
+        self.apart.add(pair)
+        self.wiring.part(self.sites[pair[0]], self.sites[pair[1]])
+
+    @precondition(lambda self: self.apart)
+    @rule(data=st.data())
+    def rift_closes(self, data: st.DataObject) -> None:
+        self.close(data.draw(st.sampled_from(sorted(self.apart))))
+
+    def close(self, pair: tuple[int, int]) -> None:
+        self.apart.remove(pair)
+        self.wiring.connect(self.sites[pair[0]], self.sites[pair[1]])
+
+    @rule(name=names)
+    def addresses_every_agent(self, name: int) -> None:
+        for key in KEYS:
+            self.calls.append(self.sites[name].call(key, f"call {len(self.calls)}"))
+            self.events.append(f"event {len(self.events)}")
+            self.sites[name].publish(self.events[-1], key)
+
+    @rule(seconds=st.sampled_from([STEP_S, 1.0, 6.0]))
+    def time_passes(self, seconds: float) -> None:
+        self.wiring.pass_time(seconds)
+
+    def finish(self) -> None:
+        self.addresses_every_agent(2)
+        self.wiring.pass_time(self.ENDED_S)
+        assert [(call.site.name, call.text) for call in self.calls if len(call.outcomes) != 1] == []
+        assert not any(site.node.agents.activations.held for site in self.sites)
+        self.seen["in doubt"] += any(self.sites[2].state(key) is ActivationState.PACKED for key in KEYS)
+        for pair in sorted(self.apart):
+            self.close(pair)
+        self.wiring.pass_time(4.0)
+        self.check_rest()
+
+    def check_rest(self) -> None:
+        runs = Counter(text for _, _, text in self.wiring.log)
+        for call in self.calls:
+            [outcome] = call.outcomes
+            self.seen[outcome] += 1
+            assert outcome == "PEER_LOST" or runs[call.text] == outcome.endswith(call.text), (call.text, outcome)
+        dead = {text for site in self.sites for text, _ in site.dead}
+        assert [text for text in self.events if not runs[text] and text not in dead] == []
+        for key in KEYS:
+            home = self.wiring.sites[self.sites[CALLER].node.directory.home(key) or b""]
+            assert active_at(self.wiring, key) == [home.name], key
+
+
+def test_every_call_ends_although_hosts_cannot_reach_each_other() -> None:
+    assert_seen(walk(Rifts, examples=100, steps=8), ["in doubt", "UNREACHABLE"])
 
 
 @pytest.mark.parametrize("machine", [Placement, FaultlessPlacement])
