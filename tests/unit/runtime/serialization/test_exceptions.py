@@ -26,6 +26,7 @@ from pydantic import SecretStr, TypeAdapter, ValidationError
 
 from zmqagents import errors
 from zmqagents.errors import CallTimeoutError, MessageTooLargeError, PeerLost, RemoteCallError, SerializationError
+from zmqagents.protocol.agents.arrivals import HELD_TOO_LONG
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.serialization.exceptions import (
@@ -324,6 +325,12 @@ def test_error_code_determines_the_exception(code: int, cls: type[BaseException]
     error = from_wire(ExceptionRegistry(), Error(7, code, "", "why", b""), "worker/a", "node-1")
     assert type(error) is cls
     assert text in str(error)
+
+
+def test_call_that_its_host_has_held_for_too_long_is_undeliverable() -> None:
+    error = from_wire(ExceptionRegistry(), Error(7, ErrorCode.DEADLINE, HELD_TOO_LONG, "why", b""), "worker/a", "one")
+    assert type(error) is UndeliverableException
+    assert "worker/a could not be reached: why." in str(error)
 
 
 def test_remote_exceptions_of_the_delivery_itself_keep_their_class() -> None:
