@@ -7,7 +7,7 @@ import re
 
 from tests.simulation.cluster.fleet import RESTART_S
 from tests.simulation.cluster.incidents import Harm
-from tests.simulation.cluster.plan import PARTITIONS, STEP_END
+from tests.simulation.cluster.plan import HAND_OVER, PARTITIONS, RIFTS, STEP_END
 from tests.simulation.cluster.store import SLOWDOWN, Outage, Trouble, text_of
 
 REPAIR_S = 5.0  # for idle processes to notice a failover
@@ -25,6 +25,9 @@ class Injector:
 
     def arm(self, fault):
         """Strike now, or at the next write or step of a worker that the fault aims at."""
+        if fault.kind in RIFTS:  # it takes aim itself, once its worker has started
+            self._inject(fault, _chosen(self._fleet.workers, fault))
+            return
         watchers = self._world.on_step_end if fault.aim == STEP_END else self._world.database.on_commit
 
         def watch(process, transaction=None):
@@ -44,7 +47,7 @@ class Injector:
 
     def _inject(self, fault, worker):
         self._kernel.note(f"FAULT {fault.kind} of {worker.process.name} for {fault.for_s} s")
-        self._world.disturb_for(fault.for_s)
+        self._world.disturb_for(0 if fault.kind in RIFTS else fault.for_s)
         if fault.kind in PARTITIONS:
             self._incidents.add(Harm.SPLIT, None, fault.for_s)
         getattr(self, fault.kind)(fault, worker)
@@ -147,9 +150,41 @@ class Injector:
         self._network.partition({worker.machine, self._fleet.clients[-1].machine}, fault.for_s)
 
     def cut_pair(self, fault, worker):
-        other = self._other_machine(fault, worker)
-        self._network.cut_one_way(worker.machine, other, fault.for_s)
-        self._network.cut_one_way(other, worker.machine, fault.for_s)
+        self._cut_between(worker.machine, self._other_machine(fault, worker), fault.for_s)
+
+    def rift(self, fault, worker):
+        self._world.disturb_for(AIM_S + fault.for_s)
+        self._add_worker_beyond_rift(fault, worker, fault.for_s)
+
+    def rift_for_good(self, fault, worker):
+        self._add_worker_beyond_rift(fault, worker, math.inf)
+
+    def _add_worker_beyond_rift(self, fault, worker, duration_s):
+        """An aimed rift loses the first state that is sent to the new worker, or the response to it."""
+        self._fleet.add_worker()
+        new = self._fleet.workers[-1].machine
+        watchers = self._world.oracle.on_hand_over
+
+        def cut(machine):
+            self._kernel.note(f"{machine.name} and {new.name} can't reach each other")
+            self._incidents.add(Harm.SPLIT, None, duration_s)
+            self._cut_between(machine, new, duration_s)
+
+        def watch(process):
+            if watch in watchers and process.machine is not new:
+                watchers.remove(watch)
+                delay_s = _chosen((0, 0.5, 2), fault) * self._world.plan.settings.network_ms / 1_000
+                self._kernel.after(delay_s, cut, process.machine)
+
+        if fault.aim == HAND_OVER:
+            watchers.append(watch)
+            self._kernel.after(AIM_S, watch, worker.process)
+        else:
+            cut(worker.machine)
+
+    def _cut_between(self, one, other, duration_s):
+        self._network.cut_one_way(one, other, duration_s)
+        self._network.cut_one_way(other, one, duration_s)
 
     def cut_one_way(self, fault, worker):
         self._network.cut_one_way(worker.machine, self._other_machine(fault, worker), fault.for_s)

@@ -26,11 +26,20 @@ SCALE_OUT_SHARE = 0.4  # of the plans without bursts
 MOVE_STORIES = ("errands", "wanderer")
 """The stories of queues that move. They are added to a finished plan, since they need a worker to move to."""
 MOVE_SHARE = 0.5  # of the plans without bursts
+CARTS = "carts"
+"""The story of states that are only in memory. It comes with a rift."""
+RIFTS = ("rift", "rift_for_good")
+"""A new worker and an old one can't reach each other, while all others reach both. It is added to a finished plan."""
+RIFT_SHARE = 0.1  # of the seeds from FIRST_ORDERED_SEED on
+RIFT_S = 130  # longer than the oracle lets a call take
+DESPITE_RIFT = ("errands",)
+"""The other stories that finish although a rift never ends. The rest wait for agents that their homes can't reach."""
 CALLER_ENDS = ("", "caller stops", "caller stops", "caller is killed", "caller vanishes")
 STORIES = (
     *("calls", "jobs", "events", "reminders", "schedule", "letters"),
     *("saga", "repair", "month", "turns", "guide", "textbook", "revisions", BURST),
     *MOVE_STORIES,
+    CARTS,
 )
 WORKFLOWS = {
     "guide": ("order", "billing", "call", "audit", "batch", "seat", "payroll"),
@@ -81,9 +90,12 @@ FAULTS = (
     *PARTITIONS,
     "reset",
     *("store_down", "store_lost", "store_hangs", "store_lags", "store_slow", "store_full", "failover"),
+    *RIFTS,
 )
 STEP_END = "step end"
 """The aim that strikes between the end of a step's function and the write of its result."""
+HAND_OVER = "hand-over"
+"""The aim of a rift that begins while an agent's state is on its way."""
 AIMS = (
     STEP_END,
     None,
@@ -215,6 +227,36 @@ class Report(Struct):
 
 def plan_of(seed, stories=STORIES, faults=FAULTS):
     """The seed's plan, with some of these kinds."""
+    rifts = [kind for kind in faults if kind in RIFTS]
+    other_stories = [kind for kind in stories if kind != CARTS]
+    other_faults = [kind for kind in faults if kind not in RIFTS]
+    plan = _plan_without_rift(seed, other_stories, other_faults) if other_stories else Plan(seed, ())
+    draw = random.Random(f"rift {seed}")
+    is_asked_for = not (other_stories and other_faults)
+    if rifts and (is_asked_for or (seed >= FIRST_ORDERED_SEED and draw.random() < RIFT_SHARE)):
+        plan = _with_rift(draw, plan, draw.choice(rifts))
+    if CARTS in stories and (not other_stories or any(fault.kind in RIFTS for fault in plan.faults)):
+        story = Story(CARTS, f"{CARTS}0", count=draw.choice([3, 6]), work_s=draw.choice([0, 0.5, 10]))
+        plan = replace(plan, stories=(*plan.stories, story))
+    return plan
+
+
+def _with_rift(draw, plan, kind):
+    rift = Fault(
+        kind,
+        at_s=round(draw.uniform(1, ACTIVE_S), 2),
+        for_s=RIFT_S,
+        target=draw.randrange(12),
+        aim=draw.choice([None, HAND_OVER, HAND_OVER]),
+    )
+    stories, faults = plan.stories, plan.faults
+    if kind == "rift_for_good":
+        stories = tuple(story for story in stories if story.kind in DESPITE_RIFT)
+        faults = tuple(fault for fault in faults if fault.kind not in PERMANENT)
+    return replace(plan, stories=stories, faults=tuple(sorted((rift, *faults), key=lambda fault: fault.at_s)))
+
+
+def _plan_without_rift(seed, stories, faults):
     draw = random.Random(seed)
     keyed = [kind for kind in stories if kind not in (BURST, *MOVE_STORIES)]
     story_kinds = draw.sample(keyed, min(draw.randint(1, 3), len(keyed)))
