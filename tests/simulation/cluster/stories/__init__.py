@@ -1,6 +1,7 @@
 """What users do, and what they expect. Each function plays the kind of story that it is named after."""
 
 from tests.simulation.cluster.stories.bursts import burst
+from tests.simulation.cluster.stories.carts import carts
 from tests.simulation.cluster.stories.conversations import turns
 from tests.simulation.cluster.stories.messages import calls, events, jobs, reminders, schedule
 from tests.simulation.cluster.stories.moves import errands, wanderer
@@ -13,6 +14,6 @@ PLAYS = {
     for play in (
         *(calls, jobs, events, reminders, schedule, letters),
         *(saga, repair, month, turns, guide, textbook, revisions, burst),
-        *(errands, wanderer),
+        *(errands, wanderer, carts),
     )
 }
