@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from enum import StrEnum
+
 from tests.simulation.connections import LOSS_SEEN_AFTER_S, Connection
 from tests.simulation.network import Network
 from tests.simulation.program import Program
@@ -75,3 +78,40 @@ def restarted(forwarder: Forwarder) -> Forwarder:
         cluster=forwarder.relay.cluster,
         identity=forwarder.network.random.randbytes(16),
     )
+
+
+class Outage(StrEnum):
+    """How processes lose a forwarder."""
+
+    KILLED = "killed"
+    STOPPED = "stopped"  # SIGTERM: it says goodbye
+    FROZEN = "frozen"  # SIGSTOP
+    HUNG = "hung"  # its program blocks, and its sockets live
+    VANISHED = "vanished"  # its machine answers nothing until it has booted
+    UPLINK = "uplink"  # it is well, but the first process can't reach it
+
+
+def take_away(
+    forwarder: Forwarder, outage: Outage, seconds: float, places: Sequence[str], back: Callable[[Forwarder], None]
+) -> None:
+    """Begin an outage for the processes at ``places``. At its end, ``back`` gets the forwarder that runs then."""
+    network = forwarder.network
+    unplugged = {Outage.VANISHED: places, Outage.UPLINK: places[:1]}.get(outage, ())
+    for place in unplugged:
+        network.cut(place, forwarder.place)
+    if outage is Outage.STOPPED:
+        forwarder.drain()
+        network.after(min(seconds / 2, 1.0), forwarder.kill)
+    elif outage is Outage.FROZEN:
+        forwarder.suspend(seconds)
+    elif outage is Outage.HUNG:
+        forwarder.freeze(seconds)
+    elif outage is not Outage.UPLINK:
+        forwarder.kill()
+
+    def end() -> None:
+        for place in unplugged:
+            network.mend(place, forwarder.place)
+        back(forwarder if forwarder.alive else restarted(forwarder))
+
+    network.after(seconds, end)

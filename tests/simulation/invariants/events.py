@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 
-from tests.simulation.invariants.base import Invariant, Run, is_keyed
+from tests.simulation.invariants.base import BrokenInvariantError, Invariant, Run, is_keyed
+from tests.simulation.topics import TopicProcess
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 
 
@@ -71,3 +73,22 @@ class NoEventLost(Invariant):
                 for key in keys:
                     if (key, message_id) not in ended:
                         raise self.fail(f"{message_id} did not reach {key}, and nobody said so")
+
+
+def check_accepted_events_arrive(processes: Sequence[TopicProcess]) -> None:
+    """Between live processes, each accepted event is handled once and in order, whatever happens to their forwarders.
+
+    Only an event that has waited for ``reach_wait_s`` may be a dead letter instead. Raises BrokenInvariantError.
+    """
+    name = "accepted events arrive"
+    hearings = sorted((hearing for one in processes for hearing in one.hearings), key=lambda hearing: hearing.at_s)
+    for publisher in processes:
+        for key in sorted(set(publisher.meant_for.values())):
+            accepted = [message_id for message_id, meant_for in publisher.meant_for.items() if meant_for == key]
+            arrived = [one.message_id for one in hearings if one.key == key and one.message_id in publisher.meant_for]
+            handled = set(arrived)
+            if arrived != [message_id for message_id in accepted if message_id in handled]:
+                raise BrokenInvariantError(name, f"{key} heard events twice or out of order: {arrived}")
+            for message_id in accepted:
+                if message_id not in handled and message_id not in publisher.overdue:
+                    raise BrokenInvariantError(name, f"{message_id} did not reach {key}")
