@@ -135,12 +135,20 @@ namespace ZmqAgents.Nodes
             {
                 publisher.Left.TrySetException(new CallEndedException(Fate.Closed, "this process has stopped"));
             }
+            foreach (var one in _ways.Values.SelectMany(way => way.Held).Where(held => held.Origin == null))
+            {
+                Bury(one, "this process has stopped");
+            }
         }
 
         /// <summary>Sends the event, or queues it at the first of its destinations that has no capacity.</summary>
         private void Admit(Waiting one, NodeId? turn)
         {
             var places = PlacesOf(one.Frame);
+            if (RefuseIfOverdue(one, places))
+            {
+                return;
+            }
             foreach (var place in places)
             {
                 var node = place ?? Nowhere;
@@ -157,6 +165,23 @@ namespace ZmqAgents.Nodes
             }
             Send(new Outgoing { Frame = one.Frame, Since = _node.Now }, places);
             one.Left.TrySetResult(true);
+        }
+
+        /// <summary>Fails the event if a recipient's forwarder has been away for too long.</summary>
+        private bool RefuseIfOverdue(Waiting one, NodeId?[] places)
+        {
+            for (int i = 0; i < places.Length; i++)
+            {
+                string agent = one.Frame.Recipients[i];
+                if (_node.Outage.IsOverdue(places[i], agent))
+                {
+                    one.Left.TrySetException(new UndeliverableException(
+                        $"could not publish to {agent}: it can be reached only through a forwarder, and none has "
+                        + $"responded for {_node.Outage.WaitSeconds} s. Restart the forwarder"));
+                    return true;
+                }
+            }
+            return false;
         }
 
         /// <summary>Sends waiting events, since the node may have capacity again.</summary>
@@ -240,7 +265,7 @@ namespace ZmqAgents.Nodes
             _ways.Add(key, way);
             if (place == null)
             {
-                _node.Timers.Set(_node.Now + Homes.WaitSeconds, () => GiveUp(key, way));
+                _node.Timers.Set(_node.Now + ForwarderOutage.LookEvery, () => GiveUp(key, way));
             }
             return way;
         }
@@ -298,7 +323,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Drops the events that have waited too long for a host, as dead letters.</summary>
+        /// <summary>Drops the events that have waited too long for a host or a forwarder, as dead letters.</summary>
         private void GiveUp(string key, Way way)
         {
             Way known;
@@ -306,10 +331,18 @@ namespace ZmqAgents.Nodes
             {
                 return;
             }
-            while (way.Held.Count > 0 && way.Held.Peek().Since + Homes.WaitSeconds <= _node.Now)
+            var outage = _node.Outage;
+            if (outage.HasStrandedHost(way.Agent))
             {
-                _held--;
-                Bury(way.Held.Dequeue(), "no process hosts its type");
+                way.StrandedAt = _node.Now;
+                if (!_node.Forwarders.IsAttached)
+                {
+                    Expire(way, outage.WaitSeconds, $"it has waited {outage.WaitSeconds} s for a forwarder");
+                }
+            }
+            else if (way.StrandedAt + Homes.WaitSeconds <= _node.Now)
+            {
+                Expire(way, Homes.WaitSeconds, "no process hosts its type");
             }
             if (way.Held.Count == 0)
             {
@@ -317,7 +350,17 @@ namespace ZmqAgents.Nodes
             }
             else
             {
-                _node.Timers.Set(way.Held.Peek().Since + Homes.WaitSeconds, () => GiveUp(key, way));
+                _node.Timers.Set(_node.Now + ForwarderOutage.LookEvery, () => GiveUp(key, way));
+            }
+            AdmitWaiting(Nowhere);
+        }
+
+        private void Expire(Way way, double seconds, string reason)
+        {
+            while (way.Held.Count > 0 && way.Held.Peek().Since + seconds <= _node.Now)
+            {
+                _held--;
+                Bury(way.Held.Dequeue(), reason);
             }
         }
 
@@ -402,6 +445,9 @@ namespace ZmqAgents.Nodes
             /// <summary>Null while the agent's type has no host.</summary>
             public NodeId? Node;
             public int Unfinished;
+
+            /// <summary>When the type last had a stranded host. The wait for another one starts then.</summary>
+            public double StrandedAt = double.NegativeInfinity;
             public readonly Queue<Outgoing> Held = new Queue<Outgoing>();
         }
 
