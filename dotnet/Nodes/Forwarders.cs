@@ -37,7 +37,10 @@ namespace ZmqAgents.Nodes
 
         /// <summary>Whether a forwarder's roster may arrive soon.</summary>
         public bool IsAwaited => _node.Settings.Forwarders.Length > 0 && _began + Awaited > _node.Now
-            && !_all.Values.Any(one => one.IsAttached);
+            && !IsAttached;
+
+        /// <summary>Whether any forwarder relays for this node.</summary>
+        public bool IsAttached => _all.Values.Any(one => one.IsAttached);
 
         public void Start()
         {
@@ -127,6 +130,14 @@ namespace ZmqAgents.Nodes
                     return;
                 }
                 gone.UnionWith(forwarder.Roster.Except(forwarder.Page));
+                if (!forwarder.IsAttached)
+                {
+                    _node.Outage.Attached();
+                }
+                else if (forwarder.Page.Count == 0) // it shuts down, and then doesn't even list this node
+                {
+                    _node.Outage.Lost(gone);
+                }
                 forwarder.Roster = forwarder.Page;
                 forwarder.Page = new HashSet<NodeId>();
                 forwarder.IsAttached = true;
@@ -199,6 +210,7 @@ namespace ZmqAgents.Nodes
 
         private void Detach(Forwarder forwarder)
         {
+            _node.Outage.Lost(forwarder.Roster);
             forwarder.IsAttached = false;
             forwarder.Roster = new HashSet<NodeId>();
             forwarder.Page = new HashSet<NodeId>();
