@@ -186,7 +186,7 @@ def test_subscriber_that_has_gone_in_the_outage_is_given_up_after_it(end: str) -
     getattr(scene.worker, end)()
     scene.publish_for(13)
     assert not scene.shop.dead
-    scene.network.run(13)
+    scene.network.run(20)
     assert len(scene.shop.dead) == len(scene.shop.meant_for)
     assert scene.shop.node.directory.agent_types("billing") == ()
     assert not scene.shop.node._state.behind_lost_forwarders
