@@ -1,5 +1,6 @@
 #if NET // Mono has no AesGcm
 using System;
+using System.Linq;
 using System.Threading.Tasks;
 using ZmqAgents.Members;
 using ZmqAgents.Wire;
@@ -71,7 +72,11 @@ namespace ZmqAgents.Tests
             {
                 var forwarder = await ScriptedForwarder.Attached();
                 var scene = new Scene { Forwarder = forwarder, Ann = forwarder.NewMember() };
-                await Internals.Within(forwarder.Node.Sync.Joined);
+                await Internals.Until(forwarder.Runtime, node =>
+                {
+                    node.Peers.All.ToList().ForEach(peer => peer.HasTold = true); // scripted members send no table
+                    return node.Sync.Joined.IsCompleted;
+                });
                 await scene.AdmitSubscriber();
                 return scene;
             }
