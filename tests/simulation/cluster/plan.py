@@ -32,8 +32,8 @@ RIFTS = ("rift", "rift_for_good")
 """A new worker and an old one can't reach each other, while all others reach both. It is added to a finished plan."""
 RIFT_SHARE = 0.1  # of the seeds from FIRST_ORDERED_SEED on
 RIFT_S = 130  # longer than the oracle lets a call take
-DESPITE_RIFT = ("errands",)
-"""The other stories that finish although a rift never ends. The rest wait for agents that their homes can't reach."""
+DESPITE_RIFT = ("calls", "jobs", "reminders", "schedule", *MOVE_STORIES)
+"""The other stories that finish although a rift never ends. In the rest, agents need each other."""
 CALLER_ENDS = ("", "caller stops", "caller stops", "caller is killed", "caller vanishes")
 STORIES = (
     *("calls", "jobs", "events", "reminders", "schedule", "letters"),
