@@ -2,7 +2,8 @@
 
 The store decides whether such a subscription exists. Some host *announces* it in its member record, as it does any
 other. Hosts read the records when they start, when a member has gone, and every ``REFRESH_S``. They then announce those
-that nobody else does, and withdraw those whose records are gone.
+that nobody else does, and withdraw those whose records are gone. Several hosts may announce one for a while, as after a
+split, which duplicates no event. The host whose handler has added it then remains, or else the oldest.
 
 A handler's change is announced at once, but stored with its agent's next commit. If that commit never happens, as after
 a rollback, the announcement is undone. So the state and the subscriptions agree. Other changes are stored at once:
@@ -401,7 +402,9 @@ class StoredSubscriptions:
         for identity in self._subscriptions.stored - touched - {stored.identity for stored in found}:
             self._drop(identity)
         self._unhosted = []
-        self._take_over([stored for stored in found if stored.identity not in touched])
+        settled = [stored for stored in found if stored.identity not in touched]
+        self._take_over(settled)
+        self._displace_older_announcers({stored.identity for stored in settled})
 
     def type_registered(self) -> None:
         """Announce the subscriptions of a new type at once, so that no event finds the type without them."""
@@ -424,12 +427,12 @@ class StoredSubscriptions:
             after = page[-1].due_ms, page[-1].key
 
     def _take_over(self, candidates: list[_Stored]) -> None:
-        """Announce those of this process's types that no peer does. Of several announcers, the oldest remains."""
+        """Announce those of this process's types that no peer does, and leave adopted ones to older announcers."""
         own = self._node.record
         subscriptions = self._subscriptions
         hosts = self._catalog.factories.hosts
-        peers = [peer for peer in self._peers() if peer.phase is Phase.ACTIVE and peer.subscriptions]
-        older = [peer for peer in peers if (peer.started_ms, peer.node_id) < (own.started_ms, own.node_id)]
+        peers = self._announcers()
+        older = self._older_announcers()
         left_out = 0
         for stored in candidates:
             identity = stored.identity
@@ -449,6 +452,22 @@ class StoredSubscriptions:
                 "%s of persisted agents get no events, because this process can announce no more: add a host",
                 counted(left_out, "stored subscription"),
             )
+
+    def _displace_older_announcers(self, identities: set[str]) -> None:
+        """Ask older peers to withdraw the subscriptions that handlers have added here. Younger ones do so unasked."""
+        # This process can't yield in their place, since it must go on refusing an equal subscription, as AutoGen does.
+        subscriptions = self._subscriptions
+        entries = subscriptions.entries()
+        added_here = (identities & subscriptions.owned.keys()) - subscriptions.adopted
+        for peer in self._older_announcers():
+            copies = sorted(one for one in added_here if peer.subscriptions.get(one) == entries[one])
+            if copies:
+                self._tasks.spawn(self._displace(peer.node_id, copies), self._tasks.context)
+
+    async def _displace(self, holder: NodeId, identities: list[str]) -> None:
+        for identity in identities:
+            if self._node.record.phase is Phase.ACTIVE:  # else it is handing them over, perhaps to that very peer
+                await self._ask_to_withdraw(holder, identity)
 
     def _announce(self, stored: _Stored) -> bool:
         """Announce a stored subscription, and return False if the member record is full."""
@@ -475,6 +494,13 @@ class StoredSubscriptions:
 
     def _peers(self) -> list[Record]:
         return [member for member in self._node.membership.live() if member.node_id != self._node.node_id]
+
+    def _announcers(self) -> list[Record]:
+        return [peer for peer in self._peers() if peer.phase is Phase.ACTIVE and peer.subscriptions]
+
+    def _older_announcers(self) -> list[Record]:
+        own = self._node.record
+        return [peer for peer in self._announcers() if (peer.started_ms, peer.node_id) < (own.started_ms, own.node_id)]
 
 
 @contextmanager

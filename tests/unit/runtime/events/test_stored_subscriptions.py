@@ -13,11 +13,13 @@ from tests.support.mistakes import messages_named
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.twins.store import MemoryStore
 from zmqagents import StateError, UnsupportedError, concurrency, persistent, wait_for_signal
+from zmqagents._platform import environment
 from zmqagents.runtime.administration import messages as admin
 from zmqagents.runtime.administration.backup import export_records, import_records, parse_record
 from zmqagents.runtime.cluster import presence
 from zmqagents.runtime.context import user_prefix
 from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.events.stored_subscriptions import REFRESH_S
 from zmqagents.runtime.schema import AGENT_SUBSCRIPTIONS
 
 ANN, BOB = AgentId("reader", "ann"), AgentId("reader", "bob")
@@ -146,6 +148,10 @@ async def is_followed(runtime):
     return await runtime.recipients(NEWS) == [ANN]
 
 
+async def announcers(runtime):
+    return [one.instance_id for one in await runtime.subscriptions() if one.topic_type == NEWS.type]
+
+
 async def restart(start, runtime, cls=Reader):
     await runtime.stop()
     return await start(cls)
@@ -169,15 +175,40 @@ async def test_subscription_survives_a_restart(start, caplog, cls, is_late):
     assert not caplog.messages
 
 
-async def test_subscription_survives_a_failover(wired, start):
+@pytest.mark.parametrize("skew_s", [1, -1], ids=["younger", "seems older"])
+async def test_subscription_survives_a_failover(wired, start, monkeypatch, skew_s):
     old = await start()
     await old.send_message("follow", ANN)
+    wall_us = environment.current.wall_us
+    monkeypatch.setattr(environment.current, "wall_us", lambda: wall_us() + skew_s * 1_000_000)
     new = await start()
-    await asyncio.sleep(10)
-    assert len(await new.subscriptions()) == 3  # each has the prefix of direct messages
+    await asyncio.sleep(REFRESH_S + 10)
+    assert await announcers(new) == [old.config.instance_id]
     wired.kill(old)
     await asyncio.sleep(3)
     assert await is_followed(new)
+
+
+@pytest.mark.parametrize("weights", [(1, 0), (0, 1)], ids=["added by the older", "added by the younger"])
+async def test_only_the_host_that_has_added_it_announces_it_after_a_split(wired, start, weights):
+    hosts = {}
+    for weight in weights:
+        hosts[weight] = await start(weight=weight)
+        await asyncio.sleep(1)
+    adder, other = hosts[1], hosts[0]
+    await adder.send_message("follow", ANN)
+    identity = (await adder.agent_save_state(ANN))["id"]
+    wired.hub.cut(node_of(adder).node_id, node_of(other).node_id)
+    await eventually(lambda: identity in node_of(other).record.subscriptions, 60)
+    wired.hub.heal(node_of(adder).node_id, node_of(other).node_id)
+    await eventually(lambda: all(len(list(node_of(host).membership.live())) == 2 for host in (adder, other)), 60)
+    for _ in range(20):  # at first, both announce it
+        await adder.publish_message(1, NEWS)
+        await asyncio.sleep(REFRESH_S / 15)
+    assert await announcers(other) == [adder.config.instance_id]
+    assert await adder.send_message("", ANN) == 20
+    with pytest.raises(ValueError, match="already exists"):
+        await adder.send_message("follow", ANN)
 
 
 async def test_durable_event_waits_for_an_agent_whose_only_host_was_killed(wired, start, data):
