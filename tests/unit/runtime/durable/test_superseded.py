@@ -6,12 +6,14 @@ Each test edits the record as a failover and another host would leave it. Nobody
 import asyncio
 
 import pytest
+from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from msgspec.structs import replace
 
 from tests.support.clusters import eventually, within
 from tests.support.internals import lifecycle_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, Work, done_by, gates, started
+from zmqagents import step
 from zmqagents.runtime.durable.attempt.executor import AUDIT_S
 from zmqagents.runtime.durable.core.message import NEVER_MS, Kind
 from zmqagents.runtime.durable.store.storage import MessageStore
@@ -34,9 +36,9 @@ async def job(host):
     return job
 
 
-async def edit(data, change):
+async def edit(data, change, key=KEY):
     store = MessageStore(MemoryRecordStore(data))
-    stored = await store.get(KEY)
+    stored = await store.get(key)
     await store.swap(stored, change(stored))
 
 
@@ -64,3 +66,25 @@ async def test_long_attempt_that_still_has_its_job_goes_on(host, job):
     await asyncio.sleep(3 * AUDIT_S)
     gates["g"].set()
     assert (await job.result(), started, await done_by(host, SERIAL)) == ("LONG", ["long"], ["long"])
+
+
+class Tidy(RoutedAgent):
+    @rpc
+    async def on_name(self, message: str, ctx: MessageContext) -> None:
+        await step("begin", asyncio.sleep, 0)
+        try:
+            started.append(message)
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(3 * AUDIT_S)
+            started.append("cleaned up")
+
+
+async def test_long_clean_up_of_a_cancelled_job_is_not_cut_off(host, data):
+    await Tidy.register(host, "tidy", lambda: Tidy("Cleans up"))
+    job = await host.submit("begun", AgentId("tidy", "1"), job_id="tidy")
+    await eventually(lambda: started)
+    await job.cancel()
+    await edit(data, CHANGES["cancelled"], key_of("tidy/1", Kind.JOB, "tidy"))
+    await asyncio.sleep(4 * AUDIT_S)
+    assert started == ["begun", "cleaned up"]
