@@ -1,4 +1,4 @@
-"""A slow access link, and the ZMTP heartbeats of the connections that cross it.
+"""An access link with little bandwidth.
 
 Each direction is one queue without a limit, shared by all connections of the machine: the deep buffer of a modem.
 libzmq counts only a complete part as a sign of life, and its PINGs wait in that queue like everything else.
@@ -8,11 +8,8 @@ from __future__ import annotations
 
 from collections import deque
 
-from zmqagents.config import DEFAULT_ZMTP_TIMEOUT_S
-
 PACKET_BYTES = 1_400
 PACKET_OVERHEAD_BYTES = 100  # the headers of TCP/IP and Ethernet, and CURVE's
-PING_BYTES = 10
 
 
 class Bottleneck:
@@ -50,46 +47,14 @@ class Bottleneck:
 
 
 class Crossing:
-    """The way of one connection through the bottlenecks. It closes the connection as libzmq would."""
+    """The way of one connection through the bottlenecks."""
 
-    def __init__(self, network, connection, *, to_listener, to_dialler):
-        self._network = network
+    def __init__(self, connection, *, to_listener, to_dialler):
         self._connection = connection
         self._to_listener = to_listener
         self._to_dialler = to_dialler
-        self._parts_heard = 0
-        network.after(connection.heartbeat_s, self._ping)
 
-    def carry(self, to, sizes, then):
-        """Call ``then`` when all parts have crossed."""
-        for size_bytes in sizes[:-1]:
-            self._carry_part(to, size_bytes, None)
-        self._carry_part(to, sizes[-1], then)
-
-    def _carry_part(self, to, size_bytes, then):
-        is_to_dialler = to is self._connection.dialler
-
-        def crossed():
-            self._parts_heard += is_to_dialler
-            if then is not None:
-                then()
-
-        (self._to_dialler if is_to_dialler else self._to_listener).carry(self._connection, size_bytes, crossed)
-
-    def _ping(self):
-        connection, network = self._connection, self._network
-        if not connection.open:
-            return
-        heard = self._parts_heard
-
-        def expire():
-            if connection.open and self._parts_heard == heard:
-                network.note(f"ZMTP times out from {connection.dialler.name} to {connection.dial.endpoint}")
-                network.timeouts += 1
-                connection.close()
-
-        self._carry_part(
-            connection.listener, PING_BYTES, lambda: self._carry_part(connection.dialler, PING_BYTES, None)
-        )
-        network.after(DEFAULT_ZMTP_TIMEOUT_S, expire)
-        network.after(connection.heartbeat_s, self._ping)
+    def carry(self, to, size_bytes, then):
+        """Call ``then`` when a part has crossed."""
+        bottleneck = self._to_dialler if to is self._connection.dialler else self._to_listener
+        bottleneck.carry(self._connection, size_bytes, then)

@@ -1,8 +1,8 @@
 """Connections modelled on libzmq's over TCP: ordered, losing messages in flight when they break, and redialled.
 
-A cut or a suspended process delays messages in flight, as TCP does. They arrive if the fault ends before ZMTP times
-out, and are otherwise lost with the connection. What a forwarder might add is random, and a property of the network:
-lost, duplicated or late envelopes.
+A cut, a pause, a lost packet or a suspended process delays messages in flight, as TCP does. They arrive if the fault
+ends before ZMTP times out, and are otherwise lost with the connection. Both ends learn of that at once. What a
+forwarder might add is random, and a property of the network: lost, duplicated or late envelopes.
 
 A connection keeps the heartbeat that its dialler had at the time. Its handshake is that of a cluster with a key.
 """
@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence, Sized
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
+from tests.simulation.heartbeats import Heartbeat
+from tests.simulation.links import HANDSHAKE_PACKETS
 from zmqagents.config import DEFAULT_ZMTP_HEARTBEAT_S, DEFAULT_ZMTP_TIMEOUT_S
 from zmqagents.protocol.wire.ids import NodeId
 
@@ -24,7 +26,8 @@ HEARTBEAT_S = DEFAULT_ZMTP_HEARTBEAT_S
 ZMTP_TIMEOUT_S = HEARTBEAT_S + DEFAULT_ZMTP_TIMEOUT_S  # the longest silence
 LOSS_SEEN_AFTER_S = 0.002
 HANDSHAKE_S = 0.003
-HANDSHAKE_ROUND_TRIPS = 3  # after the one of TCP
+HANDSHAKE_LIMIT_S = 12.0
+SLOW_HANDSHAKE_S = 1.0
 LATE_S = 0.3  # how much later than its successors an envelope may come that is out of order, or a copy
 
 Callback: TypeAlias = Callable[[], None]
@@ -75,25 +78,53 @@ class Connection:
         self.heartbeat_s = dial.heartbeat_s
         self._network = network
         self._base_s = network.random.uniform(0, network.base_s) if network.base_s else 0.0
-        self._base_s += network.round_trip_s(dialler, listener) / 2
         self._last_s = {dialler.name: 0.0, listener.name: 0.0}
         self._held: list[tuple[Host, Callback]] = []
         self.crossing = network.crossing_of(self)
         """None unless one end is behind a slow link."""
+        self.heartbeat = Heartbeat(network, self)
+
+    def other_than(self, end: Host) -> Host:
+        return self.dialler if end is self.listener else self.listener
 
     def send(self, to: Host, parts: Sequence[Sized], arrive: Callback, *, sure: bool = False) -> None:
         """Have ``arrive`` run at ``to`` after a delay, unless the connection breaks before, or by chance.
 
         What a forwarder and a node say to each other is ``sure``; what is relayed may not fit in its queues.
         """
+
+        def write() -> None:
+            if self.crossing is not None:
+                for part in parts[:-1]:
+                    self.signal(to, len(part))
+            self._cross(to, len(parts[-1]), lambda: self._travel(to, lambda: to.do(arrive), sure=sure))
+
+        self._network.when_free(self.other_than(to), write)
+
+    def signal(self, to: Host, size_bytes: int, arrive: Callback = lambda: None) -> None:
+        """Write what only libzmq sees: a PING, a PONG, or a part that is not the last of its message."""
+
+        def travel() -> None:
+            at_s = self._last_s[to.name] = self._arrival_s(to, 0.0)
+            self._schedule(to, arrive, at_s)
+
+        self._cross(to, size_bytes, travel)
+
+    def _cross(self, to: Host, size_bytes: int, then: Callback) -> None:
         if self.crossing is None:
-            self._travel(to, arrive, sure=sure)
+            then()
         else:
-            self.crossing.carry(to, [len(part) for part in parts], lambda: self._travel(to, arrive, sure=sure))
+            self.crossing.carry(to, size_bytes, then)
+
+    def _arrival_s(self, to: Host, jitter_s: float) -> float:
+        """When a packet arrives that is sent now. It waits for those before it."""
+        network = self._network
+        takes_s = self._base_s + jitter_s + network.transit_s(self.dialler, self.listener)
+        return max(network.now_s + takes_s, self._last_s[to.name])
 
     def _travel(self, to: Host, arrive: Callback, *, sure: bool) -> None:
         network = self._network
-        at_s = max(network.now_s + self._base_s + network.delay_s(), self._last_s[to.name])
+        at_s = self._arrival_s(to, network.delay_s())
         if self.dial.kind == "gossip":
             if network.happens("gossip-loss", network.gossip_loss):
                 return
@@ -109,30 +140,27 @@ class Connection:
         self._schedule(to, arrive, at_s)
 
     def _schedule(self, to: Host, arrive: Callback, at_s: float) -> None:
-        self._network.at(at_s, lambda: self._arrive(to, arrive))
+        network = self._network
+        network.at(at_s, lambda: network.when_free(to, lambda: self._arrive(to, arrive)))
 
     def _arrive(self, to: Host, arrive: Callback) -> None:
         if not self.open or not to.alive:
             return
         if self._held_up(to):
             self._held.append((to, arrive))
-        else:
-            to.do(arrive)
+            return
+        self.heartbeat.heard(to)
+        arrive()
 
     def _held_up(self, to: Host) -> bool:
-        source = self.dialler if to is self.listener else self.listener
-        return to.suspended or self._network.is_blocked(source, to)
+        network, source = self._network, self.other_than(to)
+        return to.suspended or network.is_blocked(source, to) or network.is_paused(source, to)
 
     def release(self) -> None:
         """A fault has ended: deliver, in order, what it delayed and nothing else delays."""
         held, self._held = self._held, []
         for to, arrive in held:
             self._arrive(to, arrive)
-
-    def expire(self) -> None:
-        """ZMTP times out if the fault persists."""
-        if self.open and self._network.is_silent(self.dialler, self.listener):
-            self.close()
 
     def close(self) -> None:
         """End it; the dialler sees the loss and dials again."""
@@ -141,6 +169,48 @@ class Connection:
             self._held.clear()
             self.dial.lost()
             self.listener.hung_up()
+
+
+class Handshake:
+    """One attempt to connect. Its packets go to and fro, and each end computes its keys once."""
+
+    def __init__(
+        self, network: Network, dial: Dial, listener: Host, *, finish: Callable[[Host, bool], None], fail: Callback
+    ) -> None:
+        self._network = network
+        self._dial = dial
+        self._listener = listener
+        self._finish = finish
+        self._fail = fail
+        self._began_s = network.now_s
+        self._packets = 0
+        self._is_over = False
+        network.after(max(HANDSHAKE_S + network.delay_s(), listener.admits_from_s - network.now_s), self._send)
+        network.after(HANDSHAKE_LIMIT_S, self._expire)
+
+    def _send(self) -> None:
+        network = self._network
+        if self._is_over or self._dial.closed:
+            return
+        if self._packets == HANDSHAKE_PACKETS:
+            self._is_over = True
+            self._finish(self._listener, network.now_s - self._began_s > SLOW_HANDSHAKE_S)
+            return
+        self._packets += 1
+        takes_s = network.transit_s(self._dial.owner, self._listener, is_syn=self._packets <= 2)
+        network.after(takes_s, self._receive)
+
+    def _receive(self) -> None:
+        processor = self._network.processor
+        if processor is not None and self._packets >= HANDSHAKE_PACKETS - 1:
+            processor.shake_hands(self._listener if self._packets % 2 else self._dial.owner, self._send)
+        else:
+            self._send()
+
+    def _expire(self) -> None:
+        if not self._is_over:
+            self._is_over = True
+            self._fail()
 
 
 class Dial:
@@ -183,13 +253,9 @@ class Dial:
             self._begin_handshake(listener, self._shake_hands)
 
     def _begin_handshake(self, listener: Host, finish: Callable[[Host, bool], None]) -> None:
-        """Call ``finish`` at its end, with whether it was slow."""
-        network = self._network
+        """Call ``finish`` at its end, with whether it was slow; or dial again if it takes too long."""
         self.heartbeat_s = self.owner.heartbeat_s
-        round_trip_s = network.round_trip_s(self.owner, listener)
-        takes_s = HANDSHAKE_S + network.delay_s() + HANDSHAKE_ROUND_TRIPS * round_trip_s
-        takes_s = max(takes_s, listener.admits_from_s - network.now_s)
-        network.after(round_trip_s + takes_s, lambda: finish(listener, takes_s > 1))
+        Handshake(self._network, self, listener, finish=finish, fail=self._again)
 
     def _shake_hands(self, listener: Host, is_slow: bool) -> None:
         if self.closed or not self.owner.alive:
@@ -199,6 +265,7 @@ class Dial:
         if hindered or network.listeners.get(self.endpoint) is not listener:
             self._attempt()
             return
+        network.slow_handshakes += is_slow
         network.hand_over(self)
         self._connect(listener)
 

@@ -1,4 +1,4 @@
-"""Distant members, and workers that hold the GIL: their slow handshakes delay no other failover (SPEC.md section 6.4)."""
+"""The slow handshakes of distant members, or of workers that hold the GIL, delay no failover (SPEC.md section 6.4)."""
 
 import pytest
 

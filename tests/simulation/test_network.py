@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.clocks import Clock
-from tests.simulation.connections import LATE_S, ZMTP_TIMEOUT_S
+from tests.simulation.connections import HEARTBEAT_S, LATE_S, ZMTP_TIMEOUT_S
 from tests.simulation.network import Network
 from tests.simulation.process import Process, converged, start
 from zmqagents.protocol.wire import frames as f
@@ -43,7 +43,7 @@ def test_cut_that_ends_before_zmtp_notices_delays_messages_in_flight() -> None:
     a, b = start(network, "a", "b")
     network.cut("a", "b")
     call = a.call(b)
-    network.run(ZMTP_TIMEOUT_S - 0.1)
+    network.run(ZMTP_TIMEOUT_S - HEARTBEAT_S - 0.1)
     assert not call.outcomes
     network.mend("a", "b")
     network.run(0.1)
@@ -62,6 +62,64 @@ def test_one_way_cut_stops_one_direction_until_the_connection_is_given_up() -> N
     assert not call.outcomes
     network.run(ZMTP_TIMEOUT_S)
     assert not [one for one in network.connections if {one.dialler, one.listener} == {a, b}]
+
+
+@pytest.mark.parametrize("phase_s", [0.0, 0.25, 0.5])
+def test_pause_closes_connections_only_if_it_outlasts_the_timeout_of_a_ping(phase_s: float) -> None:
+    network = Network()
+    start(network, "a", "b")
+    network.run(1.0 + phase_s)
+    network.pause("a", ZMTP_TIMEOUT_S - HEARTBEAT_S - 0.05)
+    network.run(5.0)
+    assert network.timeouts == 0
+    network.pause("a", 5.0)
+    network.run(ZMTP_TIMEOUT_S)
+    assert not network.connections
+
+
+def test_lost_packet_delays_the_messages_behind_it() -> None:
+    network = Network()
+    a, b = start(network, "a", "b")
+    network.run(1.0)
+    network.lose_packets("a", 0.5)
+    for number in range(10):
+        a.publish(b, f"e{number}")
+        network.run(0.001)
+    network.calm()
+    network.run(0.15)
+    assert len(b.heard) < 10
+    network.run_until(lambda: len(b.heard) == 10)
+    assert [message_id for _, message_id in b.heard] == [f"e{number}" for number in range(10)]
+
+
+def test_round_trip_of_an_open_connection_changes() -> None:
+    network = Network()
+    a, b = start(network, "a", "b")
+    network.worsen("a", 2.0, round_trip_s=1.0)
+    assert not answered(network, a, b, 0.99)
+    network.run(2.0)
+    assert answered(network, a, b, 0.1)
+
+
+@pytest.mark.parametrize(("round_trip_s", "connects"), [(2.9, True), (3.1, False)])
+def test_handshake_takes_four_round_trips_and_at_most_12_s(round_trip_s: float, connects: bool) -> None:
+    network = Network()
+    network.move_away("a", round_trip_s)
+    Process(network, "b")
+    Process(network, "a").seed("b")
+    network.run(12.5)
+    assert bool(network.connections) == connects
+
+
+def test_messages_wait_behind_handshakes_on_a_busy_cpu() -> None:
+    network = Network()
+    a, b = start(network, "a", "b")
+    network.share_cores(0.02)
+    Process(network, "new").seed("b")
+    network.run(0.05)
+    assert not answered(network, a, b, 0.1)
+    network.run(20.0)
+    assert answered(network, a, b, 0.1)
 
 
 def test_partition_is_between_addresses_and_outlives_the_process() -> None:
