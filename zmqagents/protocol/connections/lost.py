@@ -142,6 +142,7 @@ class LostConnections:
         if not self.detector.has_stalled(now_s):  # else fresh seals may wait behind those that have aged here
             self.clocks.tick(now_s)
         self._check_all(now_s)
+        self.detector.seeking.tick(now_s)
         self.idle.tick(now_s)
         self._dialling.tick(now_s)
 
