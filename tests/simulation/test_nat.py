@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import combinations
 
 import pytest
 
 from tests.simulation.network import Network
-from tests.simulation.process import Process, converged
+from tests.simulation.process import Process, converged, start
+from tests.simulation.routes import deaths
 from zmqagents.protocol.liveness.evidence import DISCONNECTED_AFTER_S
 from zmqagents.protocol.liveness.failure_detector import CHECK_S, PING_EVERY_S, MemberState
 from zmqagents.protocol.liveness.suspicion import RESPOND_WITHIN_S
@@ -46,6 +48,24 @@ def test_outside_nodes_soon_have_a_path_inside_though_they_cannot_dial_it() -> N
     )
     calls = [one.call(other) for one in processes.values() for other in processes.values() if one is not other]
     network.run_until(lambda: all(isinstance(call.outcome, f.Reply) for call in calls), within_s=1.0)
+
+
+def test_newcomer_on_a_poor_link_is_vouched_for_by_its_seed() -> None:
+    """The others have many links, and would hardly ask the only member that has one with it."""
+    network = Network()
+    members = start(network, *"abcdefghijkl")
+    for one, other in combinations(members, 2):
+        one.call(other)
+    network.run(1.0)
+    network.hide("laptop")
+    network.move_away("laptop", 0.42)
+    laptop = Process(network, "laptop")
+    laptop.seed("a")
+    network.run_until(lambda: members[0].knows(laptop))
+    for _ in range(2):
+        network.pause("laptop", 2.0)
+        network.run(3.5)
+    assert deaths(members) == []
 
 
 def test_first_call_from_outside_is_answered() -> None:

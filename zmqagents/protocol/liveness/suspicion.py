@@ -189,6 +189,9 @@ class Suspicions:
         turn = self._token * HELPERS % len(eligible)
         rotated = eligible[turn:] + eligible[:turn]
         rotated.sort(key=lambda peer: (not peer.link.up or peer.path is None, now_s - peer.heard_s >= HELPER_HEARD_S))
+        if suspect not in state.peers or not state.peers[suspect].heard_s:
+            # A newcomer behind NAT on a slow link may still be connected only with the member that has announced it.
+            rotated.sort(key=lambda peer: peer.node_id != state.introducers.get(suspect))
         return rotated[:HELPERS]
 
     def _vouched_for(self, node_id: NodeId, suspicion: _Suspicion, now_s: float) -> None:
