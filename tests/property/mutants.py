@@ -5,11 +5,14 @@ from __future__ import annotations
 import inspect
 import textwrap
 
-from tests.simulation.mutants import Mutant
+from tests.simulation import heartbeats
+from tests.simulation.mutants import Mutant, nothing
 from zmqagents.protocol.agents.traffic import Traffic
 from zmqagents.protocol.causality.order import CausalOrder
+from zmqagents.protocol.connections.wrong_clocks import WrongClocks
 from zmqagents.protocol.gossip.listening import LinkGossip
 from zmqagents.protocol.link.events import EventOutbox
+from zmqagents.protocol.liveness.failure_detector import FailureDetector
 from zmqagents.protocol.liveness.seeking import ReverseDialler
 from zmqagents.protocol.receiving import MessageRouter
 
@@ -43,6 +46,12 @@ GOSSIP = [
 
 SEEKING = [
     Mutant("a search awaits an earlier back-off", ReverseDialler, "seek", without("and peer.liveness.seek_wait_s")),
+]
+
+POOR_LINKS = [
+    Mutant("one late PONG closes a connection", heartbeats, "zmtp_timeout_of", nothing(0.75)),
+    Mutant("a slow link gets no time to reconnect", FailureDetector, "_extra_s", nothing(0.0)),
+    Mutant("stale seals are no evidence", WrongClocks, "tick", nothing()),
 ]
 
 FEATURES = [

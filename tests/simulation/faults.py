@@ -48,6 +48,11 @@ class Fault(StrEnum):
     NAT = "nat"  # some places can't be dialled, and others have no gossip port that anybody can reach
     APART = "apart"  # two places can never connect, and there is no forwarder
     SLOW_LINK = "slow-link"  # one place is behind a link of 1 Mbit/s, and some responses are large
+    MOBILE = "mobile"  # one place is 420 ms away, and its link loses up to 5 % of its packets
+    HICCUP = "hiccup"  # a link pauses, or its round trip rises, for less than ZMTP's timeout
+    OUTAGE = "outage"  # a link pauses, loses packets or slows down by more than that
+    CPU = "cpu"  # handshakes use up the CPU, and messages and PONGs wait behind them
+    WRONG_CLOCK = "wrong-clock"  # a wall clock is off by more than seals allow
     SLOW_STORE = "slow-store"  # agents' states are persisted in a store
     STORE_AWAY = "store-away"  # the same, and it can't be reached from one process, or from any
     LOST_COMMIT = "lost-commit"  # the same, and it executes requests, but its response is lost
@@ -56,7 +61,11 @@ class Fault(StrEnum):
 STORE = frozenset({Fault.SLOW_STORE, Fault.STORE_AWAY, Fault.LOST_COMMIT})
 """With any of them, there is a state store."""
 TOPOLOGIES = frozenset({Fault.NAT, Fault.APART, Fault.SLOW_LINK})
-ALL = frozenset(Fault) - STORE - TOPOLOGIES - {Fault.FORWARDER, Fault.SEALS, Fault.QUIET, Fault.CASCADES}
+OUTLASTED = frozenset({Fault.MOBILE, Fault.HICCUP, Fault.CPU})
+"""The poor links and busy machines under which no call may fail, and no live process may be declared dead."""
+POOR = OUTLASTED | {Fault.OUTAGE}
+_ON_REQUEST = frozenset({Fault.FORWARDER, Fault.SEALS, Fault.QUIET, Fault.CASCADES, Fault.WRONG_CLOCK})
+ALL = frozenset(Fault) - STORE - TOPOLOGIES - POOR - _ON_REQUEST
 GENTLE = frozenset(
     {
         Fault.DELAY,
@@ -93,6 +102,12 @@ PROFILES = {
     "apart-all": ALL | {Fault.APART},
     "slow": GENTLE - {Fault.BLIP} | {Fault.SLOW_LINK},
     "slow-all": ALL | {Fault.SLOW_LINK, Fault.NAT},
+    "poor": OUTLASTED,
+    "poor-nat": OUTLASTED | {Fault.NAT},
+    "poor-relayed": OUTLASTED | {Fault.FORWARDER},
+    "poor-all": ALL | POOR | {Fault.NAT},
+    "clocks": frozenset({Fault.FORWARDER, Fault.SEALS, Fault.WRONG_CLOCK}),
+    "clocks-all": ALL | POOR | {Fault.FORWARDER, Fault.SEALS, Fault.WRONG_CLOCK},
     "kept": GENTLE | {Fault.SLOW_STORE},
     "kept-moves": MOVES | {Fault.SLOW_STORE},
     "kept-lives": LIVES | STORE | {Fault.PAUSE},
@@ -129,11 +144,13 @@ LASTING = {
     Fault.CRASH: (0.3, 4.0),
     Fault.FORWARDER: (0.0, 4.0),
     Fault.QUIET: (0.1, 9.0),
+    Fault.OUTAGE: (3.0, 20.0),
+    Fault.WRONG_CLOCK: (0.2, 12.0),
     Fault.SLOW_STORE: (0.2, 4.0),
     Fault.STORE_AWAY: (0.2, 9.0),
     Fault.LOST_COMMIT: (0.2, 4.0),
 }
-"""How long they last, in seconds: on both sides of the 1.5 s of ZMTP, and of the 5 s after which silence is death."""
+"""How long they last, in seconds: on both sides of the 3.5 s of ZMTP, and of the 5 s after which silence is death."""
 
 BUSY_BESIDE_LEAVERS = 0.2
 """Fraction of the time in LASTING: a leaving process waits for the others only so long, however busy they are."""
@@ -147,6 +164,12 @@ HINDRANCES = 4  # cuts and walls at a time, so that something is left of the clu
 SLOWEST_S = 0.15
 SLOWEST_STORE_S = 0.4
 LOST_ANSWERS = 0.5  # the share of those of the store
+MOBILE_S, MOBILE_LOSS = 0.42, 0.05
+HICCUP_PAUSE_S, HICCUP_ROUND_TRIP_S = 2.0, 1.0
+OUTAGE_LOSS, OUTAGE_ROUND_TRIP_S = 0.4, 4.0
+CALM_S = 1.0  # between two hiccups, which would otherwise add up to an outage
+CORES = (0.05, 0.1, 0.3)  # for five processes: 30 on one core have a sixth
+WRONG_BY_S = 400.0
 
 
 class Faults:
@@ -158,6 +181,12 @@ class Faults:
         self._random = world.network.random
         self._kinds = frozenset(kinds)
         self._hindrances = 0
+        self._troubled: set[str] = set()
+        """The places whose link has a passing fault."""
+        self.wrong_clocks: dict[Process, float] = {}
+        """The processes whose clock is wrong, each with its right offset."""
+        self.round_trip_s = 0.0
+        """What the farthest place adds to a round trip when no link has a passing fault."""
         self.over_at_s = 0.0
         """When the last of them ends, if no more start."""
         self.deceptive_from_s = 0.0 if self._kinds & (TOPOLOGIES | {Fault.QUIET}) else math.inf
@@ -171,6 +200,16 @@ class Faults:
             self._count(Fault.DELAY)
         if Fault.GOSSIP_LOSS in self._kinds:
             self._network.gossip_loss = self._random.choice((0.02, 0.1, 0.4))
+        if Fault.CPU in self._kinds:
+            self._network.share_cores(self._random.choice(CORES))
+            self._count(Fault.CPU)
+
+    def make_mobile(self, place: str) -> None:
+        """Put a place behind a mobile link."""
+        self.round_trip_s = MOBILE_S
+        self._network.move_away(place, MOBILE_S)
+        self._network.lose_packets(place, self._random.uniform(0, MOBILE_LOSS))
+        self._count(Fault.MOBILE)
 
     def _count(self, kind: Fault) -> None:
         self._network.caused[kind.value] += 1
@@ -189,13 +228,15 @@ class Faults:
             kind = self._random.choice(self._sudden)
             if _DO[kind](self, kind):
                 self._count(kind)
-                if kind not in LIVES | STORE | {Fault.FORWARDER}:
+                if kind not in LIVES | STORE | OUTLASTED | {Fault.FORWARDER}:
                     self.deceptive_from_s = min(self.deceptive_from_s, self._network.now_s)
 
     def end(self) -> None:
         """Stop injecting faults, repair everything, and start a process at every port."""
         self._network.note("faults end")
         self._network.calm()
+        for process in list(self.wrong_clocks):
+            self._set_right(process)
         if self._world.store is not None:
             self._world.store.calm()
         for place, process in self._world.at_place.items():
@@ -352,6 +393,50 @@ class Faults:
         if not self._world.quiet[place].alive:
             self._world.start_quiet(place)
 
+    def _wrong_clock(self, kind: Fault) -> bool:
+        victim = self._somebody()
+        if victim in self.wrong_clocks or len(self.wrong_clocks) >= 2:
+            return False
+        self.wrong_clocks[victim] = victim.clock.wall_offset_s
+        victim.clock.wall_offset_s += self._random.choice((-WRONG_BY_S, WRONG_BY_S))
+        self._network.note(f"the clock of {victim.name} is off by {victim.clock.wall_offset_s:.0f}")
+        if self._random.random() < 0.6:  # else nobody notices, and the calls have to end without that
+            self._network.after(self._lasts(kind), lambda: self._set_right(victim))
+        return True
+
+    def _set_right(self, process: Process) -> None:
+        self._network.note(f"the clock of {process.name} is right")
+        process.clock.wall_offset_s = self.wrong_clocks.pop(process)
+
+    # -- of a link ---------------------------------------------------------------------------------------------
+
+    def _hiccup(self, kind: Fault) -> bool:
+        if self._troubled:  # on the way between two places, their delays add up
+            return False
+        place, seconds = self._somebody().place, self._random.uniform(0, HICCUP_PAUSE_S)
+        if self._random.random() < 0.5:
+            return self._trouble(place, seconds, pauses=True)
+        return self._trouble(place, 2 * seconds, round_trip_s=HICCUP_ROUND_TRIP_S)
+
+    def _outage(self, kind: Fault) -> bool:
+        place = self._somebody().place
+        if place in self._troubled or len(self._troubled) >= 2:
+            return False
+        how = self._random.choice(({"pauses": True}, {"loss": OUTAGE_LOSS}, {"round_trip_s": OUTAGE_ROUND_TRIP_S}))
+        return self._trouble(place, self._lasts(kind), **how)
+
+    def _trouble(
+        self, place: str, seconds: float, *, pauses: bool = False, loss: float = 0.0, round_trip_s: float = 0.0
+    ) -> bool:
+        network = self._network
+        network.worsen(place, seconds, loss=loss, round_trip_s=round_trip_s)
+        if pauses:
+            network.pause(place, seconds)
+        self.over_at_s = max(self.over_at_s, network.now_s + seconds)
+        self._troubled.add(place)
+        network.after(seconds + CALM_S, lambda: self._troubled.remove(place))
+        return True
+
     # -- of the state store ------------------------------------------------------------------------------------
 
     def _slow_store(self, kind: Fault) -> bool:
@@ -410,6 +495,9 @@ _DO = {
     Fault.ACCUSE: Faults._accuse,
     Fault.FORWARDER: Faults._forwarder,
     Fault.QUIET: Faults._quiet,
+    Fault.HICCUP: Faults._hiccup,
+    Fault.OUTAGE: Faults._outage,
+    Fault.WRONG_CLOCK: Faults._wrong_clock,
     Fault.SLOW_STORE: Faults._slow_store,
     Fault.STORE_AWAY: Faults._store_away,
     Fault.LOST_COMMIT: Faults._lose_answers,

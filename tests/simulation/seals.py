@@ -38,6 +38,8 @@ class Original(NamedTuple):
     parts: list[bytes]
     at_s: float
     wall_s: float
+    offset_s: float
+    """How far its sender's clock was off."""
 
 
 class Sealing:
@@ -94,7 +96,8 @@ class Sealer(Seals):
     def seal(self, path, parts):
         sealed = super().seal(path, parts)
         if sealed is not parts:
-            original = Original(self, list(map(bytes, parts)), self.sealing.network.now_s, self.sealing.wall_s)
+            now_s, offset_s = self.sealing.network.now_s, self.shell.clock.wall_offset_s
+            original = Original(self, list(map(bytes, parts)), now_s, self.sealing.wall_s, offset_s)
             assert self.sealing.originals.setdefault(nonce_of(sealed), original) is original, "a nonce is used twice"
         return sealed
 
@@ -123,7 +126,8 @@ class Sealer(Seals):
         assert original is not None, f"{name} opens what no member has sealed"
         assert opened == original.parts, f"{name} opens something else than was sealed"
         assert original.sender is not self, f"{name} opens its own message"
-        own_offset_s = self.shell.clock.wall_offset_s - max(original.sender.shell.clock.wall_offset_s, 0.0)
+        ahead_s = max(original.offset_s, original.sender.shell.clock.wall_offset_s, 0.0)
+        own_offset_s = self.shell.clock.wall_offset_s - ahead_s
         assert self.sealing.wall_s + own_offset_s - original.wall_s <= MAX_AGE_S, f"{name} opens an old recording"
         if is_heartbeat(opened):
             return

@@ -22,6 +22,12 @@ RUNS = {
     "apart-all": 25,
     "slow": 25,
     "slow-all": 25,
+    "poor": 25,
+    "poor-nat": 25,
+    "poor-relayed": 25,
+    "poor-all": 25,
+    "clocks": 25,
+    "clocks-all": 25,
 }
 
 
