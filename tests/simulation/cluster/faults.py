@@ -189,6 +189,10 @@ class Injector:
     def cut_one_way(self, fault, worker):
         self._network.cut_one_way(worker.machine, self._other_machine(fault, worker), fault.for_s)
 
+    def poor_link(self, fault, worker):
+        self._incidents.add(Harm.POOR_LINK, worker.machine, fault.for_s)
+        self._network.impair(worker.machine, fault.for_s)
+
     def reset(self, _fault, worker):
         self._network.reset(worker.machine)
 

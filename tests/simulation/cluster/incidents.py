@@ -30,6 +30,8 @@ class Harm(Flag):
     NO_STORE = auto()
     """The store is down, hangs, is full, or takes seconds to respond."""
     SLOW_STORE = auto()
+    POOR_LINK = auto()
+    """It explains delays, but no loss."""
 
     SILENT = FROZEN | BLOCKED | NO_STORE
     DISCONNECTED = FROZEN | SPLIT

@@ -34,6 +34,9 @@ RIFT_SHARE = 0.1  # of the seeds from FIRST_ORDERED_SEED on
 RIFT_S = 130  # longer than the oracle lets a call take
 DESPITE_RIFT = ("calls", "jobs", "reminders", "schedule", *MOVE_STORIES)
 """The other stories that finish although a rift never ends. In the rest, agents need each other."""
+POOR_LINK = "poor_link"
+"""A worker's link is slow, loses packets and pauses. It is added to a finished plan, and earns no waiver."""
+POOR_LINK_SHARE = 0.1  # of the seeds from FIRST_ORDERED_SEED on
 CALLER_ENDS = ("", "caller stops", "caller stops", "caller is killed", "caller vanishes")
 STORIES = (
     *("calls", "jobs", "events", "reminders", "schedule", "letters"),
@@ -91,6 +94,7 @@ FAULTS = (
     "reset",
     *("store_down", "store_lost", "store_hangs", "store_lags", "store_slow", "store_full", "failover"),
     *RIFTS,
+    POOR_LINK,
 )
 STEP_END = "step end"
 """The aim that strikes between the end of a step's function and the write of its result."""
@@ -229,7 +233,7 @@ def plan_of(seed, stories=STORIES, faults=FAULTS):
     """The seed's plan, with some of these kinds."""
     rifts = [kind for kind in faults if kind in RIFTS]
     other_stories = [kind for kind in stories if kind != CARTS]
-    other_faults = [kind for kind in faults if kind not in RIFTS]
+    other_faults = [kind for kind in faults if kind not in (*RIFTS, POOR_LINK)]
     plan = _plan_without_rift(seed, other_stories, other_faults) if other_stories else Plan(seed, ())
     draw = random.Random(f"rift {seed}")
     is_asked_for = not (other_stories and other_faults)
@@ -238,6 +242,10 @@ def plan_of(seed, stories=STORIES, faults=FAULTS):
     if CARTS in stories and (not other_stories or any(fault.kind in RIFTS for fault in plan.faults)):
         story = Story(CARTS, f"{CARTS}0", count=draw.choice([3, 6]), work_s=draw.choice([0, 0.5, 10]))
         plan = replace(plan, stories=(*plan.stories, story))
+    draw = random.Random(f"poor link {seed}")
+    if POOR_LINK in faults and (not other_faults or (seed >= FIRST_ORDERED_SEED and draw.random() < POOR_LINK_SHARE)):
+        poor = Fault(POOR_LINK, round(draw.uniform(0, ACTIVE_S), 2), draw.choice([12, 35]), target=draw.randrange(12))
+        plan = replace(plan, faults=tuple(sorted((poor, *plan.faults), key=lambda fault: fault.at_s)))
     return plan
 
 

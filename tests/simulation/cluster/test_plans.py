@@ -26,9 +26,9 @@ from tests.simulation.cluster.runner import ROOT, Simulator
 from tests.support.effort import soak
 from tests.support.sampling import reduced
 
-FIXED_SEEDS = (*range(19), 20, 21, 22, 26, 27, 28, 31, 41, 48, 49, 52, 58, 62, 87, 90, 102, 1033, 1077)
+FIXED_SEEDS = (*range(19), 20, 21, 22, 26, 27, 28, 31, 41, 48, 49, 52, 58, 62, 87, 90, 102, 1003, 1033, 1077)
 """Together they have every story, move, policy and fault."""
-SAMPLED_SEEDS = (4, 5, 6, 9, 11, 13, 14, 15, 16, 17, 20, 26, 27, 31, 41, 48, 49, 62, 87, 90, 102, 1033, 1077)
+SAMPLED_SEEDS = (4, 5, 6, 9, 11, 13, 14, 15, 16, 17, 20, 26, 27, 31, 41, 48, 49, 62, 87, 90, 102, 1003, 1033, 1077)
 """So do these, and none of them can be spared."""
 FRESH_SEEDS = 20  # in each test of ``--all``; a hundred can outlast its timeout while other tests share the cores
 
