@@ -159,3 +159,27 @@ def test_process_that_resumes_accuses_nobody(route, servers, round_trip_s, aslee
     site.network.run(asleep_s)
     site.settle()
     assert deaths([laptop]) == []
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_link_that_has_turned_slow_gets_time_to_reconnect(route, is_idle):
+    site, laptop = with_laptop(route)
+    site.network.move_away("laptop", MOBILE_S)
+    if is_idle:
+        site.network.pause("laptop", 2.0)  # a late heartbeat is the only sign
+        site.network.run(10)
+    calls = [] if is_idle else keep_calling(site, laptop, 8)
+    site.network.pause("laptop", 5.0)
+    assert_no_harm(site, calls + keep_calling(site, laptop, 15))
+
+
+@either_silence
+@pytest.mark.parametrize("busy", ["laptop", "server"])
+def test_handlers_that_block_grant_no_time(route, silence, busy):
+    site, laptop = with_laptop(route)
+    for _ in range(20):
+        site.servers[0].call(laptop)
+        (laptop if busy == "laptop" else site.servers[0]).freeze(0.9)
+        site.network.run(0.901)
+    silence(laptop)
+    assert_noticed(site, laptop, within_s=LAN_KNOWN_S)

@@ -158,10 +158,12 @@ class DataConnections:
     def leave_silent(self, now_s: float) -> None:
         """Dial the peer's next endpoint wherever the current one neither responds nor refuses."""
         for connection in self:
+            peer = self.peer_on(connection.path)
+            handshake_s = peer.timing.handshake_s if peer is not None else None
             if connection.again_s is not None:
                 if connection.again_s <= now_s:
                     self.reopen(connection)
-            elif connection.dial.is_overdue(now_s, stretch=self._state.limits.stretch):
+            elif connection.dial.is_overdue(now_s, stretch=self._state.limits.stretch, handshake_s=handshake_s):
                 connection.dial.move(now_s)
                 self.reopen(connection)
 

@@ -132,7 +132,8 @@ class GossipConnections:
             heard_s = peer.gossip_heard_s if peer is not None else -math.inf
             if heard_s > dial.tried_s and not dial.met:
                 dial.meets()
-            if dial.is_overdue(now_s, silent_after_s, stretch=self._state.limits.stretch):
+            handshake_s = peer.timing.handshake_s if peer is not None else None
+            if dial.is_overdue(now_s, silent_after_s, stretch=self._state.limits.stretch, handshake_s=handshake_s):
                 old = dial.endpoint
                 dial.move(now_s)
                 self._leave(node_id, old)

@@ -54,12 +54,14 @@ class PathTiming(Struct):
     """How long a handshake takes. It outlasts the path, until the next one has been measured."""
     path: PathId | None = None
     """The path that is being measured."""
-    shortest_s: float = math.inf
-    """The shortest handshake that has been measured on it."""
+    samples: tuple[float, ...] = ()
+    """The latest measurements on it."""
     token: int = 0
     """That of the last PING."""
-    pinged_s: float | None = None
-    """When that was sent; None unless on this path."""
+    pinged_s: float = -math.inf
+    is_answered: bool = True
+    progress: tuple[int, int, int] | None = None
+    """That of the link at the last PING; None until the path can be measured."""
     ping_at_s: float = -math.inf
     wait_s: float = 0.0
     """The current backoff; 0 before the first PING."""

@@ -93,8 +93,13 @@ class Dial:
         self.met = True
         self.moves = self.mistakes = 0
 
-    def is_overdue(self, now_s: float, silent_after_s: float = math.inf, *, stretch: float = 1.0) -> bool:
-        """Return whether to try the next endpoint: this one is silent, or is up and the target was not heard there."""
+    def is_overdue(
+        self, now_s: float, silent_after_s: float = math.inf, *, stretch: float = 1.0, handshake_s: float | None = None
+    ) -> bool:
+        """Return whether to try the next endpoint: this one is silent, or is up and the target was not heard there.
+
+        ``handshake_s`` is a later estimate than this dial's own, if there is one.
+        """
         if len(self.endpoints) < 2 or (self.up and self.met):
             return False
         wait_s = stretch * (silent_after_s if self.up else TRY_S)
@@ -102,7 +107,7 @@ class Dial:
         if self.proven and not self.up:
             if self.has_timed_out:
                 wait_s = stretch * TRY_AFTER_SILENCE_S
-            wait_s += EXTRA_HANDSHAKES * (self.handshake_s or 0.0)
+            wait_s += EXTRA_HANDSHAKES * (handshake_s or self.handshake_s or 0.0)
         return now_s - self.tried_s >= wait_s
 
     def move(self, now_s: float) -> None:

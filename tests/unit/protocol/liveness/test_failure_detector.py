@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 
 from tests.unit.protocol.builders import make_record, node_id, request
@@ -51,7 +49,7 @@ class Bench:
         """How many PINGs have left on the member's own connection since the last time."""
         direct, self.state.direct = self.state.direct, []
         envelopes = [decode_envelope(parts) for path, parts in direct if path == PEER]
-        return sum(type(frame) is f.Ping for envelope in envelopes for frame in envelope.frames)
+        return sum(frame == f.Ping(0, 0) for envelope in envelopes for frame in envelope.frames)
 
     def pass_time(self, seconds: float, *, step_s: float = 0.05) -> None:
         for _ in range(round(seconds / step_s)):
@@ -88,7 +86,6 @@ class TestOwnConnectionOfThePeer:
     @pytest.mark.parametrize(("is_heard", "count"), [(True, 60), (False, 240)])
     def test_connection_is_tested_more_often_while_it_is_silent(self, bench, is_heard, count):
         peer = bench.accept()
-        peer.timing.path, peer.timing.ping_at_s = peer.path, math.inf
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
         for _ in range(60):
             peer.heard_s = bench.now_s if is_heard else 0.0

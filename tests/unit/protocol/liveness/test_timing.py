@@ -23,20 +23,20 @@ class Bench:
         self.peer = self.state.peer(PEER)
         self.peer.forwarded = 1
 
-    def pings(self, seconds=0.25):
+    def pings(self, seconds=0.25, *, is_watched=False):
         for _ in range(round(seconds / 0.25)):
             self.now_s += 0.25
-            self.timer.check(self.peer, self.now_s)
+            self.timer.check(self.peer, self.now_s, is_watched=is_watched)
         direct, self.state.direct = self.state.direct, []
         return [frame for _, parts in direct for frame in decode_envelope(parts).frames]
 
-    def answer(self, ping, after_s):
-        self.timer.answered(self.peer, f.Pong(ping.token), self.now_s + after_s)
+    def answer(self, ping, after_s, *, was_blocked=False):
+        self.timer.answered(self.peer, f.Pong(ping.token + was_blocked), self.now_s + after_s)
 
-    def measure(self, round_trip_s):
-        while not (pings := self.pings()):
+    def measure(self, round_trip_s, *, was_blocked=False):
+        while not (pings := self.pings(is_watched=True)):
             assert self.now_s < 1_000
-        self.answer(*pings, round_trip_s)
+        self.answer(*pings, round_trip_s, was_blocked=was_blocked)
 
     @property
     def handshake_s(self):
@@ -60,6 +60,19 @@ def test_passing_delay_is_forgotten_and_a_quick_path_is_left_alone(bench):
     bench.measure(0.001)
     assert bench.handshake_s == 0.004
     assert bench.pings(100) == []
+
+
+@pytest.mark.parametrize(("is_busy", "estimates"), [(False, [0.004, 0.004, 1.6]), (True, [0.004] * 3)])
+def test_estimate_rises_after_three_slow_round_trips_unless_the_member_was_busy(bench, is_busy, estimates):
+    bench.measure(0.001)
+    for estimate in estimates:
+        bench.measure(0.4, was_blocked=is_busy)
+        assert bench.handshake_s == estimate
+
+
+def test_response_says_whether_the_event_loop_was_blocked(bench):
+    bench.state.loop.tick(100.0)
+    assert [bench.timer.pong_for(f.Ping(8, 0), at_s) for at_s in (100.1, 103.0)] == [f.Pong(8), f.Pong(9)]
 
 
 def test_slow_path_is_measured_ever_more_rarely(bench):
