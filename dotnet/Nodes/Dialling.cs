@@ -26,6 +26,7 @@ namespace ZmqAgents.Nodes
         private readonly Dictionary<Connection, Dial> _dials = new Dictionary<Connection, Dial>();
         private readonly List<Dial> _waiting = new List<Dial>();
         private readonly Seeds _seeds;
+        private double? _firstHandshake;
         private int _seeks;
 
         public Dialling(Node node)
@@ -35,9 +36,18 @@ namespace ZmqAgents.Nodes
         }
 
         /// <summary>Whether a seed may respond soon.</summary>
-        public bool IsAwaited => _seeds.IsLooking
-            || _dials.Values.Any(dial =>
-                dial.Node == null && !dial.Connection.IsRefused && dial.Since + SeedAwaited > _node.Now);
+        public bool IsAwaited => _seeds.IsLooking || _dials.Values.Any(IsAwaitedSeed);
+
+        /// <summary>The time for the node's first handshake, which doesn't count towards the join's limit.</summary>
+        public double FirstHandshake => _firstHandshake
+            ?? (_dials.Keys.Concat(_node.Forwarders.Connections).Any(MayComeUp) ? Handshakes.SilentAfter : 0);
+
+        /// <summary>Whether the connection's first handshake is under way, and not overdue.</summary>
+        public bool MayComeUp(Connection connection) => connection.IsInFirstHandshake && !IsSilent(connection);
+
+        /// <summary>Whether the connection's first handshake has taken so long that the user should know.</summary>
+        public bool IsSilent(Connection connection) =>
+            connection.IsInFirstHandshake && _node.HasWaited(connection.DialledAt, Handshakes.SilentAfter);
 
         public void Start()
         {
@@ -86,6 +96,7 @@ namespace ZmqAgents.Nodes
         /// <summary>A connection is up or down.</summary>
         public void Changed(Connection connection)
         {
+            _firstHandshake = _firstHandshake ?? connection.Handshake;
             if (_node.Forwarders.Owns(connection))
             {
                 _node.Forwarders.Changed(connection);
@@ -180,6 +191,9 @@ namespace ZmqAgents.Nodes
             seed.Place = endpoints.IndexOf(seed.Connection.Endpoint);
             Assign(seed, peer);
         }
+
+        private bool IsAwaitedSeed(Dial dial) => dial.Node == null && !dial.Connection.IsRefused
+            && (MayComeUp(dial.Connection) || !_node.HasWaited(dial.Since, SeedAwaited + dial.Connection.Extra));
 
         private void Assign(Dial seed, Peer peer)
         {
@@ -288,7 +302,7 @@ namespace ZmqAgents.Nodes
                 {
                     Seek(peer);
                 }
-                else if (peer.LostAt + StrangerGoneAfter < _node.Now)
+                else if (peer.IsLostFor(StrangerGoneAfter))
                 {
                     _node.Peers.Forget(peer);
                 }
@@ -321,11 +335,30 @@ namespace ZmqAgents.Nodes
                 Again(dial, nextEndpoint: false);
                 return;
             }
-            double patience = Math.Min(NextEndpointAfter * Math.Pow(2, dial.Rounds), NextEndpointMost);
-            if (dial.Endpoints.Count > 1 && (connection.IsRefused || dial.TriedAt + patience < _node.Now))
+            if (IsSilent(connection))
+            {
+                string why = Rejections.OfMember(Rejection.Unexplained, _node.Settings.Keys);
+                _node.Report("silent " + connection.Endpoint, $"{connection.Endpoint} {Rejections.Silent} {why}");
+            }
+            if (dial.Endpoints.Count > 1 && (connection.IsRefused || IsOverdue(dial)))
             {
                 Again(dial, nextEndpoint: true);
             }
+        }
+
+        /// <summary>Whether an endpoint has had its time. One that was up gets more on a slow link.</summary>
+        private bool IsOverdue(Dial dial)
+        {
+            double patience = Math.Min(NextEndpointAfter * Math.Pow(2, dial.Rounds), NextEndpointMost);
+            if (dial.Connection.WasUp)
+            {
+                patience += _node.Peers.Get(dial.Node.Value).Timing.Extra;
+            }
+            else if (patience == NextEndpointMost && MayComeUp(dial.Connection))
+            {
+                return false; // else it would be left a moment before its silence is reported
+            }
+            return _node.HasWaited(dial.TriedAt, patience);
         }
 
         /// <summary>Asks members to have the peer dial us.</summary>

@@ -36,8 +36,7 @@ namespace ZmqAgents.Nodes
         }
 
         /// <summary>Whether a forwarder's roster may arrive soon.</summary>
-        public bool IsAwaited => _node.Settings.Forwarders.Length > 0 && _began + Awaited > _node.Now
-            && !IsAttached;
+        public bool IsAwaited => _node.Settings.Forwarders.Length > 0 && MayAttachSoon && !IsAttached;
 
         /// <summary>Whether any forwarder relays for this node.</summary>
         public bool IsAttached => _all.Values.Any(one => one.IsAttached);
@@ -51,20 +50,32 @@ namespace ZmqAgents.Nodes
             }
         }
 
+        public IEnumerable<Connection> Connections => _all.Keys;
+
+        private bool MayAttachSoon => !_node.HasWaited(_began, Awaited)
+            || Connections.Any(one => _node.Dialling.MayComeUp(one) || !_node.HasWaited(_began, Awaited + one.Extra));
+
         public bool Owns(Connection connection) => connection != null && _all.ContainsKey(connection);
 
         /// <summary>Stops sending HELLO to a node that has refused us, until it has detached.</summary>
         public void Shun(NodeId id) => _shunned.Add(id);
 
-        /// <summary>Finds a forwarder to which the peer is attached.</summary>
+        /// <summary>The connection with a forwarder to which the node is attached; null if there is none.</summary>
+        public Connection PathTo(NodeId id) => _all.FirstOrDefault(one => one.Value.Roster.Contains(id)).Key;
+
+        /// <summary>Chooses the peer's forwarded path.</summary>
         public void Place(Peer peer)
         {
             bool hadPath = peer.HasPath;
             var before = peer.Path;
-            if (peer.Forwarded == null || !_all.ContainsKey(peer.Forwarded)
+            if (peer.IsCutByClock)
+            {
+                peer.Forwarded = null;
+            }
+            else if (peer.Forwarded == null || !_all.ContainsKey(peer.Forwarded)
                 || !_all[peer.Forwarded].Roster.Contains(peer.Id))
             {
-                peer.Forwarded = _all.FirstOrDefault(one => one.Value.Roster.Contains(peer.Id)).Key;
+                peer.Forwarded = PathTo(peer.Id);
             }
             if (peer.HasPath != hadPath || peer.Path != before)
             {
@@ -121,6 +132,10 @@ namespace ZmqAgents.Nodes
 
         private void Read(Forwarder forwarder, Roster frame)
         {
+            if (frame.Token == forwarder.Token)
+            {
+                forwarder.Connection.Timed(roundTrip: _node.Now - forwarder.AskedAt);
+            }
             var gone = new HashSet<NodeId>(frame.Gone);
             if (frame.Whole)
             {
@@ -222,6 +237,7 @@ namespace ZmqAgents.Nodes
 
         private void Ask(Forwarder forwarder)
         {
+            forwarder.AskedAt = _node.Now;
             forwarder.AskAt = _node.Now + AskAgain;
             Say(forwarder, new Attach
             {
@@ -303,7 +319,13 @@ namespace ZmqAgents.Nodes
                 _node.Sockets.Close(connection);
                 _node.Timers.Set(_node.Now + wait, () => _dialled.Remove(forwarder.Name));
             }
-            else if (forwarder.IsAttached && forwarder.HeardAt + SilentAfter < _node.Now)
+            else if (_node.Dialling.IsSilent(connection))
+            {
+                string why = Rejections.OfForwarder(Rejection.Unexplained, _node.Settings.Keys, connection.IsSealed);
+                string text = $"the forwarder {connection.Endpoint} {Rejections.Silent} {why}";
+                _node.Report("silent " + connection.Endpoint, text);
+            }
+            else if (forwarder.IsAttached && _node.HasWaited(forwarder.HeardAt, SilentAfter + connection.Extra))
             {
                 Detach(forwarder);
                 Ask(forwarder);
@@ -340,6 +362,7 @@ namespace ZmqAgents.Nodes
             public HashSet<NodeId> Roster = new HashSet<NodeId>();
             public HashSet<NodeId> Page = new HashSet<NodeId>();
             public double AskAt = double.PositiveInfinity;
+            public double AskedAt = double.NegativeInfinity;
             public double HeardAt;
             public long Token;
         }

@@ -8,18 +8,23 @@ namespace ZmqAgents.Nodes
     /// <summary>The state of a peer: its link, and the paths to it.</summary>
     internal sealed class Peer
     {
+        private readonly Node _node;
         private readonly bool _yields;
 
-        public Peer(NodeId own, NodeId id, long session)
+        public Peer(Node node, NodeId id, long session)
         {
+            _node = node;
             Id = id;
-            Link = new Link(own, id, session);
-            _yields = own.CompareTo(id) > 0;
+            Link = new Link(node.Id, id, session);
+            Timing = new PathTimer(node, this);
+            _yields = node.Id.CompareTo(id) > 0;
         }
 
         public NodeId Id { get; }
 
         public Link Link { get; }
+
+        public PathTimer Timing { get; }
 
         /// <summary>Its partly received large frames.</summary>
         public Reassembler Incoming { get; set; } = new Reassembler();
@@ -32,6 +37,14 @@ namespace ZmqAgents.Nodes
 
         /// <summary>The connection with a forwarder to which it is attached.</summary>
         public Connection Forwarded { get; set; }
+
+        /// <summary>The timer of <see cref="WrongClocks"/>; null unless its last seal was stale.</summary>
+        public Timers.Timer StaleTimer { get; set; }
+
+        /// <summary>Whether its seals have been stale for so long that it has no forwarded path.</summary>
+        public bool IsCutByClock { get; set; }
+
+        public bool HasDirectPath => IsAccepted || (Dialled != null && Dialled.IsUp);
 
         public bool HasPath => UsesDialled || IsAccepted || Forwarded != null;
 
@@ -70,5 +83,8 @@ namespace ZmqAgents.Nodes
         public List<long> Done { get; } = new List<long>();
 
         private bool UsesDialled => Dialled != null && Dialled.IsUp && !(_yields && IsAccepted);
+
+        /// <summary>Whether it has had no path for so many seconds, plus what a slow link adds.</summary>
+        public bool IsLostFor(double seconds) => _node.HasWaited(LostAt, seconds + Timing.Extra);
     }
 }

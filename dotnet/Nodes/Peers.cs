@@ -42,7 +42,7 @@ namespace ZmqAgents.Nodes
             var peer = Find(id);
             if (peer == null)
             {
-                peer = new Peer(_node.Id, id, ++_sessions) { LostAt = _node.Now };
+                peer = new Peer(_node, id, ++_sessions) { LostAt = _node.Now };
                 _peers.Add(id, peer);
                 _node.Forwarders.Place(peer);
             }
@@ -144,7 +144,7 @@ namespace ZmqAgents.Nodes
         /// <summary>Handles a new or lost path.</summary>
         public void PathChanged(Peer peer, bool isNew)
         {
-            peer.WasReachedDirectly |= peer.IsAccepted || (peer.Dialled?.IsUp ?? false);
+            peer.WasReachedDirectly |= peer.HasDirectPath;
             peer.LostAt = peer.HasPath ? double.PositiveInfinity : Math.Min(peer.LostAt, _node.Now);
             if (peer.HasPath && isNew)
             {

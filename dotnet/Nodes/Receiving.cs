@@ -59,6 +59,7 @@ namespace ZmqAgents.Nodes
             {
                 return;
             }
+            _node.WrongClocks.Heard(peer);
             if (by == null && !peer.IsAccepted)
             {
                 bool hadPath = peer.HasPath;
@@ -71,6 +72,7 @@ namespace ZmqAgents.Nodes
             bool wasUp = link.IsUp;
             if (!wasUp && envelope.Session != 0 && !hasHandshake && _node.Table.Find(peer.Id) == null)
             {
+                AnswerPing(by, envelope);
                 return;  // the handshake with its record was lost, and will be repeated
             }
             long number;
@@ -98,7 +100,7 @@ namespace ZmqAgents.Nodes
             if (link.IsUp && !wasUp)  // it counted as a WELCOME
             {
                 _node.Peers.StopHellos(peer);
-                _node.Sync.LinkUp(peer);
+                LinkUp(peer);
             }
             else if (peer.HelloTimer != null || !peer.HasPath)
             {
@@ -112,6 +114,13 @@ namespace ZmqAgents.Nodes
             {
                 _node.Peers.SendHello(peer);
             }
+        }
+
+        /// <summary>Starts to use a link that a handshake has brought up, or moved to another path.</summary>
+        private void LinkUp(Peer peer)
+        {
+            peer.Timing.Restart();
+            _node.Sync.LinkUp(peer);
         }
 
         private void Control(Peer peer, Connection by, Envelope envelope, Frame frame)
@@ -138,6 +147,7 @@ namespace ZmqAgents.Nodes
             else if (frame is Pong)
             {
                 _node.Dialling.Answered(by, peer.Id);
+                peer.Timing.Answered(((Pong)frame).Token);
                 if (envelope.AckSession == peer.Link.Session)
                 {
                     peer.Link.Pong(((Pong)frame).Token, envelope.Ack);
@@ -184,7 +194,7 @@ namespace ZmqAgents.Nodes
                 KnownSession = peer.Link.PeerSession,
                 Payload = _node.OwnEncoded,
             });
-            _node.Sync.LinkUp(peer);
+            LinkUp(peer);
         }
 
         private void Check(Peer peer, Connection by, Hello frame)
@@ -221,7 +231,7 @@ namespace ZmqAgents.Nodes
             if (outcome == HandshakeOutcome.Adopted)
             {
                 _node.Peers.StopHellos(peer);
-                _node.Sync.LinkUp(peer);
+                LinkUp(peer);
             }
         }
 
@@ -277,13 +287,23 @@ namespace ZmqAgents.Nodes
             }
             if (envelope.Destination.IsAnyone && first is Ping)
             {
-                Answer(by, envelope.Source, new Pong { Token = ((Ping)first).Token });
+                AnswerPing(by, envelope);
                 return;
             }
             bool isForwarders = envelope.Destination.IsAnyone;
             var code = isForwarders ? WireCode.IllegalNow : WireCode.WrongNode;
             string text = isForwarders ? "this is a node, not a forwarder" : "another process has this endpoint now";
             Answer(by, envelope.Source, new Bye { Code = (long)code, Text = text });
+        }
+
+        /// <summary>Responds to a PING without a link. Its sender may be timing the path, or testing a clock.</summary>
+        private void AnswerPing(Connection by, Envelope envelope)
+        {
+            var ping = envelope.Frames[0] as Ping;
+            if (ping != null)
+            {
+                Answer(by, envelope.Source, new Pong { Token = ping.Token });
+            }
         }
 
         private void Answer(Connection by, NodeId to, Frame frame)
@@ -315,8 +335,13 @@ namespace ZmqAgents.Nodes
                 }
                 return null;
             }
+            AnswerPing(by, envelope);
             if (_node.Table.Find(envelope.Source) == null)
             {
+                if (first is Ping) // it has our record from a third member, and we don't have its own yet
+                {
+                    return null;
+                }
                 throw new ProtocolException(WireCode.IllegalNow, "a stranger starts with HELLO");
             }
             var peer = _node.Peers.Get(envelope.Source);

@@ -40,6 +40,10 @@ namespace ZmqAgents.Nodes
                 _node.Report(
                     $"seal {by.Endpoint} {error.Code}", // so that other refusals don't hide one that names a clock
                     $"a message through the forwarder {by.Endpoint} is refused ({_refused} so far): {error.Message}");
+                if (error is StaleSealException)
+                {
+                    _node.WrongClocks.SealWasStale(((StaleSealException)error).Sender);
+                }
             }
             return null;
         }

@@ -105,8 +105,8 @@ namespace ZmqAgents.Sealing
             }
             double aheadSeconds = ((double)message.Stamp - nowUs) / 1e6;
             string direction = aheadSeconds > 0 ? "ahead of" : "behind";
-            throw new ProtocolException(
-                WireCode.IllegalNow,
+            throw new StaleSealException(
+                message.Source,
                 $"process {message.Source} sealed it at a time {Math.Abs(aheadSeconds):F0} s {direction} this host's "
                 + $"clock. With sealed://, the clocks of all hosts must agree within {MaxAgeUs / 1000000} s");
         }

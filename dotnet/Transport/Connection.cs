@@ -4,26 +4,29 @@ using ZmqAgents.Wire;
 namespace ZmqAgents.Transport
 {
     /// <summary>
-    /// A DEALER connected to one endpoint. libzmq reconnects automatically. If it gives up, or a handshake fails,
+    /// A DEALER connected to one endpoint. libzmq reconnects automatically. If it gives up, or is rejected,
     /// <see cref="IsOver"/> indicates that the connection must be recreated.
     /// </summary>
     internal sealed class Connection
     {
         private const double GivesUpAfter = 1;
+        private const double TimedOut = 0.9; // of a handshake's limit; libzmq doesn't say why a handshake has ended
 
         private readonly Socket _monitor;
+        private readonly double _handshakeLimit;
         private double _endedAt = double.PositiveInfinity;
-        private double _dialledAt;
+        private bool _isConnected;
         private bool _hasFailed;
 
-        public Connection(Socket socket, Socket monitor, string endpoint, long number, double now)
+        public Connection(Socket socket, Socket monitor, string endpoint, long number, double now, bool hasKey)
         {
             Socket = socket;
             _monitor = monitor;
             Endpoint = endpoint;
             Number = number;
             IsSealed = Schemes.IsSealed(endpoint);
-            _dialledAt = now;
+            _handshakeLimit = Handshakes.LimitOf(hasKey);
+            DialledAt = now;
             DownSince = now;
         }
 
@@ -48,6 +51,18 @@ namespace ZmqAgents.Transport
         /// <summary>When it was lost, or created if it was never up.</summary>
         public double DownSince { get; private set; }
 
+        /// <summary>When the last attempt to connect began.</summary>
+        public double DialledAt { get; private set; }
+
+        /// <summary>Whether the endpoint has accepted it, and its first handshake is under way.</summary>
+        public bool IsInFirstHandshake => _isConnected && !WasUp;
+
+        /// <summary>How long a handshake takes, by the last one and round trips since; 0 before the first.</summary>
+        public double Handshake { get; private set; }
+
+        /// <summary>What its link adds to each wait for a connection.</summary>
+        public double Extra => Handshakes.ExtraFor(Handshake);
+
         /// <summary>Whether the endpoint refuses connections.</summary>
         public bool IsRefused { get; private set; }
 
@@ -56,6 +71,9 @@ namespace ZmqAgents.Transport
 
         /// <summary>Whether it must be closed and dialled again.</summary>
         public bool IsOver(double now) => _hasFailed || now > _endedAt + GivesUpAfter;
+
+        /// <summary>Records a round trip. The shortest measurement counts, so a passing delay is forgotten.</summary>
+        public void Timed(double roundTrip) => Handshake = Math.Min(Handshake, Handshakes.ByRoundTrip(roundTrip));
 
         /// <summary>Reads a monitor event, and returns whether <see cref="IsUp"/> has changed.</summary>
         public bool Read(double now)
@@ -73,28 +91,34 @@ namespace ZmqAgents.Transport
                 case Zmq.ConnectDelayed:
                 case Zmq.ConnectRetried:
                     _endedAt = double.PositiveInfinity;
-                    _dialledAt = now;
+                    DialledAt = now;
                     break;
                 case Zmq.Connected:
                     _endedAt = double.PositiveInfinity;
+                    _isConnected = true;
                     IsRefused = false;
                     break;
                 case Zmq.HandshakeSucceeded:
                     IsUp = WasUp = true;
+                    Handshake = Handshakes.ByDial(now - DialledAt);
                     IsRefused = false;
                     Rejection = Rejection.None;
                     break;
                 case Zmq.Closed:
-                    IsRefused = now < _dialledAt + 0.5;
+                    IsRefused = now < DialledAt + 0.5;
                     break;
                 case Zmq.Disconnected:
                     _endedAt = now;
                     DownSince = IsUp ? now : DownSince;
-                    IsUp = false;
+                    IsUp = _isConnected = false;
                     break;
                 case Zmq.HandshakeFailed:
                 case Zmq.HandshakeFailedProtocol:
                 case Zmq.HandshakeFailedAuth:
+                    if (code == Zmq.HandshakeFailed && now - DialledAt >= TimedOut * _handshakeLimit)
+                    {
+                        break; // a timeout says nothing about the key, and libzmq dials again
+                    }
                     _hasFailed = true;
                     Rejection = Rejections.Of(code, value);
                     break;

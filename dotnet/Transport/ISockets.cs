@@ -17,7 +17,7 @@ namespace ZmqAgents.Transport
 
         void Wake();
 
-        void Poll(double seconds, Func<bool> hasWork, double now);
+        void Poll(double seconds, Func<bool> hasWork, Func<double> readClock);
 
         void Close();
     }

@@ -25,7 +25,7 @@ namespace ZmqAgents.Transport
 
         public void Wake() => _woken.Set();
 
-        public void Poll(double seconds, Func<bool> hasWork, double now)
+        public void Poll(double seconds, Func<bool> hasWork, Func<double> readClock)
         {
             _woken.Reset(); // before the look, or work that is posted in between would wait
             if (seconds > 0 && !hasWork())

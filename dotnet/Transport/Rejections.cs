@@ -27,6 +27,10 @@ namespace ZmqAgents.Transport
         private const string HasKey = "has a key, or is another program, and this process has ZMQAGENTS_INSECURE_LAN "
             + "and no key; set that variable in all processes or none";
 
+        /// <summary>Precedes the description of a peer that neither completes nor ends a first handshake.</summary>
+        public const string Silent = "accepts connections, but has not completed a handshake yet. Unless it is stopped "
+            + "or its link is very slow, it";
+
         /// <summary>Classifies a monitor's event of a failed handshake.</summary>
         public static Rejection Of(int code, int value)
         {

@@ -19,7 +19,7 @@ namespace ZmqAgents.Wire
     }
 
     /// <summary>A peer sent invalid input.</summary>
-    internal sealed class ProtocolException : Exception
+    internal class ProtocolException : Exception
     {
         public ProtocolException(WireCode code, string text)
             : base(text)

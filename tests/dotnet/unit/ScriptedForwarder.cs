@@ -128,7 +128,7 @@ namespace ZmqAgents.Tests
             while (!condition())
             {
                 Expect.Equal(true, DateTime.UtcNow < end, $"the condition held in time; the log has '{Log}':");
-                _sockets.Poll(0.005, () => false, 0);
+                _sockets.Poll(0.005, () => false, () => 0);
             }
         });
 
