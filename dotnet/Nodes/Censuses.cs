@@ -90,7 +90,8 @@ namespace ZmqAgents.Nodes
             }
             var peer = _node.Peers.Get(question.Host);
             question.PathAt = peer.HasPath ? _node.Now : question.PathAt;
-            if (_node.Now > Math.Min(question.PathAt + Homes.WaitSeconds, question.At + SilentSeconds))
+            if (_node.HasWaited(question.PathAt, Homes.WaitSeconds + peer.Timing.Extra)
+                || _node.HasWaited(question.At, SilentSeconds))
             {
                 _node.Log($"{_node.Sync.LabelOf(peer.Id)} does not say which agents of type {question.Frame.AgentType} "
                     + "it has, so they may start here without their state");

@@ -51,7 +51,7 @@ namespace ZmqAgents.Nodes
                     || _node.Peers.All.Any(peer => peer.HasPath && !peer.HasTold);
                 double lasted = _node.Now - began;
                 bool mayFindMore = lasted < JoinsAfter && !_node.Settings.IsIsolated;
-                if (lasted < JoinsAtLast && (isAwaited || mayFindMore))
+                if (!_node.HasWaited(began, JoinsAtLast + _node.Dialling.FirstHandshake) && (isAwaited || mayFindMore))
                 {
                     _node.Timers.Set(_node.Now + 0.02, look);
                     return;
@@ -242,7 +242,7 @@ namespace ZmqAgents.Nodes
                 {
                     Judge(peer);
                 }
-                else if (peer.LostAt + GoneAfter < _node.Now)  // others reach it, and this node does not
+                else if (peer.IsLostFor(GoneAfter))  // others reach it, and this node does not
                 {
                     peer.LostAt = _node.Now;
                     _node.Peers.Reset(peer);
@@ -277,7 +277,7 @@ namespace ZmqAgents.Nodes
         {
             // The endpoint of a member behind NAT may always refuse, and only its forwarder may be lost.
             bool isRefused = peer.WasReachedDirectly && peer.Dialled != null && peer.Dialled.IsRefused;
-            if (isRefused || peer.LostAt + GoneAfter < _node.Now)
+            if (isRefused || peer.IsLostFor(GoneAfter))
             {
                 _node.Dialling.LookFor(_node.Table.Find(peer.Id));
                 _node.Table.Forget(peer.Id);
