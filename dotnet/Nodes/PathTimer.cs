@@ -12,7 +12,7 @@ namespace ZmqAgents.Nodes
     /// </remarks>
     internal sealed class PathTimer
     {
-        private const double Quick = 0.03; // a shorter handshake adds too little to be worth another PING
+        private const double Quick = 0.05; // a shorter handshake adds too little to be worth another PING
         private const double FirstWait = 1, LastWait = 32;
         private const long FirstToken = 1L << 31; // those of a link count up from 1
 
