@@ -53,7 +53,7 @@ class Stranger:
     def dial(self, endpoint: str) -> None:
         socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.DEALER)
         socket.routing_id = self.node_id
-        socket.heartbeat_ivl, socket.heartbeat_timeout, socket.heartbeat_ttl = 750, 750, 1_500
+        socket.heartbeat_ivl, socket.heartbeat_timeout, socket.heartbeat_ttl = 750, 2_750, 3_500
         socket.connect(endpoint)
         self.poller.register(socket, zmq.POLLIN)
         self.peers.append(Peer(socket))

@@ -30,7 +30,8 @@ async def main() -> None:
         node.set(zmq.LINGER, 0)
         node.set(zmq.ROUTING_ID, node_id)
         node.set(zmq.HEARTBEAT_IVL, 750)  # as SPEC.md section 1 asks for
-        node.set(zmq.HEARTBEAT_TTL, 1_500)
+        node.set(zmq.HEARTBEAT_TIMEOUT, 2_750)
+        node.set(zmq.HEARTBEAT_TTL, 3_500)
         give_key(node, SETTINGS["cluster"])
         node.connect(SETTINGS["endpoint"])
         attach = f.Attach(1, 1, SETTINGS["cluster"], 1)
