@@ -89,7 +89,9 @@ async def calls_outlast_a_pause(
     assert (await actor.report("call"))["value"] == {"content": "from C#"}
 
 
-async def test_calls_outlast_a_pause_of_a_direct_link(cluster: Cluster, start_actor: StartActor, line: MobileLine):
+async def test_calls_outlast_a_pause_of_a_direct_link(
+    cluster: Cluster, start_actor: StartActor, line: MobileLine
+) -> None:
     line.target = free_port()
     python = await cluster.host(Patient, cluster_key=KEY, port=line.target, advertise=f"127.0.0.1:{line.port}")
     await calls_outlast_a_pause(python, start_actor, line, seeds=line.endpoint)
@@ -97,7 +99,7 @@ async def test_calls_outlast_a_pause_of_a_direct_link(cluster: Cluster, start_ac
 
 async def test_calls_outlast_a_pause_on_the_way_to_a_forwarder(
     cluster: Cluster, start_actor: StartActor, line: MobileLine
-):
+) -> None:
     async with new_lab() as lab:
         [endpoint] = (await lab.forwarder(cluster=cluster.name, cluster_key=KEY, drain_s=0)).endpoints
         line.target = parse_endpoint(endpoint).port
@@ -106,7 +108,7 @@ async def test_calls_outlast_a_pause_on_the_way_to_a_forwarder(
             await calls_outlast_a_pause(python, start_actor, line, broker_url=line.endpoint)
 
 
-async def test_slow_link_gets_more_time_to_reconnect(start_actor: StartActor, line: MobileLine):
+async def test_slow_link_gets_more_time_to_reconnect(start_actor: StartActor, line: MobileLine) -> None:
     settings = {"cluster": new_name(), "cluster_key": KEY}
     host = await start_actor(type="sharp", **settings)
     line.target = parse_endpoint(host.endpoint).port
@@ -120,7 +122,7 @@ async def test_slow_link_gets_more_time_to_reconnect(start_actor: StartActor, li
     assert (await caller.report("call"))["value"] == {"content": "pause"}
 
 
-async def test_process_knows_its_distant_seed_when_it_has_started(start_actor: StartActor, line: MobileLine):
+async def test_process_knows_its_distant_seed_when_it_has_started(start_actor: StartActor, line: MobileLine) -> None:
     settings = {"cluster": new_name(), "cluster_key": KEY, "type": "sharp"}
     first = await start_actor(**settings)
     line.target = parse_endpoint(first.endpoint).port
@@ -131,7 +133,7 @@ async def test_process_knows_its_distant_seed_when_it_has_started(start_actor: S
     await first.report("ran")
 
 
-async def test_handshake_announces_the_ttl(start_actor: StartActor):
+async def test_handshake_announces_the_ttl(start_actor: StartActor) -> None:
     with zmq.asyncio.Context() as context, context.socket(zmq.ROUTER) as seed:
         port = seed.bind_to_random_port("tcp://127.0.0.1")
         plain = {"ZMQAGENTS_INSECURE_LAN": "1"}
@@ -140,7 +142,7 @@ async def test_handshake_announces_the_ttl(start_actor: StartActor):
         assert ping.get("X-Ping-TTL") == "3500"
 
 
-async def test_silent_first_handshakes_are_reported(start_actor: StartActor):
+async def test_silent_first_handshakes_are_reported(start_actor: StartActor) -> None:
     with socket.create_server(("127.0.0.1", 0)) as seed, socket.create_server(("127.0.0.1", 0)) as forwarder:
         seeds, broker_url = (f"tcp://127.0.0.1:{one.getsockname()[1]}" for one in (seed, forwarder))
         actor = await start_actor(cluster=new_name(), cluster_key=KEY, seeds=seeds, broker_url=broker_url)

@@ -47,7 +47,9 @@ async def url(cluster: Cluster) -> AsyncIterator[str]:
         yield url_of(await sealed_forwarder(lab, cluster, KEY))
 
 
-async def test_calls_fail_while_the_clocks_differ(clock: Clock, cluster: Cluster, url: str, start_actor: StartActor):
+async def test_calls_fail_while_the_clocks_differ(
+    clock: Clock, cluster: Cluster, url: str, start_actor: StartActor
+) -> None:
     python = await cluster.host(Echo, cluster_key=KEY, **behind_nat(url))
     other = await cluster.host(cluster_key=KEY, **behind_nat(url))
     actor = await start_actor(cluster=cluster.name, broker_url=url, cluster_key=KEY, listen="none", type="sharp")
@@ -67,7 +69,7 @@ async def test_calls_fail_while_the_clocks_differ(clock: Clock, cluster: Cluster
 
 async def test_call_names_the_clock_if_a_neighbour_keeps_its_host_a_member(
     clock: Clock, cluster: Cluster, url: str, start_actor: StartActor
-):
+) -> None:
     seed = endpoint_of(await cluster.host(cluster_key=KEY))
     python = await cluster.host(Echo, cluster_key=KEY, **behind_nat(url) | {"seeds": [seed]})
     actor = await start_actor(
