@@ -699,7 +699,7 @@ class TestRaces:
         wire.node.call(PEER, request(1), None, None, wire.now_s)
         wire.hear()
         wire.say(f.Ack(gap=False))
-        assert wire.frames_during(VERIFY_EVERY_S + 0.5) == [f.Ping(0, 0)]
+        assert wire.frames_during(VERIFY_EVERY_S + 0.5).count(f.Ping(0, 0)) == 1
 
     def test_seed_that_has_refused_us_is_asked_until_it_responds_after_its_restart(self) -> None:
         wire = Wire()

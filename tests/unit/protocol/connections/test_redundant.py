@@ -11,6 +11,7 @@ from zmqagents.protocol.connections.lost import LostConnections
 from zmqagents.protocol.connections.redundant import CALM_S
 from zmqagents.protocol.effects import ClosePath, OpenPath
 from zmqagents.protocol.link.peer import Peer
+from zmqagents.protocol.liveness.timing import TOKENS
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import decode_envelope
@@ -45,9 +46,10 @@ class Bench:
         self.take()
 
     def take(self) -> list[tuple[PathId, f.Frame]]:
-        """What is sent, since the last time."""
+        """What is sent, since the last time, without the PINGs that time the path."""
         direct, self.state.direct = self.state.direct, []
-        return [(path, frame) for path, parts in direct for frame in decode_envelope(parts).frames]
+        sent = [(path, frame) for path, parts in direct for frame in decode_envelope(parts).frames]
+        return [(path, frame) for path, frame in sent if type(frame) is not f.Ping or frame.token not in TOKENS]
 
     def done(self) -> list[object]:
         """What is opened and closed, since the last time."""
