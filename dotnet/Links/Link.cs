@@ -79,6 +79,9 @@ namespace ZmqAgents.Links
         /// <summary>Whether data may flow.</summary>
         public bool IsUp { get; private set; }
 
+        /// <summary>A value that changes with every data frame that is sent or received.</summary>
+        public long Progress => _nextNumber + _delivered;
+
         /// <summary>Whether the peer has acknowledged all frames.</summary>
         public bool IsQuiet => _queued.Count == 0 && _unacknowledged.Count == 0 && _large.IsEmpty;
 

@@ -32,6 +32,7 @@ ROUND_TRIP_S = 0.42
 class MobileLine(Line):
     """Delays everything, and can pause."""
 
+    round_trip_s = ROUND_TRIP_S
     _resumes_s = 0.0
 
     @property
@@ -55,7 +56,7 @@ class MobileLine(Line):
         delivering = asyncio.create_task(deliver())
         try:
             while data := await reader.read(CHUNK_BYTES):
-                on_the_way.put_nowait((now_s() + ROUND_TRIP_S / 2, data))
+                on_the_way.put_nowait((now_s() + self.round_trip_s / 2, data))
         except ConnectionError:
             pass  # one end has closed, so the proxy does too
         finally:
@@ -117,6 +118,24 @@ async def test_slow_link_gets_more_time_to_reconnect(start_actor: StartActor, li
     await host.report("pauses")
 
     line.pause(5)  # all that a quick link gets
+    line.cut()
+
+    assert (await caller.report("call"))["value"] == {"content": "pause"}
+
+
+async def test_link_that_has_turned_slow_gets_more_time_too(start_actor: StartActor, line: MobileLine) -> None:
+    settings = {"cluster": new_name(), "cluster_key": KEY}
+    host = await start_actor(type="sharp", **settings)
+    line.target = parse_endpoint(host.endpoint).port
+    line.round_trip_s = 0.0
+    caller = await start_actor(seeds=line.endpoint, listen="none", **settings)
+    line.round_trip_s = ROUND_TRIP_S
+    for _ in range(25):  # enough for three measurements
+        await caller.ask("call", agent="sharp/a", content="hi")
+    await caller.tell("call", agent="sharp/a", content="pause")
+    await host.report("pauses")
+
+    line.pause(5)
     line.cut()
 
     assert (await caller.report("call"))["value"] == {"content": "pause"}
