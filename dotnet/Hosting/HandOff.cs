@@ -25,6 +25,9 @@ namespace ZmqAgents.Hosting
         private readonly Node _node;
         private readonly Host _host;
         private readonly HashSet<Resident> _moving = new HashSet<Resident>();
+
+        /// <summary>The moving agents that count towards <see cref="AtOnce"/>: all but the stalled ones.</summary>
+        private readonly HashSet<Resident> _turns = new HashSet<Resident>();
         private Queue<Resident> _next = new Queue<Resident>();
         private double _listAt;
         private double _movedAt;
@@ -45,7 +48,11 @@ namespace ZmqAgents.Hosting
                 _listAt = _node.Now + ListSeconds;
                 _next = new Queue<Resident>(_host.Keepers.Where(IsReady));
             }
-            while (_moving.Count < AtOnce && _next.Count > 0)
+            if (_turns.Count >= AtOnce && _next.Count > 0)
+            {
+                _turns.RemoveWhere(IsStalled);
+            }
+            while (_turns.Count < AtOnce && _next.Count > 0)
             {
                 Move(_next.Dequeue());
             }
@@ -74,6 +81,7 @@ namespace ZmqAgents.Hosting
                     : $" before {_node.Sync.LabelOf(resident.Adopter.Value)} confirmed that it has the state"));
             }
             _moving.Clear();
+            _turns.Clear();
             _next.Clear();
             _host.GiveUp();
             return true;
@@ -89,6 +97,7 @@ namespace ZmqAgents.Hosting
             }
             resident.Stage = Stage.Moving;
             _moving.Add(resident);
+            _turns.Add(resident);
             _movedAt = _node.Now;
             ArraySegment<byte>? state = null;
             string problem = null;
@@ -117,6 +126,10 @@ namespace ZmqAgents.Hosting
         private bool IsReady(Resident resident) => resident.Stage == Stage.Serving && !resident.IsRetired
             && (_isLastChance || (resident.Running == 0 && _node.Homes.HasOtherHosts(resident.Type.Name)));
 
+        /// <summary>Whether its state waits for a path to its next home, which may never come.</summary>
+        private bool IsStalled(Resident resident) =>
+            resident.Adopter != null && _node.Peers.Find(resident.Adopter.Value)?.HasPath == false;
+
         private void Send(Resident resident, ArraySegment<byte> state)
         {
             var home = _node.Homes.Find(resident.Id);
@@ -144,6 +157,7 @@ namespace ZmqAgents.Hosting
             if (!_isLastChance)  // its next home has just gone, and a handler here may still need the agent
             {
                 _moving.Remove(resident);
+                _turns.Remove(resident);
                 resident.Stage = Stage.Serving;
                 _host.Release(resident.Id);
             }
@@ -186,6 +200,7 @@ namespace ZmqAgents.Hosting
                 ReportLoss(resident, problem);
             }
             _moving.Remove(resident);
+            _turns.Remove(resident);
             _movedAt = _node.Now;
             if (!resident.IsRetired)  // else it has yielded to a duplicate meanwhile
             {

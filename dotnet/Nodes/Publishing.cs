@@ -92,7 +92,7 @@ namespace ZmqAgents.Nodes
         }
 
         /// <summary>Reroutes the events that were unfinished on the link, in order.</summary>
-        public void LinkLost(Peer peer)
+        public void LinkLost(Peer peer, HashSet<long> neverArrived)
         {
             Outbox outbox;
             if (!_outboxes.TryGetValue(peer.Id, out outbox))
@@ -102,19 +102,25 @@ namespace ZmqAgents.Nodes
             _outboxes.Remove(peer.Id);
             var ended = _ways.Where(way => way.Value.Node == peer.Id).ToList();
             ended.ForEach(way => _ways.Remove(way.Key));
+            bool isOutOfReach = _node.OutOfReach.Includes(peer);
+            bool hasOnlyWaited = isOutOfReach && outbox.Sent.Keys.All(neverArrived.Contains);
             foreach (var sent in outbox.Sent.OrderBy(one => one.Key).Select(one => one.Value).Concat(outbox.Later))
             {
-                if (sent.Frame.Losses >= MaxLosses)
+                if (hasOnlyWaited)
                 {
-                    Bury(sent, "the link with its home was lost each time");
-                    continue;
+                    ResendUnlessOverdue(sent, peer);
                 }
-                sent.Frame = (Event)sent.Frame.Clone();
-                sent.Frame.Losses++;
-                sent.Since = _node.Now;
-                Send(sent);
+                else
+                {
+                    sent.StuckSince = isOutOfReach ? _node.Now : double.PositiveInfinity;
+                    ResendAfterLoss(sent);
+                }
             }
             ended.ForEach(way => Release(way.Value));
+            if (isOutOfReach)
+            {
+                RefuseOverduePublishers(peer, hasOnlyWaited);
+            }
             AdmitWaiting(peer.Id);
         }
 
@@ -135,9 +141,62 @@ namespace ZmqAgents.Nodes
             {
                 publisher.Left.TrySetException(new CallEndedException(Fate.Closed, "this process has stopped"));
             }
-            foreach (var one in _ways.Values.SelectMany(way => way.Held).Where(held => held.Origin == null))
+            var stuck = _outboxes.Where(one => _node.Peers.Find(one.Key)?.HasPath == false)
+                .SelectMany(one => one.Value.Sent.Values.Concat(one.Value.Later));
+            foreach (var one in stuck.Concat(_ways.Values.SelectMany(way => way.Held)).Where(own => own.Origin == null))
             {
                 Bury(one, "this process has stopped");
+            }
+        }
+
+        private void ResendAfterLoss(Outgoing one)
+        {
+            if (one.Frame.Losses >= MaxLosses)
+            {
+                Bury(one, "the link with its home was lost each time");
+                return;
+            }
+            one.Frame = (Event)one.Frame.Clone();
+            one.Frame.Losses++;
+            one.Since = _node.Now;
+            Send(one);
+        }
+
+        /// <summary>Counts no loss, since the event has not left this process and can't have crashed another.</summary>
+        private void ResendUnlessOverdue(Outgoing one, Peer peer)
+        {
+            one.StuckSince = Math.Min(one.StuckSince, _node.Now);
+            if (_node.OutOfReach.IsOverdue(one.StuckSince))
+            {
+                Bury(one, _node.OutOfReach.Explain(peer));
+                return;
+            }
+            one.Since = _node.Now;
+            Send(one);
+        }
+
+        /// <summary>Without this, a publisher would wait out the limit once for each window of events ahead.</summary>
+        private void RefuseOverduePublishers(Peer peer, bool hasOnlyWaited)
+        {
+            Queue<Waiting> waiting;
+            if (!_publishers.TryGetValue(peer.Id, out waiting))
+            {
+                return;
+            }
+            foreach (var one in waiting)
+            {
+                one.StuckSince = hasOnlyWaited ? Math.Min(one.StuckSince, _node.Now) : _node.Now;
+            }
+            while (waiting.Count > 0 && _node.OutOfReach.IsOverdue(waiting.Peek().StuckSince))
+            {
+                var one = waiting.Dequeue();
+                one.Left.TrySetException(new UndeliverableException(
+                    $"could not publish to {one.Frame.TopicType}/{one.Frame.TopicSource}: "
+                    + _node.OutOfReach.Explain(peer)));
+            }
+            if (waiting.Count == 0)
+            {
+                _publishers.Remove(peer.Id);
             }
         }
 
@@ -418,10 +477,13 @@ namespace ZmqAgents.Nodes
         }
 
         /// <summary>An event whose publisher is waiting for it to be sent.</summary>
-        private struct Waiting
+        private sealed class Waiting
         {
             public Event Frame;
             public TaskCompletionSource<bool> Left;
+
+            /// <summary>As <see cref="Outgoing.StuckSince"/>.</summary>
+            public double StuckSince = double.PositiveInfinity;
         }
 
         /// <summary>An event that has been sent, or is queued.</summary>
@@ -432,7 +494,11 @@ namespace ZmqAgents.Nodes
             public long Weight;
             public double Since;
 
-            public Outgoing With(Event frame) => new Outgoing { Frame = frame, Origin = Origin, Since = Since };
+            /// <summary>When a link was first reset for lack of a path while the event waited for it.</summary>
+            public double StuckSince = double.PositiveInfinity;
+
+            public Outgoing With(Event frame) =>
+                new Outgoing { Frame = frame, Origin = Origin, Since = Since, StuckSince = StuckSince };
         }
 
         /// <summary>
