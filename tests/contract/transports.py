@@ -48,6 +48,9 @@ class Recorder(TransportEvents):
     def on_gossip(self, parts: list[Part]) -> None:
         self._add("gossip", parts)
 
+    def on_path_connected(self, path: int) -> None:
+        pass
+
     def on_path_up(self, path: int) -> None:
         self._add("up", path)
 

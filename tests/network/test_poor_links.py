@@ -20,6 +20,7 @@ import pytest
 
 from tests.network.namespaces import Lab, lab
 from tests.support.actors import ask, ask_all, start, told
+from tests.support.clusters import new_name
 from tests.support.forwarders import MODULE, clean_environment, new_lab
 from tests.support.processes import Launch, Program
 from tests.support.timeouts import DEADLINE_S, NEVER_S
@@ -119,6 +120,17 @@ async def test_running_calls_survive_a_pause_on_a_slow_link(launch: Launch) -> N
             outcomes = {name: group.create_task(calls_across_a_pause(pair.result())) for name, pair in starting.items()}
     faults = [f"{name}: {fault}" for name, outcome in outcomes.items() for fault in outcome.result()]
     assert not faults, "\n".join(faults)
+
+
+async def test_process_knows_its_seed_when_it_has_started_over_a_round_trip_of_a_second(launch: Launch) -> None:
+    settings = {"count": False, "discovery": "none", "cluster_key": make_key()}
+    name = new_name()
+    with lab(one_nat()) as net:
+        net.degrade("router", round_trip_s=1.0)
+        await start(launch, name, "out1", port=PORT, prefix=net.inside("out1"), **settings)
+        seeds = [f"tcp://{net.address('out1')}:{PORT}"]
+        [laptop] = await start(launch, name, "in1", seeds=seeds, prefix=net.inside("in1"), **settings)
+        assert [peer["instance_id"] for peer in await ask(laptop, "peers")] == ["out1"]
 
 
 async def calls_across_a_pause(pair: Pair) -> list[str]:

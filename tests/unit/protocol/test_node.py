@@ -216,21 +216,20 @@ class TestMeeting:
         assert path == opened.path
         assert isinstance(decode_envelope(parts).frames[0], f.Hello)
 
-    def test_seed_endpoint_shared_by_dead_members_is_dialled_once(self) -> None:
+    def test_endpoint_shared_by_dead_members_is_dialled_once(self) -> None:
         """Each connection would end the one before, which would come back, before anybody could answer."""
         wire = Wire()
         node = wire.node
-        node._dialling.peer_discovered(("data://x",), None, wire.now_s)
-        for name in ("one", "two"):
+        for name in ("one", "two", "three"):
             node.membership.merge(encode_record(make_record(name, endpoints=("data://x",))), wire.now_s)
             node._declare_dead(node_id(name), wire.now_s)
         wire.pass_time(3.0)
-        seed, *graves = [effect.path for effect in wire.effects(e.OpenPath) if isinstance(effect, e.OpenPath)]
-        for path in (graves[0], seed, graves[1]):
+        first, *others = [effect.path for effect in wire.effects(e.OpenPath) if isinstance(effect, e.OpenPath)]
+        for path in (others[0], first, others[1]):
             node._dialling.path_up(path, wire.now_s)
-        assert wire.effects(e.ClosePath) == [e.ClosePath(path) for path in graves]
+        assert wire.effects(e.ClosePath) == [e.ClosePath(path) for path in others]
         asked = [path for path, parts in wire.node.transmit(wire.now_s) if isinstance(path, int)]
-        assert asked == [seed]
+        assert asked == [first]
 
     def test_members_that_share_an_endpoint_are_dialled_there_in_turn(self) -> None:
         wire = Wire()
@@ -700,6 +699,42 @@ class TestRaces:
         wire.hear()
         wire.say(f.Ack(gap=False))
         assert wire.frames_during(VERIFY_EVERY_S + 0.5).count(f.Ping(0, 0)) == 1
+
+    def meet_seed(self, *endpoints: str) -> tuple[Wire, int]:
+        wire = Wire()
+        wire.record = make_record("peer", endpoints=endpoints)
+        wire.node.peer_discovered(("data://seed",), None, wire.now_s)
+        [dial] = wire.effects(e.OpenPath)
+        wire.node.path_up(dial.path, wire.now_s)
+        [ping] = wire.frames()
+        wire.session = 0
+        wire.say(f.Pong(ping.token), path=dial.path)
+        wire.hear()
+        wire.session = 1
+        wire.say(f.Welcome(1, "default", wire.node_session, encode_record(wire.record)), path=dial.path)
+        return wire, dial.path
+
+    def test_connection_to_a_seed_falls_back_to_the_members_other_address(self) -> None:
+        wire, path = self.meet_seed("data://other", "data://seed")
+        wire.frames_during(3.5)
+        wire.node.path_down(path, wire.now_s)
+        wire.frames_during(0.25)
+        assert [dial.endpoint for dial in wire.effects(e.OpenPath)] == ["data://other"]
+
+    def test_dead_member_at_a_seed_is_dialled_only_once(self) -> None:
+        wire, path = self.meet_seed("data://seed")
+        wire.node.path_down(path, wire.now_s)
+        wire.frames_during(20.0)
+        assert PEER not in wire.node.membership
+        assert [dial.endpoint for dial in wire.effects(e.OpenPath)] == ["data://seed"]
+
+    def test_handshake_that_is_under_way_is_estimated_by_that_of_tcp(self) -> None:
+        wire = Wire()
+        wire.node.peer_discovered(("data://seed",), None, wire.now_s)
+        [dial] = wire.effects(e.OpenPath)
+        for after_s in (1.0, 13.0):  # the second is a repetition
+            wire.node.path_connected(dial.path, wire.now_s + after_s)
+            assert wire.node.slowest_handshake_s() == 4.0
 
     def test_seed_that_has_refused_us_is_asked_until_it_responds_after_its_restart(self) -> None:
         wire = Wire()

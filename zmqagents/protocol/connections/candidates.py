@@ -124,7 +124,7 @@ class Candidates:
                 free = tuple(endpoint for endpoint in candidate.endpoints if not self._is_taken(endpoint))
                 if free:
                     self._attempt(candidate, free, now_s)
-                else:  # another process has the port, and dialling it again would end our connection with that
+                else:  # dialling it again would end our other connection there
                     self.drop(candidate.reason, candidate.node_id)
 
     def withdraw(self, endpoint: str) -> None:
@@ -134,7 +134,9 @@ class Candidates:
                 self.drop(candidate.reason, candidate.node_id)
 
     def _is_taken(self, endpoint: str) -> bool:
-        """Return whether another node is known to listen there."""
+        """Return whether another node is known to listen there, or a seed's connection will find whoever does."""
+        if self._seeds.include((endpoint,)):  # a frozen node that resumes would admit both, and then read only one
+            return True
         there = [connection for connection in self._data.at(endpoint) if connection.dial.up]
         return any(other.refused or (other.node_id is not None and other.dial.met) for other in there)
 
@@ -257,6 +259,7 @@ class Candidates:
         self.drop(Reason.FORWARDED, node_id)
         peer = self._state.peer(node_id)
         self._data.assign(connection, peer)
+        self._data.add_endpoints(node_id)
         connection.dial.meets()
         if connection.dial.up:
             self._handshaker.send_hello_anew(peer, path, now_s)

@@ -96,6 +96,14 @@ class DataConnections:
         connection.node_id, connection.sought = peer.node_id, None
         peer.dialled, peer.dialled_up, peer.closed_redundant = connection.path, connection.dial.up, False
 
+    def add_endpoints(self, node_id: NodeId) -> None:
+        """Let a connection that began as a seed's fall back to the other endpoints in its member's record."""
+        membership = self._state.membership
+        record, dial = membership.get(node_id), self.dial_to(node_id)
+        if record is not None and dial is not None and dial.up and len(dial.endpoints) == 1:
+            others = (endpoint for endpoint in record.endpoints if endpoint not in membership.own.endpoints)
+            dial.endpoints = tuple(dict.fromkeys((dial.endpoint, *others)))
+
     def detach(self, connection: DataConnection) -> None:
         """Detach the connection from its peer; it stays open."""
         peer = self.peer_on(connection.path)

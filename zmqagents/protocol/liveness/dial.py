@@ -23,6 +23,7 @@ TIMED_OUT_AFTER_S = 2.5  # of silence: a connection that is lost then has probab
 
 HANDSHAKE_ROUND_TRIPS = 4  # of TCP, ZMTP's greeting and CURVE
 MAX_HANDSHAKE_S = 5.0  # a dial that takes longer has waited for something else than its link
+UNPROVEN_HANDSHAKES = 1.5  # on top of TRY_S: enough to connect, while other endpoints wait
 EXTRA_HANDSHAKES = 4
 """How many of its handshakes a link gets on top of each wait. A poor link loses some of their packets."""
 
@@ -54,7 +55,7 @@ class Dial:
     moves: int = 0
     """Endpoints left without a refusal since the target was last heard."""
     handshake_s: float | None = None
-    """How long the first handshake at the last proven endpoint took; None if a refusal has delayed it."""
+    """How long the first handshake at the last proven endpoint took, or will take; None if a refusal has delayed it."""
     has_timed_out: bool = False
     """Whether the last connection was lost after a long silence."""
 
@@ -73,6 +74,11 @@ class Dial:
         An endpoint where another node was found counts as refused until the target is met.
         """
         return self.refusals + self.mistakes >= max(len(self.endpoints), 1)
+
+    def connected(self, now_s: float) -> None:
+        """Estimate the first handshake by TCP's, which takes one round trip, and which no busy program can delay."""
+        if self.handshake_s is None and not self.proven and not self.refusals:
+            self.handshake_s = handshake_of(round_trip_s=now_s - self.tried_s)
 
     def succeeded(self, now_s: float) -> None:
         """Record a completed handshake. That of a reconnect can't be timed, since the outage precedes it."""
@@ -104,10 +110,11 @@ class Dial:
             return False
         wait_s = stretch * (silent_after_s if self.up else TRY_S)
         wait_s *= 1 << min(self.moves // len(self.endpoints), MAX_DOUBLINGS)
-        if self.proven and not self.up:
-            if self.has_timed_out:
+        if not self.up:
+            if self.proven and self.has_timed_out:
                 wait_s = stretch * TRY_AFTER_SILENCE_S
-            wait_s += EXTRA_HANDSHAKES * (handshake_s or self.handshake_s or 0.0)
+            handshakes = EXTRA_HANDSHAKES if self.proven else UNPROVEN_HANDSHAKES
+            wait_s += handshakes * (handshake_s or self.handshake_s or 0.0)
         return now_s - self.tried_s >= wait_s
 
     def move(self, now_s: float) -> None:
