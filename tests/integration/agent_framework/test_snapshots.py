@@ -198,6 +198,24 @@ async def test_turn_that_was_submitted_before_any_host_ran_is_taken(cluster, the
     assert [entry.text for entry in await ann.history()] == ["one", "A"]
 
 
+async def test_history_is_found_by_a_caller_that_has_seen_only_the_first_of_a_hosts_types(cluster, store, monkeypatch):
+    first, caller = await cluster.host(state=store), await cluster.host()
+    await host(first, agent(Model("A")))
+    await Conversation(first, "desk", "ann").send("one")
+    await first.close()
+    await eventually(lambda: not caller.peers())
+    ann = Conversation(caller, "desk", "ann")
+
+    async def register_late(*arguments, register=agent_framework.agents.register):
+        await caller.wait_for_agents("desk")
+        assert (await ann.agent_id()).type == "desk"
+        await register(*arguments)
+
+    monkeypatch.setattr(agent_framework.agents, "register", register_late)
+    await host(await cluster.host(state=store), agent(Model("A")))
+    assert [entry.text for entry in await ann.history()] == ["one", "A"]
+
+
 async def test_turns_that_were_sent_before_any_host_ran_are_answered(cluster):
     recipients = []
 
