@@ -9,11 +9,9 @@ from __future__ import annotations
 
 import math
 
-from zmqagents.protocol.liveness.dial import EXTRA_HANDSHAKES, MAX_HANDSHAKE_S
-from zmqagents.protocol.liveness.evidence import LOST_AFTER_S
 from zmqagents.protocol.wire.ids import NodeId
 
-RETURN_WITHIN_S = LOST_AFTER_S + EXTRA_HANDSHAKES * MAX_HANDSHAKE_S  # as long as its peers may wait (section 6.4)
+RETURN_WITHIN_S = 22.0  # as long as its peers may wait for it: 2 s, and four handshakes of 5 s (section 6.4)
 TRY_S = 0.1
 TRY_EACH_S = 1e-4  # added for each missing node, so that even a whole rack takes at most a tenth of the time
 
