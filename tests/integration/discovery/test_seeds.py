@@ -10,7 +10,7 @@ import pytest
 from autogen_core.exceptions import UndeliverableException
 
 from tests.support.agents import Echo, agent
-from tests.support.clusters import Cluster, endpoint_of, eventually, joined_peers, new_cluster, within
+from tests.support.clusters import Cluster, endpoint_of, eventually, joined_peers, new_cluster, node_of, within
 from tests.support.forwarders import new_lab
 from tests.support.messages import Text
 from tests.support.ports import free_port
@@ -69,6 +69,17 @@ async def test_runtime_joins_and_stops_while_the_default_executor_is_full(cluste
     finally:
         release.set()
         await tool
+
+
+async def test_start_does_not_wait_for_the_second_address_of_a_seed(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    seed = await cluster.host(listen=["127.0.0.1", "::1"])
+    for _ in range(6):  # in about every other start, one connection displaces the other before its response
+        newcomer = await cluster.host(seeds=list(node_of(seed).record.endpoints))
+        assert len(newcomer.peers()) == 1
+        await within(newcomer.stop())
+    assert "did not respond" not in caplog.text
 
 
 async def test_seed_that_comes_up_later_is_found(cluster: Cluster) -> None:

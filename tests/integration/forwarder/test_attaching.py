@@ -31,6 +31,7 @@ from tests.support.ports import free_port
 from tests.support.timeouts import NEVER_S
 from zmqagents import PeerInfo, ZmqAgentRuntime
 from zmqagents.keys import make_key
+from zmqagents.protocol.connections.forwarders import Attachments
 from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.cluster.membership import Cluster as RuntimeCluster
@@ -226,6 +227,19 @@ async def test_one_missing_forwarder_of_two_does_not_delay_start(
     caller = await host(cluster, gone, forwarder, join_timeout_s=NEVER_S)
     assert await within(caller.send_message(Text("hello"), agent("echo"))) == Text("hello")
     assert re.search(rf"No forwarder responds at {gone.endpoint} yet", caplog.text)
+
+
+async def test_two_endpoints_of_one_forwarder_are_recognized_before_a_connection_times_out(
+    lab: Lab, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lost: list[int] = []
+    monkeypatch.setattr(Attachments, "path_down", lambda self, path, now_s: lost.append(path))
+    forwarder = await lab.forwarder(bind=("tcp://127.0.0.1:0",) * 2)
+    for _ in range(4):  # in about every other start, one connection displaces the other before its response
+        runtime = await cluster.host(seeds=[], broker_url=",".join(forwarder.endpoints))
+        await eventually(lambda: len(node_of(runtime).serving_forwarders()) == 2)  # noqa: B023
+        await within(runtime.stop())
+    assert lost == []
 
 
 @pytest.mark.usefixtures("nat")

@@ -70,7 +70,9 @@ class Seeds:
         dials = [connection.dial for connection in self._unidentified() if not connection.refused]
         if connected:
             return any(dial.up for dial in dials)
-        if not all(dial.refused for dial in dials):
+        # Of two connections to one node, its ROUTER reads only the newer. The other stays silent until it times out.
+        answered = self._answered_endpoints()
+        if not all(dial.refused or (dial.up and dial.endpoint in answered) for dial in dials):
             return True
         untried = {endpoint for endpoint, seed in self._seeds.items() if seed.checked_s == -math.inf}
         return bool(untried) and not untried <= self._member_endpoints()
@@ -96,6 +98,11 @@ class Seeds:
 
     def _unidentified(self) -> list[DataConnection]:
         return [connection for connection in self._data if connection.node_id is None and connection.sought is None]
+
+    def _answered_endpoints(self) -> set[str]:
+        """Return all endpoints of the members that have responded at a seed."""
+        found = (self._state.membership.get(seed.node_id) for seed in self._seeds.values() if seed.node_id is not None)
+        return {endpoint for record in found if record is not None for endpoint in record.endpoints}
 
     def _member_endpoints(self) -> set[str]:
         return {endpoint for record in self._state.membership.live() for endpoint in record.endpoints}

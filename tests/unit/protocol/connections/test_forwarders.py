@@ -343,6 +343,52 @@ def test_second_endpoint_of_a_forwarder_is_dialled_again_when_the_one_in_use_is_
     assert wire.paths["f1"] != closed
 
 
+def test_connection_that_may_be_displaced_by_another_endpoint_is_dialled_again_and_awaited(wire: Wire) -> None:
+    wire.up("f1")
+    wire.up("f2")
+    displaced = wire.paths["f1"]
+    wire.listing(endpoint="f2")
+    wire.pass_time(0.5)
+    assert e.ClosePath(displaced) in wire.effects
+    assert not wire.node.is_synchronised()
+    wire.up("f1")
+    wire.listing(endpoint="f1")
+    assert wire.node.serving_forwarders() == ["f1", "f2"]
+    assert wire.attached
+    assert wire.node.is_synchronised()
+
+
+def test_silent_forwarder_beside_another_is_dialled_again_only_once(wire: Wire) -> None:
+    wire.up("f1")
+    wire.up("f2")
+    wire.listing(endpoint="f2")
+    wire.pass_time(0.5)
+    wire.up("f1")
+    wire.pass_time(3)
+    assert sum(isinstance(effect, e.ClosePath) for effect in wire.effects) == 1
+
+
+@pytest.mark.parametrize("answer", [f.Roster(1, True, True, [OWN], []), f.Bye(WireCode.FULL, "full")])
+def test_forwarder_that_responds_after_another_keeps_its_connection(wire: Wire, answer: f.Frame) -> None:
+    wire.up("f1")
+    wire.up("f2")
+    wire.listing(endpoint="f2")
+    wire.hear(answer, source=OTHER)
+    wire.pass_time(1)
+    assert not any(isinstance(effect, e.ClosePath) for effect in wire.effects)
+
+
+@pytest.mark.parametrize("order", [("f1", "f2"), ("f2", "f1")])
+def test_newer_connection_with_a_forwarder_stays_whichever_response_is_read_first(wire: Wire, order) -> None:
+    wire.up("f1")
+    wire.up("f2")
+    for endpoint in order:
+        wire.listing(endpoint=endpoint)
+    wire.settle()
+    assert [effect for effect in wire.effects if isinstance(effect, e.ClosePath)] == [e.ClosePath(wire.paths["f1"])]
+    assert wire.node.serving_forwarders() == ["f1", "f2"]
+
+
 def test_peer_that_greets_through_a_forwarder_is_no_longer_reached_on_its_own_connection(wire: Wire) -> None:
     wire.up()
     wire.listing(PEER)
