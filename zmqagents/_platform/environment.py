@@ -7,11 +7,16 @@ Statistics read the real clocks, since they decide nothing. An import contract i
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import sys
 import time
+from collections.abc import Callable, Coroutine
 from random import Random, SystemRandom
+from typing import Any
+
+from zmqagents._platform.threads import start_own_loop
 
 
 class Environment:
@@ -44,6 +49,10 @@ class Environment:
     def host_name(self) -> str:
         """Return the name of this machine."""
         return socket.gethostname()
+
+    def run_in_own_loop(self, main: Callable[[], Coroutine[Any, Any, None]], name: str) -> asyncio.Future[None]:
+        """Run ``main`` on a second event loop, which goes on while this one is blocked. The future is its end."""
+        return start_own_loop(main, name)
 
 
 current = Environment()

@@ -14,7 +14,7 @@ import asyncio
 import os
 import socket
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
 from contextvars import copy_context
 from functools import partial
@@ -104,6 +104,19 @@ async def in_daemon_thread[T](call: Callable[[], T], name: str, discard: Callabl
     except asyncio.CancelledError:
         outcome.add_done_callback(lambda done: done.exception() or discard(done.result()))
         raise
+
+
+def start_own_loop(main: Callable[[], Coroutine[Any, Any, None]], name: str) -> asyncio.Future[None]:
+    """Run ``main`` on a new event loop, in a thread that doesn't keep the process from exiting."""
+
+    def run() -> None:
+        # Not Windows's default loop, on which sockets can't be watched without a further thread.
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+            runner.run(main())
+
+    outcome: Future[None] = Future()
+    Thread(target=_fulfil, args=(outcome, run), name=name, daemon=True).start()
+    return asyncio.wrap_future(outcome)
 
 
 async def resolve_tcp(host: str | None, port: int | None, *, flags: int = 0) -> list[AddressInfo]:

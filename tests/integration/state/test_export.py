@@ -105,8 +105,8 @@ async def test_receipt_of_an_event_keeps_its_expiry(url, other, move):
 
 
 async def test_expired_outcome_is_not_exported(tmp_path, other, move, monkeypatch):
-    monkeypatch.setattr("zmqagents.state.sqlite.OUTCOMES_KEPT_S", -5)
-    monkeypatch.setattr("zmqagents.state.sqlite.PURGE_OUTCOMES", "SELECT ?, {}")
+    monkeypatch.setattr("zmqagents.state.sqlite_tables.OUTCOMES_KEPT_S", -5)
+    monkeypatch.setattr("zmqagents.state.sqlite_tables.PURGE_OUTCOMES", "SELECT ?, {}")
     await write_outcomes(other, {"cart/1": {"id": b"x"}})
     counts, _ = await move(other, f"sqlite://{tmp_path}/third.db")
     assert "outcomes" not in counts

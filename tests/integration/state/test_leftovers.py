@@ -5,7 +5,7 @@ import pytest
 from tests.integration.state.dumps import dump
 from tests.integration.state.stored import opened
 from tests.support.clusters import eventually
-from zmqagents.state import Change, group_commit, postgresql, sqlite
+from zmqagents.state import Change, group_commit, postgresql, sqlite_tables
 
 pytestmark = pytest.mark.integration
 
@@ -21,7 +21,7 @@ def count(url, table):
 
 @pytest.mark.parametrize("engine_url", ["sqlite", "postgresql"], indirect=True)  # Redis expires keys itself
 async def test_expired_outcomes_go_on_an_idle_store(engine_url, monkeypatch):
-    monkeypatch.setattr(sqlite, "OUTCOMES_KEPT_S", 0)
+    monkeypatch.setattr(sqlite_tables, "OUTCOMES_KEPT_S", 0)
     for name in ("ADDITIONS", "COMMIT_FUNCTION"):
         monkeypatch.setattr(postgresql, name, getattr(postgresql, name).replace("'600 s'", "'0 s'"))
     for name, value in {"WATCH_S": 0.01, "PURGE_S": 0.05, "PURGED_OUTCOMES": 2}.items():

@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import ConfigError, StateError
 from zmqagents.folder import Folder
 from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.lending.borrower import BorrowedStore
+from zmqagents.runtime.lending.store_node import NodeSettings
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.opening import describe_store, open_store
-from zmqagents.state.urls import DefaultUrl
+from zmqagents.state.urls import DefaultUrl, is_borrowed
+from zmqagents.transport.base import Transport
 
 
-def store_for(config: RuntimeConfig, folder: Folder | None) -> GroupCommit | None:
+def store_for(
+    config: RuntimeConfig, folder: Folder | None, make_transport: Callable[[], Transport]
+) -> GroupCommit | None:
     """Create a runtime's store, if it has one. Raises what ``open_store`` does."""
+    if is_borrowed(config.state):
+        return BorrowedStore(NodeSettings(config, folder, make_transport))
     if folder is not None and isinstance(config.state, DefaultUrl):
         return DefaultStore(config.state, folder)
     return None if config.state is None else open_store(config.state)

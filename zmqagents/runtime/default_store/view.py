@@ -28,6 +28,7 @@ from zmqagents.runtime.schema import (
     queue_of,
 )
 from zmqagents.state.engine import FullError, RejectedError
+from zmqagents.state.loans import Loan
 from zmqagents.state.reads import ALL, INTERNAL, GetRecords, ListQueue, ListRecords, ListRows, QueueCursor, Read
 from zmqagents.state.records import StoredRecord, Transaction, Write
 from zmqagents.state.sqlite import SqliteStore
@@ -103,6 +104,10 @@ class FolderView(SqliteStore):
         if not self.is_owner and not self.holder:
             await self._insert_owner()
         return self.is_owner
+
+    async def lend(self) -> Loan | None:
+        """Take the store, since a borrower sees all of it, and lend it. None if it is another folder's."""
+        return await super().lend() if await self.take() else None
 
     async def admit(self, agent_type: str, *, is_persisted: bool) -> str:
         """Take the store if a type needs it. Return why the type can't be hosted, or else an empty string."""
