@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
 from importlib import import_module
 from pathlib import Path
 from typing import TypeAlias
@@ -12,6 +13,7 @@ from typing import TypeAlias
 import pytest
 
 from tests.support.databases import Server
+from tests.support.lending import lent
 from tests.twins.store import MemoryData, MemoryStore
 from zmqagents.state import Change, Row, Store, open_store
 
@@ -21,7 +23,7 @@ Connect: TypeAlias = Callable[[], Store]
 ENGINES = [
     "memory",
     "example",
-    *(pytest.param(name, marks=pytest.mark.integration) for name in ("sqlite", "redis", "postgresql")),
+    *(pytest.param(name, marks=pytest.mark.integration) for name in ("sqlite", "cluster", "redis", "postgresql")),
 ]
 
 # In the order of their code points, which is not that of any language, nor that of UTF-16.
@@ -54,11 +56,15 @@ async def connect(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
         server: Server = request.getfixturevalue(f"{request.param}_server")
         url = server.fresh_url()
     made: list[Store] = []
+    lender = AsyncExitStack()
+    borrow = await lender.enter_async_context(lent(url)) if request.param == "cluster" else None
     of_example = store_of_the_example() if request.param == "example" else None
 
     def another() -> Store:
         if of_example is not None:
             made.append(open_store(of_example(tmp_path / "shop")))
+        elif borrow is not None:
+            made.append(borrow())
         else:
             made.append(open_store(MemoryStore(data) if request.param == "memory" else url))
         return made[-1]
@@ -66,6 +72,7 @@ async def connect(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
     yield another
     for store in made:
         await store.close()
+    await lender.aclose()
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 

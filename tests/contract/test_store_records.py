@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import AsyncExitStack
 
 import pytest
 
+from tests.support.lending import lent
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents.state import Change, open_store
 from zmqagents.state.records import ABSENT, MAX_NUMBER, StoredRecord, Transaction, Write
 
-ENGINES = ["memory", *(pytest.param(name, marks=pytest.mark.integration) for name in ("sqlite", "redis", "postgresql"))]
+BUILT_IN = "sqlite", "cluster", "redis", "postgresql"
+ENGINES = ["memory", *(pytest.param(name, marks=pytest.mark.integration) for name in BUILT_IN)]
 KEYS = ["A", "a", "a\0", "a\x1f1", "a%", "a/10", "a/2", "aä", "a\ufffd", "a\U0001f34e", "b"]  # by code points
 
 
@@ -21,10 +24,15 @@ async def stores(request, tmp_path):
     data, url = RecordData(), f"sqlite://{tmp_path}/shop.db"
     if request.param in {"redis", "postgresql"}:
         url = request.getfixturevalue(f"{request.param}_server").fresh_url()
-    pair = [open_store(MemoryRecordStore(data) if request.param == "memory" else url) for _ in range(2)]
-    yield pair
-    for store in pair:
-        await store.close()
+    async with AsyncExitStack() as stack:
+        if request.param == "cluster":
+            borrow = await stack.enter_async_context(lent(url))
+            pair = [borrow(), borrow()]
+        else:
+            pair = [open_store(MemoryRecordStore(data) if request.param == "memory" else url) for _ in range(2)]
+        yield pair
+        for store in pair:
+            await store.close()
 
 
 def write(key, expected=None, *, version=1, queue="q", due_ms=5, body=b"body"):

@@ -1,18 +1,24 @@
 """Makes every command accept ``--cluster``, ``--seed`` and ``--state``, which ``zmqagents dev`` prints as one set.
 
 Some commands only join the cluster, and others only open the store. Each ignores the option that it doesn't need.
+With ``--state cluster``, one that opens the store finds its lender through the seeds.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
 from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
 
+from zmqagents._tasks import setting
 from zmqagents.config import VARIABLES
+
+hidden_seeds: ContextVar[Sequence[str] | None] = ContextVar("zmqagents_hidden_seeds", default=None)
+"""The ``--seed`` options of the running command, if its function has no parameter for them."""
 
 
 def accept_join_options(group: TyperGroup) -> None:
@@ -26,7 +32,7 @@ def accept_join_options(group: TyperGroup) -> None:
             command.params.append(state)
         elif "--state" in names and "--seed" not in names:
             command.params.append(seed)
-            command.callback = _ignoring_seeds(command.callback)
+            command.callback = _hiding_seeds(command.callback)
 
 
 def _unused_options(
@@ -41,11 +47,12 @@ def _commands_in(group: TyperGroup) -> Iterator[Any]:
         yield from _commands_in(command) if isinstance(command, TyperGroup) else [command]
 
 
-def _ignoring_seeds(callback: Callable[..., Any]) -> Callable[..., Any]:
+def _hiding_seeds(callback: Callable[..., Any]) -> Callable[..., Any]:
     def run(*, seed: Sequence[str] | None, **given: Any) -> Any:
         # It would open this machine's default store, and its output would pass for that of the seed's cluster.
         if seed and not (given["url"] or os.environ.get(VARIABLES["state"])):
             raise typer.BadParameter("this command opens the store itself: name it with --state", param_hint="--seed")
-        return callback(**given)
+        with setting(hidden_seeds, seed):
+            return callback(**given)
 
     return run

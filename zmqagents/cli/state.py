@@ -60,8 +60,8 @@ StoreUrl = Annotated[
     typer.Option(
         "--state",
         metavar="URL",
-        help="The store: sqlite:///PATH, redis://HOST or postgresql://HOST/DATABASE. Default: ZMQAGENTS_STATE, or the"
-        " file that create_distributed_runtime uses for the cluster.",
+        help="The store: sqlite:///PATH, cluster for the file of a running member, redis://HOST or"
+        " postgresql://HOST/DATABASE. Default: ZMQAGENTS_STATE, or the file that create_distributed_runtime uses for the cluster.",
     ),
 ]
 Cluster = Annotated[

@@ -7,14 +7,17 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from zmqagents.admin.inspection import NoStoreError
+from zmqagents.cli.join_options import hidden_seeds
 from zmqagents.cli.session import CommandError
+from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig, make_config
 from zmqagents.errors import ConfigError
 from zmqagents.folder import folder_of
 from zmqagents.runtime.api.administration import refusal_for_commands
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
 from zmqagents.state import default_url, describe_store, file_of, open_store
 from zmqagents.state.group_commit import GroupCommit
-from zmqagents.state.urls import DefaultUrl
+from zmqagents.state.urls import CLUSTER, DefaultUrl, is_borrowed
 
 
 class MissingStoreError(CommandError, NoStoreError):
@@ -27,6 +30,8 @@ class StoreTarget:
 
     state: str | None
     cluster: str | None
+    target: Target | None = None
+    """The other options of a command that also joins the cluster."""
 
     def url(self) -> str:
         """Return the store's URL. Raises ConfigError."""
@@ -47,7 +52,7 @@ class StoreTarget:
         Raises ConfigError, or MissingStoreError.
         """
         url = self.url()
-        store = open_store(url)
+        store = self._borrowed() if is_borrowed(url) else open_store(url)
         if store.engine is not None:
             store.engine.is_read_only = read_only
             store.engine.may_create = new
@@ -62,6 +67,12 @@ class StoreTarget:
             yield store, describe_store(url)
         finally:
             await store.close()
+
+    def _borrowed(self) -> GroupCommit:
+        target = self.target or Target(cluster=self.cluster, seeds=list(hidden_seeds.get() or ()) or None)
+        settings = target.guest_settings()
+        settings["state"] = CLUSTER
+        return internals_of(ZmqAgentRuntime(**settings)).store
 
     def _config(self) -> RuntimeConfig:
         return make_config({} if self.cluster is None else {"cluster": self.cluster})

@@ -34,7 +34,7 @@ def _feature_of(loan: Loan) -> str:
     return f"{LENDS_STORE}{loan.identity}:{place}"
 
 
-class _LendingNode(StoreNode):
+class LendingNode(StoreNode):
     """The store node of a lender. It has an event loop to itself, which SQLite's calls may block."""
 
     def __init__(self, settings: NodeSettings, loan: Loan) -> None:
@@ -66,7 +66,7 @@ class _LendingNode(StoreNode):
 async def _serve(settings: NodeSettings, loan: Loan, member: Record, stop_requested: Future[None]) -> None:
     """Run the store node of ``member``."""
     try:
-        node = _LendingNode(settings, loan)
+        node = LendingNode(settings, loan)
     except ConfigError as error:  # such as a lack of file descriptors
         logger.warning("store-node-failed", "the store is served by this process's event loop alone: %s", error)
         return
