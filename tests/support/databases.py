@@ -107,7 +107,7 @@ class RedisServer(Server):
 
     def __init__(self, *options: str) -> None:
         self._program = require_tool("redis-server")
-        self._options = options or ("--appendonly", "yes", "--appendfsync", "no")
+        self._options = ("--appendonly", "yes", "--appendfsync", "no", *options)  # the last value of an option counts
         super().__init__()
         self.url = f"unix://{self.folder}/socket"
 

@@ -42,9 +42,9 @@ class TcpRedis(RedisServer):
 
 
 class ClusterNode(TcpRedis):
-    def __init__(self):
+    def __init__(self, *options):
         self.bus_port = free_port()
-        super().__init__("--cluster-enabled", "yes", "--cluster-port", str(self.bus_port))
+        super().__init__("--cluster-enabled", "yes", "--cluster-port", str(self.bus_port), *options)
 
 
 class Sentinel(TcpRedis):

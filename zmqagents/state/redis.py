@@ -2,6 +2,10 @@
 
 All keys have one hash tag, so a cluster stores them on one node. Outcomes are in a hash for each agent and period of
 time, which Redis deletes after the next period.
+
+A server that can lose confirmed writes is refused: at the first connection of a runtime or an import, and at the first
+write of any other command, so that reading always works. A process that has accepted one primary accepts its
+successors, since a promoted replica has no replica of its own at first.
 """
 
 from __future__ import annotations
@@ -9,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import batched
@@ -41,6 +45,7 @@ from zmqagents.state.reads import (
     key_range,
 )
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction
+from zmqagents.state.redis_durability import parse_info, refusal_of
 from zmqagents.state.redis_scripts import SHARED_KEYS, TAG
 from zmqagents.state.redis_sentinel import Address, FailoverInProgressError, ReplicaWatch
 from zmqagents.state.redis_topology import Topology
@@ -82,16 +87,10 @@ class RedisStore(ServerEngine):
         self._connection: Any = None
         self._watch: ReplicaWatch | None = None
         """The failover watch, while sentinels have named the server and this user may read its ``ROLE``."""
-        self._has_checked_risks = False
-
-    async def open(self) -> str:
-        """Connect, and return the id of the data. Warns once if the server can lose what it has confirmed."""
-        identity = await super().open()
-        if not self._has_checked_risks:
-            self._has_checked_risks = True
-            for name, risk in (await self._risks()).items():
-                logger.warning(name, "%s stores agents' states, but %s", self._name, risk)
-        return identity
+        self._is_accepted = False
+        """Whether a primary has passed the check for data loss."""
+        self._refusal = ""
+        """Why the server has not."""
 
     async def register(self, cluster: str | None) -> None:
         """Check the user's permissions, and record the start."""
@@ -203,6 +202,8 @@ class RedisStore(ServerEngine):
     async def _run(
         self, script: str, items: object, declared: Sequence[str], ordinal: RequestOrdinal | None = None
     ) -> Any:
+        if self._refusal and ordinal and ordinal.number and not self._is_repairing:  # a read may need a repair
+            raise StoreError(self._refusal, committed=False)
         session = (str(ordinal.session), ordinal.number, ordinal.confirmed) if ordinal else False
         expires = str((self._period() + 2) * OUTCOMES_KEPT_S)
         argument = msgpack.packb((self._identity, items, session, expires), use_bin_type=False)  # Lua's has no binary
@@ -321,6 +322,8 @@ class RedisStore(ServerEngine):
             if self._identity and identity != self._identity.encode():
                 await self._evaluate(scripts.REQUIRE_PRIMARY, [TAG])
                 raise GoneError
+            if not self._is_accepted:  # only now is it certain that a cluster's node has our keys
+                await self._check_durability()
             layout = int(stored or 0)
             check_layout(layout, len(LAYOUTS))
             if layout == len(LAYOUTS):
@@ -330,31 +333,36 @@ class RedisStore(ServerEngine):
                 raise StoreError(NO_STORE)
             await self._evaluate(scripts.MIGRATE % LAYOUTS[layout], [TAG], layout, environment.current.token_hex(8))
 
-    async def _risks(self) -> dict[str, str]:
-        """Return how the server can lose data, by the name of the log record."""
-        info = dict(re.findall(r"(\w+):(\S*)", (await self._optional("INFO") or b"").decode(errors="replace")))
+    async def _check_durability(self) -> None:
+        """Accept or refuse the server. Raises StoreError if it is refused, and was opened to take new data."""
+        if self._topology.allows_data_loss:
+            self._is_accepted = True
+            return
+        info = parse_info(await self._optional("INFO") or b"")
+        if info.get("role") == "slave":  # it takes no writes; its successor, or its promotion, is checked
+            return
+        self._refusal = refusal_of(info, awaits_replicas=self._topology.replicas > 0)
+        if self._refusal and self.may_create:
+            raise StoreError(self._refusal, committed=False)
+        self._is_accepted = not self._refusal
+        if self._is_accepted:
+            await self._warn_of_risks(info)
+
+    async def _warn_of_risks(self, info: Mapping[str, str]) -> None:
+        """Warn of a smaller loss, and of what can't be checked."""
         risks = {}
-        if self._topology.has_sentinels and self._watch is None:
+        if self._topology.has_sentinels and await self._optional("ROLE") is None:
             risks["redis-role-denied"] = "SENTINEL FAILOVER loses up to ten seconds of writes; let this user run ROLE"
         if not info:
             risks["redis-info-denied"] = (
                 "this user may not run INFO; check for appendonly yes and maxmemory-policy noeviction"
             )
-        elif info.get("aof_enabled") != "1":
-            risks["redis-appendonly-off"] = (
-                "a restart loses what was written since its last snapshot; set appendonly yes"
-            )
-        elif "always" not in str(await self._optional("CONFIG", "GET", "appendfsync")):
+        if info.get("aof_enabled") == "1" and "always" not in str(await self._optional("CONFIG", "GET", "appendfsync")):
             risks["redis-fsync-delayed"] = (
                 "a power cut loses the last second or two; set appendfsync always if that matters"
             )
-        if (policy := info.get("maxmemory_policy", "noeviction")) != "noeviction":
-            responses = "the responses that prevent retried calls from running twice"
-            lost = responses if "volatile" in policy else "states, jobs, reminders and stored events"
-            risks["redis-eviction-enabled"] = (
-                f"{policy} evicts {lost} when memory is full; set maxmemory-policy noeviction"
-            )
-        return risks
+        for name, risk in risks.items():
+            logger.warning(name, "%s stores agents' states, but %s", self._name, risk)
 
 
 def _descriptors(connection: Any) -> list[int]:

@@ -58,6 +58,7 @@ class Topology:
         self._sentinel_login = {name: self._options.pop(f"sentinel_{name}", None) for name in _LOGIN}
         self._options.pop("max_connections", None)  # an option of pools
         self.replicas = replica_count(self._options.pop("replicas", "0"))
+        self.allows_data_loss = _is_true("allow_data_loss", self._options.pop("allow_data_loss", "false"))
         self.has_sentinels = kind == "sentinel"
         self.is_direct = not kind
         """Whether the URL names the server itself, which may still turn out to be a cluster node."""
@@ -145,6 +146,12 @@ def _may_be_refusal(error: Exception) -> bool:
         return True
     # On a Unix socket, older releases of redis-py wrap the refusal in a ConnectionError.
     return isinstance(error, AuthenticationError) or isinstance(error.__cause__, AuthenticationError)
+
+
+def _is_true(option: str, value: str) -> bool:
+    if value.lower() not in {"true", "false"}:
+        raise ValueError(f"write {option}=true, or remove that option")
+    return value.lower() == "true"
 
 
 def _address(text: str, default_port: int) -> Address:

@@ -70,13 +70,13 @@ class Postgresql:
 
 class Redis:
     def __init__(self, folder, server):
-        self.server, self.url, self.backup = server, server.url, folder / "backup.rdb"
+        self.server, self.url, self.backup = server, f"{server.url}?allow_data_loss=true", folder / "backup.rdb"
 
     async def back_up(self):
-        await run("redis-cli", "-u", self.url, "--rdb", self.backup)
+        await run("redis-cli", "-u", self.server.url, "--rdb", self.backup)
 
     async def restore(self):
-        source = TcpRedis()
+        source = TcpRedis("--appendonly", "no")  # or it would ignore the snapshot
         shutil.copy(self.backup, source.folder / "dump.rdb")
         with running(source):
             source.ask("HSET", "{zmqagents}", "restored", 1_800_000_000)
@@ -97,7 +97,7 @@ def postgresql(tmp_path, postgresql_server):
 
 @pytest.fixture
 def redis(tmp_path):
-    with running(TcpRedis()) as server:
+    with running(TcpRedis("--appendonly", "no")) as server:  # so that a restart loads a snapshot
         yield Redis(tmp_path, server)
 
 

@@ -175,13 +175,6 @@ async def test_redis_user_needs_exactly_the_documented_permissions(redis_server)
     assert "EXPIREAT" in await refusal(url)
 
 
-@pytest.mark.parametrize("policy", ["volatile-lru", "volatile-ttl", "allkeys-lfu", "noeviction"])
-async def test_eviction_policy_gets_a_warning(policy, caplog):
-    with running(RedisServer("--maxmemory-policy", policy)) as server:
-        await values(server.url)
-    assert ("set maxmemory-policy" in caplog.text) == (policy != "noeviction")
-
-
 async def test_key_or_message_id_that_postgresql_cannot_index_fails_alone(postgresql_server):
     long = "".join(map(chr, random.Random(1).sample(range(0x4E00, 0x9FFF), 1_000)))
     async with hosting(postgresql_server.fresh_url()) as add:

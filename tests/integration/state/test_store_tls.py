@@ -74,7 +74,7 @@ def certificate(tmp_path_factory):
 @pytest.fixture(params=["redis", "postgresql"])
 def server(request, certificate):
     is_redis = request.param == "redis"
-    with running(TlsPrimary("--appendonly", "yes").secured(*certificate) if is_redis else TlsPostgresql()) as started:
+    with running(TlsPrimary().secured(*certificate) if is_redis else TlsPostgresql()) as started:
         yield started
 
 

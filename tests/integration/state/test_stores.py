@@ -165,11 +165,10 @@ async def test_tables_that_another_process_creates_during_the_inspection_are_not
 # Redis
 
 
-async def test_redis_that_has_lost_its_data_is_refused(caplog: pytest.LogCaptureFixture) -> None:
+async def test_redis_that_has_lost_its_data_is_refused() -> None:
     with running(RedisServer("--appendonly", "no")) as server:
-        store = open_store(server.url)
+        store = open_store(f"{server.url}?allow_data_loss=true")
         await keep(store)
-        assert "set appendonly yes" in caplog.text
         async with server.down():
             pass
         with pytest.raises(StoreError, match="its data has gone"):

@@ -51,6 +51,7 @@ def test_sqlite_url_names_a_file(url: str, path: str) -> None:
         ("sqlite://shop.db", "write sqlite:///absolute/path.db or sqlite:relative/path.db"),
         ("sqlite:///:memory:", "pass state=None"),
         ("redis://one,two/0", "for several hosts"),
+        ("redis://:secret@db?allow_data_loss=maybe", "write allow_data_loss=true, or remove that option"),
         ("redis+sentinel://one,two", "name the monitored primary"),
         ("postgresql+psycopg://db/shop?replicas=all", "number of replicas"),
         ("sqlite:", "write sqlite:///absolute"),
