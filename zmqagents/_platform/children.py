@@ -25,6 +25,15 @@ def kill_group(leader: int) -> None:
             os.killpg(leader, signal.SIGKILL)
 
 
+def is_group_alive(leader: int) -> bool:
+    """Return whether a process group still has a member. On Linux, that may be a zombie. Always False on Windows."""
+    if sys.platform != "win32":
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(leader, 0)
+            return True
+    return False
+
+
 def kill_own_group() -> NoReturn:
     """End this process at once, from any thread."""
     kill_group(os.getpid())

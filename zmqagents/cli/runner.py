@@ -47,6 +47,7 @@ def serve(
     start_timeout_s: float,
     stall_timeout_s: float,
     health: str | None,
+    stops_first: bool,
 ) -> None:
     """Supervise workers until SIGINT or SIGTERM. Raises typer.Exit unless they start, and stop cleanly."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
@@ -61,7 +62,8 @@ def serve(
         drain_s = min(drain_s, MAX_WAIT_S)
         slots = Slots(workers, lambda: {**target.settings(), "drain_timeout_s": drain_s})
         timeouts = Timeouts(start_timeout_s, drain_s, stall_timeout_s or None)
-        is_clean = asyncio.run(_supervise(Supervisor(application, paths, slots, timeouts), health))
+        supervisor = Supervisor(application, paths, slots, timeouts, stops_first=stops_first)
+        is_clean = asyncio.run(_supervise(supervisor, health))
     except ConfigError as error:
         print_note(str(error))
         raise typer.Exit(USAGE_ERROR) from None

@@ -14,7 +14,7 @@ from time import monotonic
 import msgspec
 
 from zmqagents._logging import Log
-from zmqagents._platform.children import OWN_GROUP, describe_exit, is_sigkill, kill_group
+from zmqagents._platform.children import OWN_GROUP, describe_exit, is_group_alive, is_sigkill, kill_group
 from zmqagents._platform.memory import memory_bytes
 from zmqagents._platform.threads import in_daemon_thread
 from zmqagents._tasks import create_task
@@ -33,6 +33,8 @@ from zmqagents.runner.control import (
 logger = Log("zmqagents.runner")
 
 UNRESPONSIVE_S = 10.0  # without a heartbeat; a shorter stall is usually an import or a large computation
+_CHILDREN_S = 5.0  # for killed children to free their memory; bounded, since nobody may reap them
+_CHILDREN_POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +137,12 @@ class WorkerProcess:
     async def wait(self) -> None:
         """Wait until the worker has exited."""
         await asyncio.shield(self._task)
+
+    async def wait_for_children(self) -> None:
+        """Wait until the children of a worker that has exited are gone too. They were killed, which takes a while."""
+        until_s = monotonic() + _CHILDREN_S
+        while self.pid is not None and is_group_alive(self.pid) and monotonic() < until_s:  # noqa: ASYNC110 - no event
+            await asyncio.sleep(_CHILDREN_POLL_S)
 
     async def _run(self) -> None:
         try:

@@ -1,7 +1,8 @@
 """Keeps a number of workers running, and replaces them on request.
 
 Each position has a task that restarts its worker. A reload starts a worker in the one free slot, gives it the position,
-and drains the old one, whose slot is then the free one.
+and drains the old one, whose slot is then the free one. With ``stops_first``, it drains the old one first, and starts
+the successor in the same slot. If that fails, the position's task takes over, as after a crash.
 """
 
 from __future__ import annotations
@@ -37,13 +38,18 @@ class StartError(Exception):
 class _Position:
     worker: WorkerProcess
     replacing: asyncio.Lock = field(default_factory=asyncio.Lock)
+    retired: WorkerProcess | None = None
+    """The last worker that a reload has stopped before it had a successor."""
 
 
 class Supervisor:
     """The workers of one ``zmqagents run``."""
 
-    def __init__(self, application: AppSpec, paths: AppPaths, slots: Slots, timeouts: Timeouts) -> None:
+    def __init__(
+        self, application: AppSpec, paths: AppPaths, slots: Slots, timeouts: Timeouts, *, stops_first: bool = False
+    ) -> None:
         self.slots = slots
+        self._stops_first = stops_first
         self._application = application
         self._paths = paths
         self._timeouts = timeouts
@@ -99,8 +105,12 @@ class Supervisor:
         while True:
             await self._until(lambda: position.worker.has_exited)
             dead = position.worker
-            logger.warning("worker-exited", "%s %s", dead, dead.outcome)
-            self._print_error(dead)
+            if dead is position.retired:
+                async with position.replacing:  # until its successor has started or failed
+                    pass
+            else:
+                logger.warning("worker-exited", "%s %s", dead, dead.outcome)
+                self._print_error(dead)
             if dead.joined_s is not None and monotonic() - dead.joined_s > STABLE_S:
                 backoff_s = FIRST_BACKOFF_S
             while position.worker is dead:  # a reload may fill the position, too
@@ -121,9 +131,11 @@ class Supervisor:
     async def _reload(self) -> None:
         logger.info("reload-started", "reloading: replacing the workers one at a time")
         self._last_error, replaced = "", 0
+        replace = self._stop_and_replace if self._stops_first else self._replace
         try:
-            for position in self._positions:
-                await self._replace(position)
+            # Vacant positions first, so that code which is still broken costs no further worker.
+            for position in sorted(self._positions, key=lambda position: not position.worker.has_exited):
+                await replace(position)
                 replaced += 1
             for position in self._positions:  # seeds, firewalls and Prometheus expect the usual ports
                 if self.slots.has_fixed_ports and position.worker.slot == self.slots.workers:
@@ -131,9 +143,10 @@ class Supervisor:
         except StartError:
             logger.warning(
                 "reload-aborted",
-                "reload aborted with %d of %d replaced; the rest keep running",
+                "reload aborted with %d of %d replaced; %s",
                 replaced,
                 self.slots.workers,
+                "no further worker is stopped" if self._stops_first else "the rest keep running",
             )
         else:
             logger.info("reload-complete", "reload complete")
@@ -145,6 +158,22 @@ class Supervisor:
         if not old.has_exited:
             logger.info("worker-draining", "draining %s", old)
             await self._retire(old)
+
+    async def _stop_and_replace(self, position: _Position) -> None:
+        async with position.replacing:
+            old = position.worker
+            self._launch(old.slot)  # a broken link or key file must not cost a worker
+            if not old.has_exited:
+                position.retired = old
+                logger.info("worker-draining", "draining %s", old)
+                await self._retire(old)
+            await old.wait_for_children()
+            async with self._restarting:
+                new = position.worker = await self._start(old.slot)
+        # One that has joined stays even if it isn't ready, since there is no other to fall back on.
+        await self._until_at_most(lambda: new.state == "ready" or new.has_exited, self._timeouts.start_s)
+        if new.state != "ready":
+            raise StartError
 
     async def _retire(self, worker: WorkerProcess) -> bool:
         worker.stop()
@@ -159,14 +188,18 @@ class Supervisor:
     async def _start(self, slot: int, *, must_be_ready: bool = False) -> WorkerProcess:
         return await self._await_start(self._spawn(slot), must_be_ready=must_be_ready)
 
-    def _spawn(self, slot: int, preload: tuple[str, ...] | None = None) -> WorkerProcess:
+    def _launch(self, slot: int, preload: tuple[str, ...] | None = None) -> Launch:
+        """Return what a worker that starts now would run. Raises StartError."""
         siblings = [worker.report.endpoint for worker in self.workers if worker.report.endpoint]
         try:
             self._paths.enter()
-            launch = Launch(self._application, self.slots.settings(slot, siblings), self._paths.folder.paths, preload)
+            return Launch(self._application, self.slots.settings(slot, siblings), self._paths.folder.paths, preload)
         except ConfigError as error:
             logger.error("worker-start-failed", "worker %d failed to start: %s", slot + 1, error)  # noqa: TRY400 - the message suffices
             raise StartError from error
+
+    def _spawn(self, slot: int, preload: tuple[str, ...] | None = None) -> WorkerProcess:
+        launch = self._launch(slot, preload)
         worker = WorkerProcess(slot, launch, self._paths.python, self._timeouts, self._changed.set)
         self._processes = [*self.workers, worker]
         return worker
