@@ -17,8 +17,8 @@ from msgspec import Struct, ValidationError, field
 
 from zmqagents.admin.hosts import AppVersionLag, app_version_lags, served_types, status_of
 from zmqagents.errors import CallTimeoutError, DeliveryError
-from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.monitoring import CANCELLED, PeerInfo, Run, Stats, StatsRow, merged, percentile_s
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.monitoring import CANCELLED, AbsentHost, PeerInfo, Run, Stats, StatsRow, merged, percentile_s
 
 POLL_TIMEOUT_S = 1.0  # ample for a process whose event loop is not blocked
 RETAINED_S = 60.0
@@ -116,6 +116,8 @@ class ClusterSummary(Struct):
     """The last minute's failed and slow handlers, alternating, each kind slowest first."""
     queues: list[QueueSummary] = field(default_factory=list)
     """The queues, longest first."""
+    absent: list[AbsentHost] = field(default_factory=list)
+    """The former hosts of what no process hosts now, the latest first."""
 
 
 class _Samples(Struct):
@@ -170,6 +172,7 @@ class ClusterMonitor:
             self._types(peers),
             self._slowest(),
             self._queues(),
+            await internals_of(self._runtime).absent_hosts(timeout_s=0),  # a newcomer has them by its next poll
         )
 
     async def _poll_process(self, peer: PeerInfo) -> str:

@@ -148,6 +148,29 @@ class BlockingClient:
             ),
         )
 
+    def ask_all(
+        self,
+        message: Any,
+        topic: TopicId,
+        *,
+        sender: AgentId | None = None,
+        timeout_s: float | None = None,
+        user: User | str | None = None,
+    ) -> dict[AgentId, Any]:
+        """Call all subscribers of a topic at once, as ``ZmqAgentRuntime.ask_all`` does. Ctrl-C cancels the calls.
+
+        Args:
+            message: The message for the agents' handlers.
+            topic: The topic whose subscribers are called.
+            sender: The agent to name as the sender. It is not called.
+            timeout_s: The deadline of all calls; by default the setting ``call_timeout_s``.
+            user: Whom the handlers work for.
+
+        Returns:
+            Each subscriber's response or exception. One whose host is absent has an ``UndeliverableException``.
+        """
+        return self._run(lambda runtime: runtime.ask_all(message, topic, sender=sender, timeout_s=timeout_s, user=user))
+
     def publish(
         self,
         message: Any,

@@ -72,6 +72,7 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
         network.check_ports(config, adapters, view.peers),
         *await check_seeds(config, view.peers, view.serving_forwarders),
         cluster_checks.check_cluster(config, view),
+        *cluster_checks.check_absent_hosts(view),
         cluster_checks.check_firewalls(view),
         cluster_checks.check_pairs(view),
         cluster_checks.check_neighbours(config, view),

@@ -117,6 +117,7 @@ def _notes(summary: ClusterSummary) -> list[str]:
             for queue in summary.queues
             if queue.blocked
         ),
+        *map(str, summary.absent),
         *(describe_lags(process.process, process.behind) for process in processes if process.behind),
     ]
 

@@ -19,8 +19,8 @@ from msgspec import Struct
 from zmqagents._tasks import create_task
 from zmqagents.admin.hosts import AppVersionLag, app_version_lags, served_types, status_of
 from zmqagents.admin.monitor import POLL_ERRORS
-from zmqagents.runtime.api.client import ZmqAgentRuntime
-from zmqagents.runtime.api.monitoring import PeerInfo, Stats
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.api.monitoring import AbsentHost, PeerInfo, Stats
 
 INTERVAL_S = 1.0
 IDLE_INTERVAL_S = 2.0
@@ -47,6 +47,15 @@ class ProcessSample(Struct, omit_defaults=True):
     stats: Stats | None = msgspec.field(default=None, name="figures")
 
 
+class AbsentSample(Struct):
+    """A former host of what no process hosts now."""
+
+    process: str
+    hosted: str
+    until_ms: int
+    fate: str
+
+
 class ClusterSample(Struct):
     """The cluster at one moment."""
 
@@ -55,6 +64,7 @@ class ClusterSample(Struct):
     """Milliseconds since 1970, by the clock of the dashboard."""
     processes: list[ProcessSample]
     allows_actions: bool = False
+    absent: list[AbsentSample] = []
 
 
 class SampleFeed:
@@ -151,7 +161,10 @@ class SampleFeed:
         processes = [self._sample_of(peer, lags[peer.node_id]) for peer in peers]
         for node_id in self._pending.keys() - {peer.node_id for peer in peers}:  # it has gone
             self._pending.pop(node_id)[1].cancel()
-        return ClusterSample(self._cluster, time.time() * 1_000, processes, self._allows_actions)
+        absent = await internals_of(self._runtime).absent_hosts(timeout_s=0)  # a newcomer has them by its next poll
+        return ClusterSample(
+            self._cluster, time.time() * 1_000, processes, self._allows_actions, [*map(_absent_sample, absent)]
+        )
 
     def _sample_of(self, peer: PeerInfo, lags: list[AppVersionLag]) -> ProcessSample:
         process = ProcessSample(peer.instance_id, peer.node_id, status_of(peer, peer.state), peer.path)
@@ -175,6 +188,10 @@ class SampleFeed:
         if stats is not None and stats.runs is not None:
             self._last_run[peer.node_id] = stats.runs.last
         return stats
+
+
+def _absent_sample(host: AbsentHost) -> AbsentSample:
+    return AbsentSample(process=host.instance_id, hosted=host.names(), until_ms=host.until_ms, fate=host.fate)
 
 
 def _is_idle(sample: ClusterSample) -> bool:

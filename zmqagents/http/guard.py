@@ -24,6 +24,7 @@ from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.routing import BODY, own_path
 from zmqagents.http.settings import AppSettings
 from zmqagents.http.shares import MAX_VALUES_COST_S, UserShares
+from zmqagents.runtime.api.client import failing_promptly
 from zmqagents.runtime.api.jobs import until
 from zmqagents.runtime.api.users import User, acting_as
 
@@ -86,7 +87,8 @@ class RequestGuard:
 
         self._open_requests += 1
         try:
-            await self._serve(Request(scope, receive), send_with_headers)
+            with failing_promptly():  # a client that gets a 503 decides itself whether to wait
+                await self._serve(Request(scope, receive), send_with_headers)
         except ClientDisconnect:
             pass
         except Exception as error:

@@ -57,6 +57,7 @@ async def serve(
         runtime = await runtime
     if not isinstance(runtime, ZmqAgentRuntime) or runtime.config.instance_id != launch.settings["instance_id"]:
         raise ConfigError(f"{launch.application.factory} must return create_distributed_runtime(**settings, ...)")
+    internals_of(runtime).set_runner(runtime.config.instance_id.rpartition("-")[0])  # without the slot's number
     if recorder is not None:  # a worker of `dev`
         internals_of(runtime).leave_store_unclaimed()
     worker = _Worker(runtime, send=send, application=launch.application, loop=loop)

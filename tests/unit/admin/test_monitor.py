@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import math
 from typing import Any
-from unittest import mock
 
 import pytest
 
-from tests.unit.cli.builders import a_peer
-from zmqagents import ZmqAgentRuntime
+from tests.unit.cli.builders import a_peer, a_runtime
 from zmqagents.admin.monitor import ClusterMonitor, ClusterSummary
 from zmqagents.errors import CallTimeoutError
 from zmqagents.runtime.telemetry.stats import Backlog, Queue, Run, Runs, Stats, StatsRow, Waiting
@@ -28,7 +26,7 @@ class Cluster:
     """Processes that tell what a test wants."""
 
     def __init__(self, *names: str) -> None:
-        self.runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
+        self.runtime = a_runtime()
         self.runtime.peers.return_value = [
             a_peer(node_id=name, instance_id=name, agent_types=("browser",), guest=name == "guest") for name in names
         ]

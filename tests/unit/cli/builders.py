@@ -1,11 +1,14 @@
-"""Builds peers as ``peers()`` reports them."""
+"""Builds peers as ``peers()`` reports them, and a runtime to report them."""
 
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
+from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.connections.handshake import VERSIONS
 from zmqagents.runtime.cluster.membership import PeerInfo
+from zmqagents.runtime.internals import RuntimeInternals
 
 USUAL: dict[str, Any] = {
     "instance_id": "worker-1",
@@ -32,3 +35,11 @@ USUAL: dict[str, Any] = {
 def a_peer(**told: Any) -> PeerInfo:
     """An ordinary peer with these fields overridden."""
     return PeerInfo(**{**USUAL, **told})
+
+
+def a_runtime() -> Any:
+    """A mock of a runtime that misses no host."""
+    runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
+    runtime._internals = mock.create_autospec(RuntimeInternals, instance=True)
+    runtime._internals.absent_hosts.return_value = []
+    return runtime

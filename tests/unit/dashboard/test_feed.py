@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import aclosing
-from unittest import mock
 
 import anyio
 import msgspec
@@ -13,8 +12,7 @@ import pytest
 from autogen_core.exceptions import UndeliverableException
 
 from tests.support.timeouts import DEADLINE_S
-from tests.unit.cli.builders import a_peer
-from zmqagents import ZmqAgentRuntime
+from tests.unit.cli.builders import a_peer, a_runtime
 from zmqagents.dashboard import feed
 from zmqagents.dashboard.feed import ClusterSample, SampleFeed
 from zmqagents.runtime.telemetry.stats import Run, Runs, Stats
@@ -28,7 +26,7 @@ async def first_sample(samples_feed: SampleFeed) -> ClusterSample:
 
 
 async def test_first_viewer_gets_no_stale_data() -> None:
-    runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
+    runtime = a_runtime()
     runtime.peers.return_value = []
     samples_feed = SampleFeed(runtime, "shop")
 
@@ -44,7 +42,7 @@ async def test_first_viewer_gets_no_stale_data() -> None:
 
 @pytest.mark.parametrize("error", [UndeliverableException("gone"), msgspec.ValidationError("of another version")])
 async def test_process_that_reports_nothing_is_shown_without_statistics(error: Exception) -> None:
-    runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
+    runtime = a_runtime()
     runtime.peers.return_value = [a_peer(node_id="1", instance_id="edge")]
     runtime.stats.side_effect = error
     [edge] = (await first_sample(SampleFeed(runtime, "shop"))).processes
@@ -60,7 +58,7 @@ async def test_process_that_reports_nothing_is_shown_without_statistics(error: E
     ],
 )
 async def test_idle_cluster_is_polled_less_often(monkeypatch: pytest.MonkeyPatch, runs: Runs, pause: str) -> None:
-    runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
+    runtime = a_runtime()
     runtime.peers.return_value = [a_peer(node_id="1", instance_id="edge")]
     runtime.stats.return_value = Stats("edge", "1", runs=runs)
     for name in ("IDLE_INTERVAL_S", "INTERVAL_S"):
@@ -71,7 +69,7 @@ async def test_idle_cluster_is_polled_less_often(monkeypatch: pytest.MonkeyPatch
 
 
 async def test_departure_from_an_idle_cluster_is_noticed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
+    runtime = a_runtime()
     runtime.peers.return_value = [a_peer(node_id="1", instance_id="edge")]
     runtime.stats.return_value = Stats("edge", "1", runs=Runs(last=7, ended=[], running=[], left_out=0))
     monkeypatch.setattr(feed, "INTERVAL_S", 0.0)

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from zmqagents._extras import importing_extra
 from zmqagents.cli.target import Target
-from zmqagents.runtime.api.client import ZmqAgentRuntime
+from zmqagents.runtime.api.client import ZmqAgentRuntime, failing_promptly
 
 
 async def serve(target: Target, agents: Sequence[str], *, timeout_s: float, wait_s: float) -> None:
@@ -23,4 +23,5 @@ async def serve(target: Target, agents: Sequence[str], *, timeout_s: float, wait
         from zmqagents.cli.mcp.server import ToolServer  # noqa: PLC0415
 
     async with ZmqAgentRuntime(**target.guest_settings()) as runtime:
-        await ToolServer(ToolCatalog(runtime, agents, timeout_s=timeout_s, wait_s=wait_s)).run()
+        with failing_promptly():
+            await ToolServer(ToolCatalog(runtime, agents, timeout_s=timeout_s, wait_s=wait_s)).run()

@@ -152,6 +152,7 @@ export class Cluster {
     this.atMs = 0;
     this.processes = new Map();
     this.gone = []; // {name, atMs}
+    this.absent = []; // former hosts of what no process hosts now
     this.runs = [];
     this.types = new Map();
     this.edges = new Map();
@@ -167,6 +168,7 @@ export class Cluster {
     this.name = sample.cluster;
     this.atMs = sample.at_ms;
     this.allowsActions = sample.allows_actions;
+    this.absent = sample.absent ?? [];
     const here = new Set();
     for (const reported of sample.processes) {
       here.add(reported.node);
@@ -319,7 +321,11 @@ export class Cluster {
     }
     for (const process of this.processes.values()) found.push(...process.diagnose());
     found.push(...this.queues.flatMap(alertsOf), ...this.hostFindings());
-    for (const departed of this.gone) {
+    for (const host of this.absent) {
+      const until = new Date(host.until_ms).toLocaleString("en", { weekday: "short", hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
+      found.push({ level: "warn", kind: "absent", weight: host.until_ms, title: `${host.process} ${host.fate === "died" ? "died" : "left the cluster"}:`, text: `it hosted ${host.hosted} until ${until}, and no process has taken over.` });
+    }
+    for (const departed of this.gone.filter(({ name }) => !this.absent.some((host) => host.process === name))) {
       const seconds = Math.round((this.atMs - departed.atMs) / 1_000);
       found.push({ level: "info", kind: "gone", weight: departed.atMs, title: `${departed.name} left the cluster`, text: `${seconds < 120 ? `${seconds} s` : duration(seconds)} ago.` });
     }
