@@ -15,7 +15,7 @@ from playwright.async_api import Browser, Page, Route, async_playwright, expect
 from tests.support import phases
 from tests.support.accessibility import contrast_violations
 from tests.support.browsers import launch_chromium
-from zmqagents.dashboard.feed import ClusterSample, ProcessSample
+from zmqagents.dashboard.feed import AbsentSample, ClusterSample, ProcessSample
 from zmqagents.dashboard.server import STATIC
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.entries import Entry
@@ -132,6 +132,15 @@ async def test_cluster_that_died_is_remembered(show: Show) -> None:
     await expect(page.get_by_role("status")).to_contain_text("edge left the cluster")
     await expect(page.get_by_role("status")).to_contain_text("field left the cluster")
     await expect(page.get_by_text("No processes in cluster shop")).to_be_visible()
+
+
+async def test_absent_hosts_are_named_once_with_their_fate(show: Show) -> None:
+    later = sample(1, stats(1, []))
+    later.absent = [AbsentSample("gpu", "model", BEGAN_MS, "died"), AbsentSample("garage", "box.garage", 0, "left")]
+    status = (await show([sample(0, stats(0, []), stats(0, [], "gpu")), later])).get_by_role("status")
+    await expect(status).to_contain_text(re.compile(r"gpu died: it hosted model until \w+ \d\d:\d\d:\d\d"))
+    await expect(status).to_contain_text("garage left the cluster: it hosted box.garage until")
+    await expect(status).not_to_contain_text("gpu left")
 
 
 async def test_tiles_fill_their_rows_at_any_width(show: Show) -> None:

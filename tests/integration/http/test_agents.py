@@ -8,9 +8,10 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.integration.http.servers import ASYNC, all_events, problem, stream
 from tests.integration.http.shop import SECRET, Order, Shop
-from tests.support.clusters import eventually
+from tests.support.clusters import eventually, within
 from tests.unit.runtime.serialization.test_validators import Fee, Price
 from zmqagents.http import user_key
+from zmqagents.runtime.calls import patience
 from zmqagents.runtime.serialization import registry, serializer
 from zmqagents.runtime.serialization.serializer import unreadable
 
@@ -210,3 +211,14 @@ async def test_types_without_a_declared_class_are_described(serve, worker, is_pi
         await worker.register_factory("late", lambda: Pinned(""))
     client = await serve(no_login=True)
     assert (await client.post("/agents/late/k/calls/Order", json=TEA)).json() == "/w=="
+
+
+async def test_call_whose_host_has_left_gets_a_503_promptly(serve, cluster, worker, monkeypatch):
+    short_s = 0.2
+    monkeypatch.setattr(patience, "DISCOVERY_TIMEOUT_S", short_s)  # so that it counts as the default
+    runtime = await cluster.host(discovery_timeout_s=short_s)
+    client = await serve(runtime)
+    assert (await client.post(f"{SHOP}/calls/Order", json=TEA)).is_success
+    await worker.stop()
+    await eventually(lambda: not runtime.peers())
+    assert problem(await within(client.post(f"{SHOP}/calls/Order", json=TEA))) == (503, "unavailable")

@@ -53,6 +53,7 @@ class Absence(Struct, frozen=True):
     """How long it had been absent when the entry was made or sent. Clocks differ, so no time of day travels."""
     started_ms: Uint = 0
     runner: str = ""
+    """The runner that has stopped it, which does so only to replace it. A crashed worker returns under its own name."""
     types: frozenset[str] = frozenset()
     instances: frozenset[AgentKey] = frozenset()
     subscriptions: tuple[SubscriptionEntry, ...] = ()
@@ -126,7 +127,7 @@ class AbsentHosts:
         is_gone = change.change in (MemberEvent.LEFT, MemberEvent.DIED)
         has_hosted = (change.previous or record).phase is not Phase.JOINING or record.phase is Phase.LEAVING
         if (is_gone or record.phase is Phase.LEAVING) and has_hosted and not record.guest:
-            self._add(_absence_of(record, has_died=change.change is MemberEvent.DIED))
+            self._add(_absence_of(record))
         self.prune()
 
     def merge(self, absences: Iterable[Absence]) -> None:
@@ -189,7 +190,7 @@ class AbsentHosts:
     def _current(self) -> list[_Entry]:
         """Return the entries, the latest first."""
         self.prune()
-        return sorted(reversed(self._entries.values()), key=attrgetter("since_ms"), reverse=True)
+        return sorted(self._entries.values(), key=attrgetter("since_ms"))[::-1]
 
     def _entry_of(self, agent: AgentKey) -> _Entry | None:
         return next((entry for entry in self._current() if entry.absence.had(agent)), None)
@@ -245,13 +246,15 @@ def agents_of(types: Iterable[str], instances: Iterable[AgentKey], source: str) 
     return sorted([*(f"{agent_type}/{source}" for agent_type in types), *instances])
 
 
-def _absence_of(record: Record, *, has_died: bool) -> Absence:
+def _absence_of(record: Record) -> Absence:
+    # A host that has begun to stop has left, even if its last record was lost, or came after the end of its link.
+    has_died = record.phase is Phase.ACTIVE
     return Absence(
         node=record.node_id,
         instance_id=record.instance_id,
         has_died=has_died,
         started_ms=record.started_ms,
-        runner=_runner_of(record),
+        runner="" if has_died else _runner_of(record),
         types=frozenset(name for name in record.types if not _TEAM_TYPE.search(name)),
         instances=record.pinned,
         subscriptions=tuple(record.subscriptions.values()),
@@ -279,9 +282,6 @@ def _succeeds(record: Record, absence: Absence) -> bool:
 
 
 def _is_reloaded_as(absence: Absence, record: Record) -> bool:
-    # A runner stops a worker only to replace it. One that has died is restarted under its own name.
-    if absence.has_died or not absence.runner:
-        return False
     return record.started_ms > absence.started_ms and RUNNER + absence.runner in record.features
 
 

@@ -58,7 +58,7 @@ async def test_call_event_and_job_wait_for_the_restart(wired, caller, state):
 
 @pytest.mark.parametrize(("timeout_s", "expected"), [(None, UndeliverableException), (1, CallTimeoutError)])
 async def test_call_names_the_instance_that_has_not_returned(wired, caller, timeout_s, expected):
-    with pytest.raises(expected, match=r"hosts the instance camera/garage \(forget\(\) may have") as raised:
+    with pytest.raises(expected, match=r"hosts the instance camera/garage.* until .*, and left") as raised:
         await caller.send_message("call", GARAGE, timeout_s=timeout_s)
     assert raised.value.executed is False
     assert "wait_for_agents" not in str(raised.value)
