@@ -14,7 +14,7 @@ import msgspec
 
 from tests.simulation.cluster.comparison import compare, simulator_of
 from tests.simulation.cluster.mutants import CHANGES
-from tests.simulation.cluster.plan import FAULTS, STORIES, Plan, plan_of
+from tests.simulation.cluster.plan import FAULTS, STORIES, Plan, plan_of, with_lenders
 from tests.simulation.cluster.runner import ROOT, Simulator
 
 EXAMPLE_CHARS = 200
@@ -25,6 +25,7 @@ def add_arguments(group):
     group.add_argument("--shrink", action="store_true", help="print the simplest plan that breaks the same rule")
     group.add_argument("--stories", type=_some_of(STORIES), default=STORIES, metavar="LIST", help=", ".join(STORIES))
     group.add_argument("--inject", type=_some_of(FAULTS), default=FAULTS, metavar="LIST", help=", ".join(FAULTS))
+    group.add_argument("--lenders", action="store_true", help="use state='cluster', and add faults of its lenders")
     group.add_argument("--mutant", choices=CHANGES, metavar="NAME", help=f"plant a bug: {', '.join(CHANGES)}")
     group.add_argument(
         "--compare", type=_commit, metavar="COMMIT", help="also fail if results, states or effects differ there"
@@ -34,7 +35,7 @@ def add_arguments(group):
 def is_asked_for(options):
     """Whether any of those arguments was given."""
     is_focused = (options.stories, options.inject) != (STORIES, FAULTS)
-    return bool(is_focused or options.plan or options.shrink or options.mutant or options.compare)
+    return bool(is_focused or options.lenders or options.plan or options.shrink or options.mutant or options.compare)
 
 
 def _commit(name):
@@ -64,6 +65,8 @@ def _some_of(known):
 def run(options, seeds):
     """Returns the exit status."""
     plans = [options.plan] if options.plan else [plan_of(seed, options.stories, options.inject) for seed in seeds]
+    if options.lenders:
+        plans = list(map(with_lenders, plans))
     jobs = min(options.jobs, len(plans))
     with Simulator(jobs) as simulator:
         if options.shrink:
@@ -130,7 +133,8 @@ def _arguments_for(seed, options):
         "--mutant": options.mutant,
         "--compare": options.compare,
     }
-    return "".join(f"{name} {value} " for name, value in given.items() if value is not None)
+    arguments = "".join(f"{name} {value} " for name, value in given.items() if value is not None)
+    return f"{arguments}--lenders " if options.lenders else arguments
 
 
 def _show_progress(text):

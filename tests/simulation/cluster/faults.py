@@ -7,12 +7,13 @@ import re
 
 from tests.simulation.cluster.fleet import RESTART_S
 from tests.simulation.cluster.incidents import Harm
-from tests.simulation.cluster.plan import HAND_OVER, PARTITIONS, RIFTS, STEP_END
+from tests.simulation.cluster.plan import HAND_OVER, LENDER_FAULTS, PARTITIONS, RIFTS, STEP_END
 from tests.simulation.cluster.store import SLOWDOWN, Outage, Trouble, text_of
 
 REPAIR_S = 5.0  # for idle processes to notice a failover
 AIM_S = 2.0  # then an aimed fault strikes without its write
 LAG_S = 3.5  # long enough for a reconnection, and too short for a withdrawal
+NOTICE_S = 5.0  # until a frozen lender is given up
 
 
 class Injector:
@@ -46,6 +47,8 @@ class Injector:
         self._kernel.after(AIM_S, strike)
 
     def _inject(self, fault, worker):
+        if fault.kind in LENDER_FAULTS and not self._fleet.lenders:  # shrinking has changed the engine
+            return
         self._kernel.note(f"FAULT {fault.kind} of {worker.process.name} for {fault.for_s} s")
         self._world.disturb_for(0 if fault.kind in RIFTS else fault.for_s)
         if fault.kind in PARTITIONS:
@@ -63,9 +66,10 @@ class Injector:
 
     def power_off(self, fault, worker):
         """Unlike after a kill, nobody refuses connections."""
-        is_replaced = self._world.plan.settings.new_address
+        is_replaced = self._world.plan.settings.new_address and not worker.lender_port
         self._network.partition({worker.machine}, math.inf if is_replaced else fault.for_s)
-        self.kill(fault, worker)
+        for one in self._fleet.lenders if worker.lender_port else [worker]:
+            self.kill(fault, one)
 
     def stop(self, fault, worker):
         self._fleet.stop(worker, fault.for_s)
@@ -78,6 +82,9 @@ class Injector:
     def freeze(self, fault, worker):
         self._incidents.add(Harm.FROZEN, worker.process, fault.for_s)
         self._network.freeze(worker.process, fault.for_s)
+        if worker.lender_port:
+            self._incidents.add(Harm.NO_STORE, None, min(fault.for_s, NOTICE_S))
+            self._fleet.note_unusable(worker, fault.for_s)
 
     def block(self, fault, worker):
         self._incidents.add(Harm.BLOCKED, worker.process, fault.for_s)
@@ -89,7 +96,8 @@ class Injector:
         worker.process.starved_iteration_s = _chosen((0.1, 0.7, 2.5), fault)
 
     def clock_step(self, fault, worker):
-        worker.machine.skew_s += _chosen((100, -100), fault) * fault.for_s
+        if not worker.lender_port:  # whose clock is the store's
+            worker.machine.skew_s += _chosen((100, -100), fault) * fault.for_s
 
     def scale_up(self, _fault, _worker):
         if not self._has_grown:
@@ -192,6 +200,8 @@ class Injector:
     def poor_link(self, fault, worker):
         self._incidents.add(Harm.POOR_LINK, worker.machine, fault.for_s)
         self._network.impair(worker.machine, fault.for_s)
+        if self._fleet.lenders:
+            self._incidents.add(Harm.SLOW_STORE, None if worker.lender_port else worker.machine, fault.for_s)
 
     def reset(self, _fault, worker):
         self._network.reset(worker.machine)
@@ -249,6 +259,8 @@ class Injector:
             self._kernel.after(0, lag)  # an aimed fault strikes within a request, which a replica gets whole
 
     def _outage(self, trouble, victim, duration_s):
+        if self._fleet.lenders:  # it is their disk's
+            victim = None
         self._kernel.note(f"the store is {trouble.name} for {'all' if victim is None else 'that worker'}")
         self._world.database.outages.append(Outage(trouble, victim, self._kernel.now_s + duration_s))
         if trouble is not Trouble.SLOW:
@@ -257,6 +269,51 @@ class Injector:
         self._incidents.add(Harm.SLOW_STORE, victim, duration_s)
         if (request_s := SLOWDOWN * self._world.database.latency_s) >= 1:  # a heartbeat waits behind several requests
             self._incidents.add(Harm.NO_STORE, victim, duration_s + request_s)
+
+    # -- lenders: an aimed fault strikes between their commit and its response ---------------------------------
+
+    def lender_killed(self, fault, _worker):
+        self.kill(fault, self._lender(fault))
+
+    def lender_powered_off(self, fault, _worker):
+        self.power_off(fault, self._lender(fault))
+
+    def lender_stopped(self, fault, _worker):
+        self.stop(fault, self._lender(fault))
+
+    def lender_reloaded(self, fault, _worker):
+        self._fleet.reload(self._lender(fault))
+
+    def lender_frozen(self, fault, _worker):
+        self.freeze(fault, self._lender(fault))
+
+    def lender_blocked(self, fault, _worker):
+        self.block(fault, self._lender(fault))
+
+    def lender_reset(self, _fault, _worker):
+        self._network.reset(self._fleet.box)
+
+    def lender_isolated(self, fault, _worker):
+        self._incidents.add(Harm.NO_STORE, None, fault.for_s)  # also of the machines that are added meanwhile
+        self._network.partition({self._fleet.box}, fault.for_s)
+
+    def lender_cut_off(self, fault, worker):
+        """From one worker."""
+        if not worker.lender_port:
+            self._cut_between(self._fleet.box, worker.machine, fault.for_s)
+
+    def lender_unheard(self, fault, worker):
+        """One worker's requests arrive, but the responses don't."""
+        if not worker.lender_port:
+            self._network.cut_one_way(self._fleet.box, worker.machine, fault.for_s)
+
+    def _lender(self, fault):
+        """Return the lender that has served the latest write, or for a quarter of the faults any."""
+        latest = self._world.sessions.latest_lender
+        serving = [one for one in self._fleet.lenders if latest in one.process.loops]
+        lender = _chosen(serving if serving and fault.target < 9 else self._fleet.lenders, fault)
+        self._kernel.note(f"the lender is {lender.process.name}")
+        return lender
 
 
 def _chosen(options, fault):

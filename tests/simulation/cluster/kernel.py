@@ -31,7 +31,7 @@ class Kernel:
         self.skipped_s = 0
         """How far all wall clocks have jumped; see ``days.py``."""
         self.current = None
-        """The process whose event loop is running."""
+        """The event loop that is running: a process, or a lender's thread."""
         self.processes = []
         self.callbacks = 0
         self.fingerprint = hashlib.blake2b(digest_size=8)
@@ -104,11 +104,14 @@ class ProcessEnvironment(environment.Environment):
     def host_name(self):
         return self._process.machine.name
 
+    def run_in_own_loop(self, main, name):
+        return self._process.start_thread(main)
 
-class Process(asyncio.AbstractEventLoop):
-    """A process and its event loop."""
 
-    def __init__(self, kernel, name, machine):
+class EventLoop(asyncio.AbstractEventLoop):
+    """The event loop of one thread."""
+
+    def __init__(self, kernel, name, machine, its_environment):
         self.kernel = kernel
         self.name = name
         self.machine = machine
@@ -121,7 +124,7 @@ class Process(asyncio.AbstractEventLoop):
         self.starved_until_s = 0.0
         """As with too little CPU time: each iteration of the event loop takes ``starved_iteration_s``."""
         self.starved_iteration_s = 0.0
-        self._environment = ProcessEnvironment(self)
+        self._environment = its_environment
         self._pace = kernel.random(f"pace of {name}")
         self._uptime_s = float(self._pace.randrange(1_000, 100_000))
         self._tasks = []
@@ -133,7 +136,6 @@ class Process(asyncio.AbstractEventLoop):
         self._serial = count()
         self._next_iteration_s = math.inf
         self._busy_until_s = 0.0
-        kernel.processes.append(self)
 
     @property
     def is_frozen(self):
@@ -269,3 +271,39 @@ class Process(asyncio.AbstractEventLoop):
     def call_exception_handler(self, context):
         if self.is_alive:
             self._errors.append(context.get("exception") or RuntimeError(context["message"]))
+
+
+class Process(EventLoop):
+    """A process and its main event loop. Its other threads die and freeze with it, but are not blocked with it."""
+
+    def __init__(self, kernel, name, machine):
+        self.kernel, self.name = kernel, name  # which the environment reads
+        super().__init__(kernel, name, machine, ProcessEnvironment(self))
+        self.loops = [self]
+        """Those of all its threads."""
+        kernel.processes.append(self)
+
+    def freeze(self, duration_s):
+        for loop in self.loops:
+            loop.frozen_until_s = max(loop.frozen_until_s, self.kernel.now_s + duration_s)
+
+    def start_thread(self, main):
+        """Run ``main`` on another event loop, and return a future of its end."""
+        thread = EventLoop(self.kernel, f"{self.name}/{len(self.loops)}", self.machine, self._environment)
+        thread.frozen_until_s = self.frozen_until_s
+        self.loops.append(thread)
+        self.on_death.append(thread.kill)
+        ended = self.create_future()
+
+        async def run():
+            try:
+                await main()
+            finally:
+                thread.kill()
+                self.post(ended.set_result, None)
+
+        thread.spawn(run())
+        return ended
+
+    def unhandled(self):
+        return [error for loop in self.loops for error in EventLoop.unhandled(loop)]

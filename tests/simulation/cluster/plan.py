@@ -85,12 +85,23 @@ CRASHES = ("kill", "kill_all", "power_off", "freeze", "stop_then_kill")
 crashed three processes". ``scenarios/poison.py`` covers the third."""
 PERMANENT = ("store_lost_for_good", "isolate_for_good")
 """The other workers must suffice, so a plan has at most one."""
-PARTITIONS = ("isolate", "isolate_client", "split", "cut_pair", "cut_one_way")
+WORKER_PARTITIONS = ("isolate", "isolate_client", "split", "cut_pair", "cut_one_way")
+LENDER_CRASHES = ("lender_killed", "lender_powered_off", "lender_frozen")
+LENDER_PARTITIONS = ("lender_isolated", "lender_cut_off", "lender_unheard")
+LENDER_FAULTS = (
+    *LENDER_CRASHES,
+    *LENDER_PARTITIONS,
+    *("lender_stopped", "lender_reloaded", "lender_blocked", "lender_reset"),
+)
+"""Only ``with_lenders`` adds them."""
+PARTITIONS = (*WORKER_PARTITIONS, *LENDER_PARTITIONS)
+SERVER_FAULTS = ("store_lost", "store_lost_for_good", "store_lags", "failover")
+"""They need a connection to the store apart from the cluster's, or a replica."""
 FAULTS = (
     *CRASHES,
     *PERMANENT,
     *("stop", "deploy", "upgrade", "rollback", "scale_up", "block", "starve", "clock_step"),
-    *PARTITIONS,
+    *WORKER_PARTITIONS,
     "reset",
     *("store_down", "store_lost", "store_hangs", "store_lags", "store_slow", "store_full", "failover"),
     *RIFTS,
@@ -122,6 +133,7 @@ class Settings(_Data):
     workers: int = 2
     clients: int = 1
     engine: str = "server"
+    """Or ``file``, which all processes open, or ``cluster``: they borrow it."""
     client_store: bool = False
     """Whether clients have the store too, as web servers often do."""
     store_ms: float = 3
@@ -146,6 +158,12 @@ class Settings(_Data):
     """Whether the slowest workers have a lower weight."""
     ordered_ids: bool = False
     """Whether node ids ascend with start times, as Python's do. Random ids come in any order."""
+    lenders: int = 1
+    """How many processes have the file, if the engine is ``cluster``. They share a machine."""
+    lender_works: bool = False
+    """Whether one of them is the first worker."""
+    free_ports: bool = False
+    """Whether only they have fixed ports, and so are the only seeds."""
 
     @property
     def is_crowded(self):
@@ -247,6 +265,29 @@ def plan_of(seed, stories=STORIES, faults=FAULTS):
         poor = Fault(POOR_LINK, round(draw.uniform(0, ACTIVE_S), 2), draw.choice([12, 35]), target=draw.randrange(12))
         plan = replace(plan, faults=tuple(sorted((poor, *plan.faults), key=lambda fault: fault.at_s)))
     return plan
+
+
+def with_lenders(plan):
+    """The plan with ``state="cluster"``. If it has faults, some more of them strike the lenders."""
+    draw = random.Random(f"lenders {plan.seed}")
+    faults = [fault for fault in plan.faults if fault.kind not in SERVER_FAULTS]
+    kinds = draw.sample(LENDER_FAULTS, draw.randint(1, 3))
+    for _ in range(draw.randint(2, 4) if plan.faults else 0):
+        aim = draw.choice([one for one in AIMS if one != STEP_END])
+        at_s = round(draw.uniform(0, ACTIVE_S + 2), 2)
+        faults.append(Fault(draw.choice(kinds), at_s, draw.choice([0.3, 2, 4, 8, 12, 22]), draw.randrange(12), aim))
+    # A lender that works counts its crashes, and no other worker could do without it for good.
+    crashes = sum(fault.kind in (*CRASHES, *LENDER_CRASHES) for fault in faults)
+    crashes += any(story.variant == "script is killed" for story in plan.stories)
+    may_work = crashes <= 2 and not any(fault.kind in (*PERMANENT, *RIFTS) for fault in faults)
+    settings = replace(
+        plan.settings,
+        engine="cluster",
+        lenders=draw.choice([1, 1, 2]),
+        lender_works=draw.random() < 0.6 and may_work,
+        free_ports=draw.random() < 0.5,
+    )
+    return replace(plan, settings=settings, faults=tuple(sorted(faults, key=lambda fault: fault.at_s)))
 
 
 def _with_rift(draw, plan, kind):

@@ -16,6 +16,7 @@ from tests.simulation.cluster.fleet import Fleet
 from tests.simulation.cluster.incidents import Harm, Incidents
 from tests.simulation.cluster.internals import Kind, limit_scheduler, set_dormancy, set_node_ids, watch_queues
 from tests.simulation.cluster.kernel import Kernel
+from tests.simulation.cluster.lent_file import Sessions
 from tests.simulation.cluster.movers import Trips
 from tests.simulation.cluster.network import Network
 from tests.simulation.cluster.oracle import Oracle, Waiver
@@ -60,6 +61,7 @@ class World:
         self.network = Network(self.kernel, settings.network_ms / 1_000)
         self.database = Database(self.kernel, settings.store_ms / 1_000)
         self.oracle = Oracle(self.kernel)
+        self.sessions = Sessions(self.oracle)
         self.incidents = Incidents(self.kernel)
         self.oracle.may_withdraw = self.incidents.may_withdraw
         self.oracle.may_have_lacked_hosts = self.may_have_lacked_hosts
@@ -130,6 +132,7 @@ class World:
         oracle.check(kernel.callbacks < MAX_CALLBACKS, "spins", f"{kernel.callbacks} callbacks in {kernel.now_s:.0f} s")
         if not self.incidents.between(Harm.NO_STORE | Harm.SLOW_STORE, 0):
             oracle.check(not self.database.reconnected, "healthy store times out", ", ".join(self.database.reconnected))
+            oracle.check(not (failed := self.sessions.with_failures()), "healthy lender fails", ", ".join(failed))
         for rule, examples in self._open_work().items():
             oracle.check(False, rule, ", ".join(examples))
             if rule in oracle.violations:  # the others usually follow from it
