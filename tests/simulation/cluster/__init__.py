@@ -4,11 +4,12 @@ A seed becomes a *plan*: settings, the stories of some users, and faults. The pl
 without. Both runs must satisfy the oracle, finish all their work, and show the users the same results.
 
 ===============  ====================================================================================================
-``kernel``       The clock, and an event loop for each process. A killed process is never run again.
+``kernel``       The clock, and an event loop for each process or thread. A killed process is never run again.
 ``network``      TCP and ZMTP: latency, partitions, heartbeat timeouts and refusals.
 ``store``        The product's SQL in memory, behind both kinds of engine, with outages, late writes and a replica.
+``lent_file``    The same data as the file of ``state="cluster"``, and the rules of its borrowers' sessions.
 ``plan``         What a seed stands for, and the simpler plans that shrinking tries.
-``fleet``        Workers under a supervisor, and clients.
+``fleet``        Workers and lenders under a supervisor, and clients.
 ``faults``       Injects a plan's faults, mostly between a chosen write and its response.
 ``incidents``    What the faults did, to whom and when, and which waivers follow.
 ``failovers``    What the oracle expects after a lagging replica has taken over.
@@ -31,7 +32,7 @@ The product has two seams for this: ``_platform/environment.py`` and ``ZmqAgentR
 reproducible bit for bit. Each link and each process has its own random stream, so that removing one fault from a plan
 leaves the rest of its run nearly as it was.
 
-Not simulated: libzmq, Lua and PostgreSQL's statements, the previous release, and agent frameworks.
+Not simulated: libzmq, Lua and PostgreSQL's statements, SQLite's locks, the previous release, and agent frameworks.
 ``tools/chaos`` and the integration tests cover those on real processes.
 
 *Rejected:* existing virtual event loops. They share one loop between all nodes, so that a crash has to cancel tasks,

@@ -72,7 +72,7 @@ class LentFile:
 
 
 class Tables(SqliteTables):
-    """Shows each write to the oracle as one of its borrower, whose session a lender reads before and writes after it."""
+    """Shows each write to the oracle as its borrower's, whose session a lender reads before it and writes after it."""
 
     def __init__(self, database, sessions):
         super().__init__(database.db, database.now_us())

@@ -1,4 +1,4 @@
-"""Planted bugs in the durable layer and the passing on of work, each of which the simulation has to find.
+"""Planted bugs in the durable layer, the passing on of work and a lender's sessions. The simulation has to find each.
 
 A mutant replaces one function, and imitates a plausible mistake. One that no seed catches shows a gap in the stories,
 the faults or the oracle. ``tools/simulate --mutant NAME`` plants one.
@@ -7,13 +7,14 @@ the faults or the oracle. ``tools/simulate --mutant NAME`` plants one.
 from __future__ import annotations
 
 import asyncio
+import operator
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from tests.simulation.cluster.plan import SAVED, WORKFLOWS, Fault, Plan, Story, plan_of
+from tests.simulation.cluster.plan import SAVED, WORKFLOWS, Fault, Plan, Settings, Story, plan_of
 from zmqagents import Job
 from zmqagents.protocol.agents.activations import ActivationDirectory
 from zmqagents.runtime.activations.rollback import Rollbacks
@@ -40,7 +41,7 @@ from zmqagents.runtime.limits.following import Follower, MessageKind
 from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.limits.sharing import WorkSharing
-from zmqagents.state import recovery
+from zmqagents.state import lent, recovery
 from zmqagents.state.records import Transaction
 
 HUNTED_SEEDS = 60
@@ -81,6 +82,28 @@ def killed(workflow, aim):
 def saga(*moves):
     """Return plans with one saga and no fault. They differ in their timing."""
     return [Plan(seed, (Story("saga", "saga0", moves=moves),)) for seed in range(HUNTED_SEEDS)]
+
+
+def two_lenders(fault, aim):
+    """Return plans in which jobs go on at a second lender after this fault of the first."""
+    settings = Settings(workers=1, engine="cluster", lenders=2)
+    stories, faults = (Story("jobs", "jobs0", count=6, gap_s=0.2),), (Fault(fault, 0.3, for_s=6, aim=aim),)
+    return [Plan(seed, stories, faults, settings) for seed in range(HUNTED_SEEDS)]
+
+
+def overlook_session(is_overlooked):
+    """The lender takes the stored number for a lower one, if it compares like this with the request's."""
+
+    def wrap(original):
+        def session_of(request, tables):
+            session = original(request, tables)
+            if request.number and is_overlooked(session.version, request.number):
+                return session._replace(version=request.confirmed)
+            return session
+
+        return session_of
+
+    return wrap
 
 
 def replace_nothing(decide_patch):
@@ -281,6 +304,20 @@ MUTANTS = {
     ),
     "calls_move_before_their_agent": Mutant(
         ActivationDirectory, "holds_stub", returning(False), saved("calls_outrun_their_agent"), "calls out of order"
+    ),
+    "retry_is_applied_again": Mutant(
+        lent,
+        "_session_of",
+        overlook_session(operator.eq),
+        two_lenders("lender_killed", " running "),
+        "retried write is applied again",
+    ),
+    "abandoned_write_is_applied": Mutant(
+        lent,
+        "_session_of",
+        overlook_session(operator.gt),
+        two_lenders("lender_frozen", None),
+        "abandoned write is applied",
     ),
 }
 

@@ -1,0 +1,81 @@
+"""A client keeps calling a persisted agent on a borrower, while something happens to the lender."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from autogen_core import AgentId
+
+from tests.simulation.cluster.agents import Item, Tally
+from tests.simulation.cluster.oracle import TRANSIENT
+from tests.simulation.cluster.plan import Settings
+from tests.simulation.cluster.scenarios.scenario import Scenario
+
+AGENT = AgentId("tally", "a")
+WARM_S = 2  # after which a borrower would also ask the lender's event loop
+GAP_S = 0.25
+BEFORE_ALL_S = 1e-9
+
+
+class Lending(Scenario):
+    agent_type = AGENT.type
+
+    def __init__(self, *, lenders=1, free_ports=False, **options):
+        self.settings = Settings(workers=1, engine="cluster", lenders=lenders, free_ports=free_ports)
+        super().__init__(**options)
+
+    async def register(self, runtime, _release):
+        await Tally.register(runtime, AGENT.type, partial(Tally, self))
+
+    async def call(self, client, item_id):
+        """Return the name of the error, or an empty string, and how long the call has taken."""
+        began_s = self.kernel.now_s
+        try:
+            with self.oracle.calling(item_id):
+                position = await client.send_message(Item(item_id), AGENT)
+        except TRANSIENT as error:
+            return type(error).__name__, self.kernel.now_s - began_s
+        self.oracle.expect_effect(AGENT, item_id, position)
+        self.oracle.check(item_id in self.oracle.effects[str(AGENT)], "response precedes its commit", item_id)
+        return "", self.kernel.now_s - began_s
+
+
+class TroubledLender(Lending):
+    """The ``faults`` strike between a call's commit and its response. Calls go on for ``calls_s``."""
+
+    def __init__(self, *, faults, for_s, calls_s, has_firewall=False, **options):
+        super().__init__(**options)
+        self._faults = faults
+        self._for_s = for_s
+        self._calls_s = calls_s
+        self.network.admits_free_ports = not has_firewall
+
+    async def play(self, client):
+        await self.call(client, "first")
+        await asyncio.sleep(WARM_S)
+        for kind in self._faults:
+            self.inject(kind, self._for_s, aim=f"state {AGENT}")
+        until_s, calls = self.kernel.now_s + self._calls_s, []
+        while self.kernel.now_s < until_s:
+            calls.append(await self.call(client, f"call{len(calls)}"))
+            await asyncio.sleep(GAP_S)
+        return {
+            "errors": [error for error, _ in calls],
+            "durations_s": [duration_s for _, duration_s in calls],
+            "lenders": [one.process.name for one in self.fleet.lenders],
+        }
+
+
+class LateLender(Lending):
+    """The lender's machine boots ``late_s`` after the others."""
+
+    def __init__(self, *, late_s, **options):
+        super().__init__(**options)
+        self.kernel.at(BEFORE_ALL_S, lambda: self.inject("lender_powered_off", late_s))
+
+    async def play(self, client):
+        [worker] = self.fleet.workers
+        started_s = self.kernel.now_s
+        error, _ = await self.call(client, "first")
+        return {"started_s": started_s, "worker": worker.process.name, "error": error}

@@ -1,0 +1,94 @@
+"""``state="cluster"``, with the product's borrowers, lenders, store nodes and sessions."""
+
+import os
+
+import pytest
+
+from tests.simulation.cluster.plan import LENDER_FAULTS, plan_of, with_lenders
+from tests.simulation.cluster.scenarios.lending import LateLender, TroubledLender
+from tests.support.effort import soak
+
+pytestmark = pytest.mark.slow
+
+FIXED_SEEDS = (5, 14, 18, 26)
+"""Together they have every fault and setting of lenders."""
+FRESH_SEEDS = 20
+PROMPT_S = 0.1
+
+
+def seeds(count):
+    return pytest.mark.parametrize("seed", [0, *soak(*range(1, count))])
+
+
+def calls_during(simulator, *faults, **options):
+    outcome = simulator.run_scenario(TroubledLender, faults=faults, **options)
+    assert outcome.violations == {}
+    return outcome.seen
+
+
+@seeds(10)
+@pytest.mark.parametrize("faults", [["lender_blocked"], ["lender_blocked", "lender_reset"]], ids="+".join)
+def test_blocked_lender_delays_no_commit(simulator, seed, faults):
+    seen = calls_during(simulator, *faults, seed=seed, for_s=15, calls_s=14)
+    assert set(seen["errors"]) == {""}
+    assert max(seen["durations_s"]) < PROMPT_S * len(faults)
+
+
+@seeds(10)
+@pytest.mark.parametrize("has_firewall", [False, True], ids=["store node", "firewall"])
+def test_reload_of_the_lender_fails_no_call(simulator, seed, has_firewall):
+    seen = calls_during(simulator, "lender_reloaded", seed=seed, for_s=0, calls_s=4, has_firewall=has_firewall)
+    assert seen["lenders"] == ["lender.3"]
+    assert set(seen["errors"]) == {""}
+    assert max(seen["durations_s"]) < (1.5 if has_firewall else PROMPT_S)
+
+
+@seeds(10)
+@pytest.mark.parametrize("fault", ["lender_killed", "lender_frozen"])
+def test_second_lender_takes_over_a_commit_whose_response_was_lost(simulator, seed, fault):
+    seen = calls_during(simulator, fault, seed=seed, lenders=2, for_s=8, calls_s=10)
+    assert set(seen["errors"]) == {""}
+
+
+@seeds(10)
+@pytest.mark.parametrize("fault", ["lender_killed", "lender_frozen", "lender_powered_off"])
+def test_calls_raise_after_five_seconds_of_an_outage_and_work_after_it(simulator, seed, fault):
+    seen = calls_during(simulator, fault, seed=seed, for_s=8, calls_s=12)
+    assert set(seen["errors"]) == {"StateError", ""}
+    assert (seen["errors"][0], seen["errors"][-1]) == ("StateError", "")
+    assert 5 <= seen["durations_s"][0] < 5.5
+
+
+@seeds(10)
+def test_short_outage_fails_no_call(simulator, seed):
+    seen = calls_during(simulator, "lender_killed", seed=seed, for_s=3, calls_s=5)
+    assert set(seen["errors"]) == {""}
+
+
+@seeds(10)
+@pytest.mark.parametrize("free_ports", [False, True], ids=["fixed ports", "free ports"])
+def test_borrower_that_starts_first_waits_for_the_lender(simulator, seed, free_ports):
+    outcome = simulator.run_scenario(LateLender, seed=seed, late_s=20, free_ports=free_ports)
+    assert outcome.violations == {}
+    assert (outcome.seen["worker"], outcome.seen["error"]) == ("w0.0", "")
+    assert 20 < outcome.seen["started_s"] < 23
+
+
+@pytest.mark.parametrize("seed", FIXED_SEEDS)
+def test_seed(simulator, seed):
+    violations = simulator.run(with_lenders(plan_of(seed))).violations
+    assert violations == {}, f"see tools/simulate --seed {seed} --lenders --trace"
+
+
+def test_fixed_seeds_have_every_fault_and_setting_of_lenders():
+    plans = [with_lenders(plan_of(seed)) for seed in FIXED_SEEDS]
+    assert {fault.kind for plan in plans for fault in plan.faults} >= set(LENDER_FAULTS)
+    for name in ("lenders", "lender_works", "free_ports"):
+        assert len({getattr(plan.settings, name) for plan in plans}) == 2
+
+
+@pytest.mark.parametrize("_batch", soak(*range(10)))
+def test_fresh_seeds(simulator, _batch):
+    first = int.from_bytes(os.urandom(4), "big")
+    reports = {seed: simulator.run(with_lenders(plan_of(seed))) for seed in range(first, first + FRESH_SEEDS)}
+    assert {seed: report.violations for seed, report in reports.items() if report.violations} == {}
