@@ -16,7 +16,7 @@ from zmqagents import __version__
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-IN_CI = ("office", "claims", "helpdesk", "payloads", "used_ids", "followers")
+IN_CI = ("office", "claims", "helpdesk", "payloads", "used_ids", "followers", "lent_file")
 
 
 def play(source, scenario, scene):

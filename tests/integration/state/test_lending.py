@@ -225,7 +225,7 @@ async def test_sleeping_lender_is_an_outage_that_loses_nothing(cluster, store, l
     laptop = await cluster.host(Tally, state="cluster", seeds=[seed])
     assert await count(laptop) == 1
     box.signal(signal.SIGSTOP)
-    with pytest.raises(StateError, match="cluster: "):
+    with pytest.raises(StateError, match="the cluster's store: "):
         await laptop.send_message(Increment(1), TALLY, message_id="second")
     box.signal(signal.SIGCONT)
     assert await count_once_the_store_is_back(laptop) in (1, 2)

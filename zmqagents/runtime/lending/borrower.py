@@ -15,7 +15,6 @@ from zmqagents.runtime.lending.store_node import NodeSettings
 from zmqagents.state.borrowed import BorrowedEngine, Lender
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.server import UnavailableError
-from zmqagents.state.urls import CLUSTER
 
 logger = Log()
 
@@ -53,11 +52,6 @@ class _Connection:
             if self.joining is None or not self.joining.done():
                 return None
             self.joining.result()
-            if user := node.server_user():
-                raise ConfigError(
-                    f"only an SQLite file is lent, but the store of {user} is Redis or PostgreSQL: give this process"
-                    " the same URL"
-                )
         return node.choose(identity, place, excluded)
 
     async def ask(self, lender: Lender, request: bytes) -> bytes:
@@ -78,7 +72,7 @@ class BorrowedStore(GroupCommit):
     def __init__(self, settings: NodeSettings) -> None:
         self._connection = _Connection(settings)
         self._borrowed = BorrowedEngine(self._connection)
-        super().__init__(self._borrowed, CLUSTER)
+        super().__init__(self._borrowed, "the cluster's store")
 
     async def wait_for_lender(self, config: RuntimeConfig, *, may_wait: Callable[[], bool]) -> None:
         """Wait with the settings of a starting runtime. Raises ConfigError, or StoreError once it may not wait."""
@@ -99,19 +93,15 @@ class BorrowedStore(GroupCommit):
     async def _wait(self, node: BorrowingNode, may_wait: Callable[[], bool]) -> None:
         identity = self._borrowed.identity
         warn_at_s = node.driver.now_s + FIRST_WARNING_S
-        while self._choose(identity) is None:
+        while self._connection.choose(identity, "", ()) is None:
+            if refusal := node.server_refusal():
+                raise ConfigError(f"state='cluster': {refusal}")
             if not may_wait():
                 raise StoreError(f"{self.name}: {node.why_none(identity)}", committed=False)
             if node.driver.now_s >= warn_at_s:
                 warn_at_s = node.driver.now_s + WARNING_S
-                logger.warning("store-awaited", "state='cluster': the start waits, since %s", node.why_none(identity))
+                logger.warning("store-awaited", "the start waits for %s: %s", self.name, node.why_none(identity))
             await asyncio.sleep(_POLL_S)
-
-    def _choose(self, identity: str) -> Lender | None:
-        try:
-            return self._connection.choose(identity, "", ())
-        except ConfigError as error:
-            raise ConfigError(f"state={self.name!r}: {error}") from None
 
     def meet(self, member: Record) -> None:
         """Connect the store node to this process's member, through which it hears of lenders that come back."""

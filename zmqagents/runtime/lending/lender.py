@@ -45,6 +45,7 @@ class LendingNode(StoreNode):
     def on_incoming(
         self, peer: NodeId, pending_ack: PendingAck | None, frame: f.Request | f.Event | f.Agent | f.Cancel
     ) -> None:
+        """Serve a store request, or refuse any other."""
         if isinstance(frame, f.Agent) and frame.operation == f.Operation.STORE_REQUEST and not self._is_closing:
             self._store.submit(frame.payload).add_done_callback(partial(self._reply, peer, frame.call_id))
         else:

@@ -130,13 +130,17 @@ class BorrowingNode(StoreNode):
         if self._latest is not None:
             return f"{self._latest.label} has lent it, and is gone: {LENDER_ADVICE}"
         advice = f"no member lends an SQLite file: {LENDER_ADVICE}"
-        return f"{advice}. {self.cluster.explain_missing_peer()}".strip()
+        return self.server_refusal() or f"{advice}. {self.cluster.explain_missing_peer()}".strip()
 
-    def server_user(self) -> str:
-        """Return the name of a member whose store is a database server, unless a lender is known; else empty."""
-        members = () if self._lenders else self.node.membership.live()
-        users = (one for one in members if any(name.startswith(REPAIRS_STORE) for name in one.features))
-        return next((one.instance_id for one in users if not one.guest), "")
+    def server_refusal(self) -> str:
+        """Return why no lender will come if the cluster's store is a database server; else empty."""
+        for member in () if self._lenders else self.node.membership.live():
+            if not member.guest and any(name.startswith(REPAIRS_STORE) for name in member.features):
+                return (
+                    f"only an SQLite file is lent, but the store of {member.instance_id} is Redis or PostgreSQL: give"
+                    " this process the same URL"
+                )
+        return ""
 
     def records_of_lenders(self) -> list[Record]:
         """Return the records of the lenders."""
