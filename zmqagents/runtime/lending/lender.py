@@ -7,6 +7,7 @@ import hashlib
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from zmqagents._logging import Log
@@ -38,7 +39,8 @@ class LendingNode(StoreNode):
     """The store node of a lender. It has an event loop to itself, which SQLite's calls may block."""
 
     def __init__(self, settings: NodeSettings, loan: Loan) -> None:
-        super().__init__(settings.without_ports(), _feature_of(loan))
+        config = replace(settings.without_ports().config, discovery="none")  # its member introduces it to the others
+        super().__init__(settings._replace(config=config), _feature_of(loan))
         self._store = LentStore(loan.connect(may_block=True))
         self._is_closing = False
 
