@@ -1,4 +1,4 @@
-"""Two copies of a store are reported on every engine. Only those of an SQLite file stop a type."""
+"""A copy is another store, on every engine."""
 
 import asyncio
 import sqlite3
@@ -10,10 +10,10 @@ import redis
 from tests.support import commands
 from tests.support.accounts import Account, deposit, doctor_on_stores
 from tests.support.clusters import endpoint_of, eventually
-from tests.support.mistakes import COPIED_STORE, messages_named
 from tests.support.replication import sql
+from tests.unit.runtime.wired import introduce
 from zmqagents.cli.checks.findings import Severity
-from zmqagents.errors import PolicyConflictError
+from zmqagents.errors import ConfigError
 from zmqagents.runtime.durable.hosts import copies, heartbeats
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -54,7 +54,7 @@ def stores(request, tmp_path):
             sql(admin, f"DROP DATABASE IF EXISTS {name} WITH (FORCE)")
 
 
-async def test_copy_is_logged_and_fails_the_doctor_until_its_host_stops(cluster, stores, caplog):
+async def test_copy_is_refused_or_yields_and_fails_the_doctor(cluster, stores):
     original, copied, copy = stores
     earlier = await cluster.host(Account, state=original)
     await deposit(earlier, 100)
@@ -62,18 +62,18 @@ async def test_copy_is_logged_and_fails_the_doctor_until_its_host_stops(cluster,
     await asyncio.to_thread(copy)
 
     first = await cluster.host(Account, state=original)
-    second = await cluster.host(Account, state=copied)
-    await eventually(lambda: len(messages_named(caplog, COPIED_STORE)) == 2)
+    with pytest.raises(ConfigError, match="is a copy of the store of"):
+        await cluster.host(Account, state=copied)
+    second = await cluster.host(Account, state=copied, seeds=[])
+    await deposit(second, 1)
+    await introduce(first, second)
+    await eventually(lambda: "memory" in [peer.store for peer in first.peers()])
     doctor = await commands.run(
         "doctor", "--cluster", cluster.name, "--discovery", "none", "--seed", endpoint_of(first)
     )
     assert doctor.status == 1
     assert "fail  stores: two copies of one store" in doctor.stdout
-    if original.startswith("sqlite"):
-        with pytest.raises(PolicyConflictError):
-            await deposit(first, 0)
-    else:
-        assert set(await deposit(first, 0)) == {100}
+    assert set(await deposit(second, 0)) == {100}
 
     await second.stop()
     await eventually(lambda: not first.peers())

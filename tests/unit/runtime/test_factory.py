@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import inspect
 from typing import Any
+from unittest import mock
 
 import pytest
 from autogen_core import DefaultTopicId
 
+from tests.support.accounts import Account
 from tests.support.agents import Echo, agent
 from tests.support.clusters import new_name, within
 from zmqagents import ConfigError, ZmqAgentRuntime, create_distributed_runtime
+from zmqagents.config import RuntimeConfig
 from zmqagents.keys import make_key
 from zmqagents.state import default_url
 from zmqagents.state.urls import file_of
@@ -85,18 +88,51 @@ def test_states_persist_in_a_cluster_file_on_a_single_machine(
     assert create_distributed_runtime(cluster="shop").config.state is None
 
 
-async def test_states_are_in_memory_with_a_warning_if_others_may_join(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.fixture
+def without_state(monkeypatch, tmp_path):
     monkeypatch.delenv("ZMQAGENTS_STATE", raising=False)
-    runtime = create_distributed_runtime(cluster=new_name(), seeds=["tcp://10.0.0.5:7000"])
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+
+
+@pytest.mark.usefixtures("without_state")
+@pytest.mark.parametrize("has_file", [True, False])
+@pytest.mark.parametrize("settings", [{"cluster_key": make_key()}, {"seeds": ["tcp://10.0.0.5:7000"]}], ids=min)
+async def test_persisted_type_is_refused_if_other_machines_may_join(settings, has_file):
+    if has_file:
+        file_of(default_url("shop")).touch()
+    runtime = create_distributed_runtime(cluster="shop", **settings)
+    with pytest.raises(ConfigError, match="agent type 'account' is persisted") as refused:
+        await Account.register(runtime, "account", Account)
+    for way_out in (default_url("shop"), "cluster", "memory"):
+        assert f"ZMQAGENTS_STATE={way_out} " in str(refused.value)
+    with pytest.raises(ConfigError, match="is persisted"):
+        await Account().register_instance(runtime, agent("account"))
+
+
+@pytest.mark.usefixtures("without_state")
+async def test_persisted_class_behind_a_factory_is_refused_before_it_handles_a_call():
+    with mock.patch.object(RuntimeConfig, "is_local", False):
+        runtime = create_distributed_runtime(cluster=new_name(), listen="loopback", discovery="none")
+    await runtime.register_factory("account", lambda: Account())  # noqa: PLW0108 - it hides the class
+    async with runtime:
+        with pytest.raises(ConfigError, match="is persisted"):
+            await within(runtime.send_message(1, agent("account")))
+
+
+@pytest.mark.usefixtures("without_state")
+@pytest.mark.parametrize("state", ["memory", "cluster", "sqlite:{}/shop.db"])
+async def test_each_way_out_lets_a_cluster_with_a_key_host_a_persisted_type(monkeypatch, tmp_path, state):
+    monkeypatch.setenv("ZMQAGENTS_STATE", state.format(tmp_path))
+    await Account.register(create_distributed_runtime(cluster="shop", cluster_key=make_key()), "account", Account)
+
+
+@pytest.mark.usefixtures("without_state")
+async def test_types_that_are_not_persisted_need_no_store_if_other_machines_may_join(caplog):
+    runtime = create_distributed_runtime(cluster="shop", cluster_key=make_key(), placements={"account": "random"})
+    await Echo.register(runtime, "echo", Echo)
+    await Account.register(runtime, "account", Account)
     assert runtime.config.state is None
-    assert not caplog.messages  # a caller needs no store
-    for name in ("first", "second"):
-        await Echo.register(runtime, name, Echo)
-    [warning] = caplog.messages
-    assert "Set ZMQAGENTS_STATE to a store that all of them reach" in warning
-    assert "sqlite:" not in warning
+    assert not caplog.messages
 
 
 async def test_warning_names_the_default_store_that_a_key_has_dropped(monkeypatch, caplog, tmp_path):

@@ -15,7 +15,7 @@ from unittest import mock
 
 import pytest
 
-from tests.support.clusters import Cluster, node_of
+from tests.support.clusters import Cluster, endpoint_of, eventually, joined_peers, node_of
 from tests.support.internals import lifecycle_of
 from tests.twins.clock import VirtualLoop
 from tests.twins.transport import MemoryHub
@@ -48,6 +48,12 @@ class WiredCluster(Cluster):
     def stop_heartbeats(self, runtime: ZmqAgentRuntime) -> None:
         """It no longer shows in the store that it is alive."""
         lifecycle_of(runtime).running.durable.liveness._store = None
+
+
+async def introduce(one: ZmqAgentRuntime, other: ZmqAgentRuntime) -> None:
+    """Let two runtimes that have started apart find each other."""
+    lifecycle_of(one).running.driver.peer_discovered([endpoint_of(other)], None)
+    await eventually(lambda: joined_peers(one) and joined_peers(other))
 
 
 def delay(source: ZmqAgentRuntime, destination: ZmqAgentRuntime, delay_s: float) -> None:

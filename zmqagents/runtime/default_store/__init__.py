@@ -1,4 +1,4 @@
-"""The default store of the unnamed cluster, which belongs to the first folder that uses it.
+"""The default store. That of the unnamed cluster belongs to the first folder that uses it.
 
 A process uses the store once it hosts a persisted type or stores work. Its folder then becomes the *owner*, or else it
 is refused. A store of an earlier release has data but no owner. Hosting a type that has work there counts as a use, and

@@ -9,19 +9,16 @@ from typing import Any
 
 from zmqagents.errors import ConfigError
 from zmqagents.folder import UNNAMED, Folder
+from zmqagents.runtime.default_store.contents import reads_of_data, reads_of_work, stores_data
 from zmqagents.runtime.default_store.places import OWNER, PATHS, Place, projects_of
 from zmqagents.runtime.default_store.visitors import Prefix, Shown
 from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in
 from zmqagents.runtime.schema import (
     ANNOUNCEMENT,
     BACKFILL,
-    HEARTBEAT,
-    MESSAGE,
-    RATE,
     REMINDER_ROWS,
     SUBSCRIPTIONS,
     TOTAL,
-    USAGE,
     USAGE_SCAN,
     blocked_queue_of,
     markers_of,
@@ -38,17 +35,10 @@ from zmqagents.state.urls import url_of
 
 _HOSTED = f"{INTERNAL}hosted/"  # a queue; with a type that the folder has hosted, the key
 
-_BOOKKEEPING = (INTERNAL, *(kind.prefix for kind in (HEARTBEAT, SUBSCRIPTIONS, ANNOUNCEMENT, RATE, USAGE, USAGE_SCAN)))
-"""The records that a visitor may write."""
 _INHERITED = (SUBSCRIPTIONS.prefix, ANNOUNCEMENT.prefix, *EARLIER_STARTS)
 """Those that a new visitor copies from a store without an owner, since they may be from its own earlier release."""
 _DERIVED = (BACKFILL.prefix, TOTAL.prefix, USAGE_SCAN.prefix)
 """Those that describe the data that a visitor has seen, and so don't hold for the whole store."""
-
-
-def _reads_of_work(start: str) -> list[Read]:
-    """Return the reads that find any job, reminder or event for the agents whose ids begin like this."""
-    return [ListRecords(MESSAGE.of_agents(start), "", 1), ListRows(REMINDER_ROWS + start, "", 1)]
 
 
 class FolderView(SqliteStore):
@@ -86,7 +76,7 @@ class FolderView(SqliteStore):
 
     def expect_data(self, start: str) -> None:
         """Take the store with the next request, if it has no owner, but data of agents whose ids begin like this."""
-        self._expect(*_reads_of_work(start), ListRows(start, "", 1))
+        self._expect(*reads_of_data(start))
 
     def _expect(self, *reads: Read) -> None:
         """Take the store with the next request, if it has no owner and one of these reads finds anything."""
@@ -113,7 +103,7 @@ class FolderView(SqliteStore):
         """Take the store if a type needs it. Return why the type can't be hosted, or else an empty string."""
         if is_persisted and not await self.take():
             return f"agent type {agent_type!r} is persisted, but {self.refusal}"
-        self._expect(*_reads_of_work(f"{agent_type}/"))
+        self._expect(*reads_of_work(f"{agent_type}/"))
         await self._update()
         if self.holder and await self._has_stranded_work(agent_type):
             return f"agent type {agent_type!r} has unfinished work that nobody else runs, but {self.refusal}"
@@ -209,10 +199,10 @@ class FolderView(SqliteStore):
 
     # -- requests ----------------------------------------------------------------------------------------------
 
-    async def _is_visitor(self, *, stores_data: bool) -> bool:
+    async def _is_visitor(self, *, is_data: bool) -> bool:
         """Return whether a request is a visitor's. Raises RejectedError if it would store data in another's store."""
         await self._update()
-        if stores_data and not await self.take():
+        if is_data and not await self.take():
             raise RejectedError(self.refusal)
         return not self.is_owner
 
@@ -220,7 +210,7 @@ class FolderView(SqliteStore):
         if not self.is_owner:
             prefix = Prefix(self._project, self._shown)
             results = await super()._read([prefix.read(read) for read in reads])
-            if await self._is_visitor(stores_data=False):  # afterwards, since an adoption may have moved the records
+            if await self._is_visitor(is_data=False):  # afterwards, since an adoption may have moved the records
                 if self.holder and prefix.shown.queues:  # another folder has taken the store, and may have added jobs
                     self._shown = Shown()
                     return await self._read(reads)
@@ -228,20 +218,20 @@ class FolderView(SqliteStore):
         return await super()._read(reads)
 
     async def _transact(self, transactions: Sequence[Transaction]) -> list[bool]:
-        if not self.is_owner and await self._is_visitor(stores_data=any(map(self._changes_data, transactions))):
+        if not self.is_owner and await self._is_visitor(is_data=any(map(self._changes_data, transactions))):
             prefix = Prefix(self._project)
             transactions = [Transaction([prefix.write(write) for write in writes]) for writes, _ in transactions]
         return await super()._transact(transactions)
 
     async def _claim(self, keys: Sequence[str]) -> list[Row]:
         # An activation holds its row. Any other claim precedes a deletion, and a visitor has no row to delete.
-        if not self.is_owner and await self._is_visitor(stores_data=not self._held.isdisjoint(keys)):
+        if not self.is_owner and await self._is_visitor(is_data=not self._held.isdisjoint(keys)):
             return [Row(key, 1, None) for key in keys]
         return await super()._claim(keys)
 
     async def forget(self, keys: Sequence[str]) -> None:
         """Delete rows with their outcomes and chunks. A visitor has none."""
-        if not await self._is_visitor(stores_data=False):
+        if not await self._is_visitor(is_data=False):
             await super().forget(keys)
 
     async def purge_outcomes(self, limit: int) -> int:
@@ -249,7 +239,4 @@ class FolderView(SqliteStore):
         return await super().purge_outcomes(limit) if self.is_owner else 0
 
     def _changes_data(self, transaction: Transaction) -> bool:
-        writes, changes = transaction
-        has_state = any(change.value or change.outcomes for change in changes)
-        has_work = any(write.record is not None and not write.key.startswith(_BOOKKEEPING) for write in writes)
-        return has_state or has_work or any(write.key in self._shown for write in writes)
+        return stores_data(transaction) or any(write.key in self._shown for write in transaction.writes)

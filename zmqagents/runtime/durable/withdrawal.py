@@ -11,6 +11,9 @@ the migrating agents raise StateError. Time in which this process is blocked, or
 The process takes work again once the store has worked for 5 seconds. That period doubles with each withdrawal, up to
 about 5 minutes.
 
+A process whose store isn't the cluster's (``one_store.py``) withdraws in the same way, at once, from each type that has
+a host with a store.
+
 *Rejected:* unregistering the types. A census would then miss the agents that stay.
 
 *Rejected:* skipping the test write for a peer that has reported no failure. An idle or hung peer may not have noticed
@@ -27,9 +30,10 @@ from zmqagents._logging import Log
 from zmqagents._platform import environment
 from zmqagents.driver import Driver
 from zmqagents.errors import LocalProtocolError, StoreError
+from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import NodeId
-from zmqagents.protocol.wire.records import REACHES_STORE, WITHDRAWN, Phase
+from zmqagents.protocol.wire.records import NO_STORE, REACHES_STORE, RUNS_JOBS, WITHDRAWN, Phase
 from zmqagents.runtime.cluster.presence import MemberRecord, StoreAccess
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.attempt.executor import Executor
@@ -116,6 +120,7 @@ class Withdrawal:
         self._idle_ticks = 0
         self._is_withdrawn = False
         self._types: set[str] = set()
+        self._has_joined_without_store = False
 
     def handlers(self) -> list[Handler]:
         """Return the handler of ``CHECK_STORE``."""
@@ -153,7 +158,7 @@ class Withdrawal:
                 logger.warning("hosting-resumed", "this process can reach the state store again, and resumes hosting")
                 self._is_withdrawn = False
                 self._types.clear()
-            self._announce()
+            self.announce()
             confirmed = await self._confirm_peers() if is_cut_off else set()
             if confirmed:  # only a failure from now on counts: the store may have just come back for everyone
                 self._counts = self._store.signs_of_life, self._store.failures
@@ -221,21 +226,41 @@ class Withdrawal:
                 self._node.label(min(confirmed)),
             )
 
-    def _announce(self) -> None:
+    def join_without_store(self) -> None:
+        """Publish the first record of a process whose default store has given way."""
+        self._has_joined_without_store = True
+        self.announce()
+        self._record.refresh()
+
+    def _types_of_other_store(self) -> frozenset[str]:
+        """Return the types to leave to the hosts with the cluster's store, while this process has another."""
+        view = self._view
+        if not view.store_refusal:
+            return frozenset()
+        types = set()
+        for agent_type, hosted in self._node.record.types.items():
+            # Stateless jobs avoid a host with NO_STORE anyway. But peers read that feature only when the hosts change.
+            if self._has_joined_without_store and not Policy.named(hosted.policy).keyed:
+                continue
+            peers = filter(None, map(view.member, view.hosts(agent_type).keys() - {view.own}))
+            if any(NO_STORE not in peer.features and RUNS_JOBS in peer.features for peer in peers):
+                types.add(agent_type)
+        return frozenset(types)
+
+    def announce(self) -> None:
         """Publish this process's store access, and give up the attempts and persisted agents of withdrawn types."""
         hosted = self._node.record.types
+        types = self._types_of_other_store() | self._types
         # A withdrawn host announces weight 0, so standby hosts announce weight 1 to take over all of its agents.
         standing_in = frozenset(name for name, how in hosted.items() if how.weight <= 1 and self._needs_standby(name))
-        access = StoreAccess(not self._health.is_lost, self._is_withdrawn, frozenset(self._types), standing_in)
-        self._record.set_store_access(access)
-        if self._types:  # at each tick: agents may still have been on their way here
+        self._record.set_store_access(StoreAccess(not self._health.is_lost, self._is_withdrawn, types, standing_in))
+        if types:  # at each tick: agents may still have been on their way here
             with suppress(ValueError, LocalProtocolError):  # the flush logs it
                 self._record.refresh()
             self._executor.abandon_withdrawn()
-            for agent_type in self._types:
-                # Only persisted agents migrate at once. Others would lose the state that they have in memory.
-                if agent_type in hosted and hosted[agent_type].store:
-                    self._node.agents.send_all_home(agent_type)
+            # Only persisted agents migrate at once. Others would lose the state that they have in memory.
+            for agent_type in filter(self._record.is_persisted, types):
+                self._node.agents.send_all_home(agent_type)
             self._driver.schedule_flush()
 
     def _needs_standby(self, agent_type: str) -> bool:

@@ -18,7 +18,7 @@ from zmqagents.protocol.link.events import PendingAck
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, NodeId
-from zmqagents.protocol.wire.records import BORROWS_STORE, LENDS_STORE, Phase, Record
+from zmqagents.protocol.wire.records import BORROWS_STORE, LENDABLE_STORE, LENDS_STORE, Phase, Record
 from zmqagents.runtime.lending.store_node import NodeSettings, StoreNode
 from zmqagents.runtime.operations.requests import OperationHandler
 from zmqagents.state.group_commit import TIMEOUT_S, GroupCommit
@@ -107,7 +107,8 @@ class Lending:
         store = self._store
         if store is None or self._starting is not None or self._node.record.phase is not Phase.ACTIVE:
             return
-        if store.is_file and any(BORROWS_STORE in member.features for member in self._node.membership.live()):
+        is_lendable = LENDABLE_STORE in self._node.record.features  # not while the cluster has another store
+        if is_lendable and any(BORROWS_STORE in member.features for member in self._node.membership.live()):
             self._starting = create_task(self._start(store))
 
     async def _start(self, store: GroupCommit) -> None:

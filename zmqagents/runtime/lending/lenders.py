@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Collection
-from contextlib import suppress
 
 from zmqagents._text import printable
 from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.members.membership import MemberChange, MemberEvent
+from zmqagents.protocol.members.stores import cluster_store
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
-from zmqagents.protocol.wire.records import BORROWS_STORE, LENDS_STORE, REPAIRS_STORE, Record, store_of
+from zmqagents.protocol.wire.records import BORROWS_STORE, LENDS_STORE, REPAIRS_STORE, Record
 from zmqagents.runtime.lending.store_node import NodeSettings, StoreNode
 from zmqagents.state.borrowed import Lender
 from zmqagents.state.engine import RejectedError
@@ -88,8 +88,7 @@ class BorrowingNode(StoreNode):
 
     def first_lender(self) -> Lender | None:
         """Return the oldest lender of the cluster's store, which is the store of its oldest member."""
-        members = sorted((one for one in self.node.membership.live() if not one.guest), key=lambda one: one.node_id)
-        identity = cluster_store(members)
+        identity = cluster_store(self.node.membership.live())
         lenders = (self._lenders[node_id] for node_id in sorted(self._lenders))
         return next((lender for lender in lenders if identity in ("", lender.identity)), None)
 
@@ -145,10 +144,3 @@ class BorrowingNode(StoreNode):
     def records_of_lenders(self) -> list[Record]:
         """Return the records of the lenders."""
         return [record for record in self.node.membership.live() if record.node_id in self._lenders]
-
-
-def cluster_store(members: list[Record]) -> str:
-    """Return the identity of the store of the first member that has one; empty if none has."""
-    with suppress(StopIteration):
-        return next(store for store in map(store_of, members) if store not in ("", "memory"))
-    return ""

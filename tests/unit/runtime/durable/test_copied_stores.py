@@ -3,35 +3,36 @@
 import asyncio
 import shutil
 from contextlib import contextmanager
-from itertools import product
 from unittest import mock
 
 import pytest
-from autogen_core import AgentId
 
-from tests.support.accounts import ACCOUNTS, Account, deposit, doctor_on_stores
+from tests.support.accounts import Account, deposit, doctor_on_stores
 from tests.support.agents import Echo
 from tests.support.clusters import eventually, node_of
 from tests.support.internals import lifecycle_of
 from tests.support.mistakes import COPIED_STORE, messages_named
 from tests.twins.records import MemoryRecordStore, RecordData
+from tests.unit.runtime.wired import introduce
 from zmqagents.cli.checks.findings import Severity
-from zmqagents.errors import PolicyConflictError, StoreError
+from zmqagents.errors import ConfigError, StoreError
+from zmqagents.protocol.wire.records import has_yielded
 from zmqagents.runtime.durable.hosts import heartbeats
 from zmqagents.state.engine import FullError, needs_space
 from zmqagents.state.records import Transaction, Write
 
 pytestmark = pytest.mark.slow
 
-NOTICED_S = 15  # as the manual says
+NOTICED_S = 15
+RUNNING_COPY_S = 25  # as the manual says
 SLOW = {"zmtp_heartbeat_s": 1, "heartbeat_s": 1}
 
 
 @pytest.fixture
 def host(wired, tmp_path):
-    def start(folder, cls=Account):
+    def start(folder, cls=Account, **settings):
         (tmp_path / folder).mkdir(exist_ok=True)
-        return wired.host(cls, state=f"sqlite://{tmp_path}/{folder}/bank.db", **SLOW)
+        return wired.host(cls, state=f"sqlite://{tmp_path}/{folder}/bank.db", **SLOW, **settings)
 
     return start
 
@@ -73,57 +74,63 @@ def refusing_writes(runtime, error):
         yield
 
 
-async def test_copies_of_a_file_refuse_calls_until_one_side_stops(wired, host, original, caplog):
-    clone = await host("copy")
-    caller = await wired.host(**SLOW)
-    await asyncio.sleep(NOTICED_S)
-    assert len(messages_named(caplog, COPIED_STORE)) == 2
-    assert (await doctor_on_stores(caller)).status is Severity.FAIL
-    for sender in (original, clone, caller):
-        with pytest.raises(PolicyConflictError):
-            await sender.send_message(10, ACCOUNTS[0])
+@pytest.mark.parametrize("cls", [Account, Echo])
+async def test_process_on_a_copy_is_refused(wired, original, tmp_path, cls):
+    clone = wired.make(state=f"sqlite://{tmp_path}/copy/bank.db", **SLOW)
+    await cls.register(clone, cls.__name__.lower(), cls)
+    with pytest.raises(ConfigError, match=r"copy/bank.db is a copy of the store of .*state=\"cluster\""):
+        await clone.start()
+    assert set(await deposit(original, 10)) == {110}
 
-    await clone.stop()
+
+async def test_copy_that_is_met_later_yields_until_the_original_stops(wired, host, original):
+    caller = await wired.host(**SLOW)
     await asyncio.sleep(1)
-    assert set(await deposit(caller, 10)) == {110}
+    clone = await host("copy", seeds=[])
+    await deposit(clone, 1)
+    await introduce(original, clone)
+    await asyncio.sleep(NOTICED_S)
+    assert (await doctor_on_stores(caller)).status is Severity.FAIL
+    for sender, euros in zip((original, clone, caller), (110, 120, 130), strict=True):
+        assert set(await deposit(sender, 10)) == {euros}
+
+    successor = await host("original")
+    await original.stop()
+    assert set(await deposit(caller, 0)) == {130}
+    await asyncio.sleep(NOTICED_S)
+    assert has_yielded(node_of(clone).record)
+
+    await successor.stop()
+    await asyncio.sleep(1)
+    assert set(await deposit(caller, 0)) == {101}
     assert (await doctor_on_stores(caller)).status is Severity.OK
 
 
-async def test_senders_that_know_where_the_agents_are_stop_too(wired, host, original):
-    clone = await host("copy")
-    senders = original, clone, await wired.host(**SLOW)
-    for sender in senders:
-        await sender.wait_for_agents("account", 2)
-        assert set(await deposit(sender, 0)) == {100}
-    await asyncio.sleep(NOTICED_S)
-    for sender, account in product(senders, ACCOUNTS):
-        with pytest.raises(PolicyConflictError):
-            await sender.send_message(10, account)
-
-
-async def test_copy_of_a_running_host_is_noticed(host, tmp_path):
+async def test_fresh_copy_of_a_running_host_yields(host, tmp_path):
     running = await host("original")
+    await deposit(running, 100)
     shutil.copytree(tmp_path / "original", tmp_path / "copy")
+    await asyncio.sleep(1)
     clone = await host("copy")
+    await asyncio.sleep(RUNNING_COPY_S)
+    assert has_yielded(node_of(clone).record)
+    assert set(await deposit(clone, 10)) == {110}
+    await clone.stop()
+    assert set(await deposit(running, 0)) == {110}
+
+
+async def test_older_copy_of_a_running_host_is_refused(wired, host, tmp_path):
+    await host("original")
+    shutil.copytree(tmp_path / "original", tmp_path / "copy")
     await asyncio.sleep(NOTICED_S)
-    for sender in (running, clone):
-        with pytest.raises(PolicyConflictError):
-            await sender.send_message(10, ACCOUNTS[0])
+    with pytest.raises(ConfigError, match="is a copy"):
+        await wired.make(state=f"sqlite://{tmp_path}/copy/bank.db", **SLOW).start()
 
 
-async def test_hosts_of_different_types_may_use_copies(host, original, caplog):
-    await host("copy", Echo)
-    await asyncio.sleep(2 * NOTICED_S)
-    assert set(await deposit(original, 10)) == {110}
-    assert not messages_named(caplog, COPIED_STORE)
-
-
-async def test_copies_of_a_custom_store_are_only_reported(wired, caplog):
-    hosts = [await wired.host(Account, state=MemoryRecordStore(RecordData()), **SLOW) for _ in range(2)]
-    await asyncio.sleep(NOTICED_S)
-    assert len(messages_named(caplog, COPIED_STORE)) == 2
-    assert (await doctor_on_stores(hosts[0])).status is Severity.FAIL
-    assert await hosts[0].send_message(10, AgentId("account", "ann")) == 10
+async def test_copy_of_a_custom_store_is_refused(wired):
+    await wired.host(Account, state=MemoryRecordStore(RecordData()), **SLOW)
+    with pytest.raises(ConfigError, match="is a copy"):
+        await wired.make(state=MemoryRecordStore(RecordData()), **SLOW).start()
 
 
 @pytest.mark.parametrize("error", [FullError("full"), StoreError("down")], ids=["full", "down"])
@@ -157,11 +164,14 @@ async def test_member_whose_heartbeat_is_lost_again_and_again_is_no_copy(host, c
 
 
 async def test_false_alarm_ends_when_the_heartbeat_appears(host, caplog):
-    healthy, other = await host("one"), await host("one")
-    with mock.patch.object(lifecycle_of(other).running.durable.liveness, "_write"):
-        await store_of(healthy).transact(without_heartbeat_of(other))
-        await eventually(lambda: messages_named(caplog, COPIED_STORE), NOTICED_S)
+    healthy = await host("one")
+    await asyncio.sleep(1)
+    other = await host("one")
+    with mock.patch.object(lifecycle_of(healthy).running.durable.liveness, "_write"):
+        await store_of(healthy).transact(without_heartbeat_of(healthy))
+        await eventually(lambda: has_yielded(node_of(other).record), NOTICED_S)
     await asyncio.sleep(NOTICED_S)
     assert "uses the same store as this process again" in caplog.text
+    assert not has_yielded(node_of(other).record)
     assert set(await deposit(other, 10)) == {10}
     assert (await doctor_on_stores(other)).status is Severity.OK

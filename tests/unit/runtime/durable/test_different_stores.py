@@ -1,4 +1,4 @@
-"""Hosts of a stateless type that don't share a store."""
+"""Hosts of a stateless type of which only some have a store."""
 
 import asyncio
 
@@ -7,6 +7,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from msgspec.structs import replace
 
 from tests.support.clusters import node_of
+from tests.support.mistakes import messages_named
 from zmqagents.cli.checks.cluster import ClusterSurvey, check_stores
 from zmqagents.cli.checks.findings import Severity
 from zmqagents.protocol.members.directory import Directory
@@ -33,15 +34,14 @@ def host(wired, tmp_path):
     return start
 
 
-@pytest.mark.parametrize(("first", "second"), [("a", "b"), ("a", None), (None, "a"), ("a", "a"), (None, None)])
-async def test_both_hosts_and_the_doctor_warn_once_if_the_stores_differ(wired, host, caplog, first, second):
+@pytest.mark.parametrize(("first", "second"), [("a", None), (None, "a"), ("a", "a"), (None, None)])
+async def test_host_without_a_store_and_the_doctor_warn_if_another_host_has_one(wired, host, caplog, first, second):
     await host("desk", first)
     await host("laptop", second)
     caller = await wired.host()
     await caller.wait_for_agents("reader", 2)
     assert await caller.send_message("Hello", AgentId("reader", "a"))
-    warnings = sorted(line for line in caplog.messages if "both host 'reader', but don't share a store" in line)
-    assert [line.split()[3] for line in warnings] == ([] if first == second else ["desk", "laptop"])
+    assert len(messages_named(caplog, "host-without-store")) == (first != second)
     finding = check_stores(ClusterSurvey(tuple(caller.peers()), (), ()))
     assert finding.status is (Severity.OK if first == second else Severity.WARN)
 
