@@ -47,7 +47,7 @@ class _Connection:
             await node.leave()
 
     def choose(self, identity: str, place: str, excluded: Collection[bytes]) -> Lender | None:
-        node = self.open(self.settings.without_ports())
+        node = self.node or self.open(self.settings.without_ports())
         if not identity:  # the first choice is final, so it takes all members into account
             if self.joining is None or not self.joining.done():
                 return None
