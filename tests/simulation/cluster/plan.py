@@ -162,8 +162,8 @@ class Settings(_Data):
     """How many processes have the file, if the engine is ``cluster``. They share a machine."""
     lender_works: bool = False
     """Whether one of them is the first worker."""
-    free_ports: bool = False
-    """Whether only they have fixed ports, and so are the only seeds."""
+    seeds: str = "all"
+    """Or ``lenders``, or ``others``: only those have fixed ports."""
 
     @property
     def is_crowded(self):
@@ -285,7 +285,7 @@ def with_lenders(plan):
         engine="cluster",
         lenders=draw.choice([1, 1, 2]),
         lender_works=draw.random() < 0.6 and may_work,
-        free_ports=draw.random() < 0.5,
+        seeds=draw.choice(["all", "lenders", "lenders", "others"]),
     )
     return replace(plan, settings=settings, faults=tuple(sorted(faults, key=lambda fault: fault.at_s)))
 

@@ -5,18 +5,18 @@ import os
 import pytest
 
 from tests.simulation.cluster.plan import LENDER_FAULTS, plan_of, with_lenders
-from tests.simulation.cluster.scenarios.lending import LateLender, TroubledLender
+from tests.simulation.cluster.scenarios.lending import IdleBorrower, LateLender, TroubledLender
 from tests.support.effort import soak
 
 pytestmark = pytest.mark.slow
 
-FIXED_SEEDS = (5, 14, 18, 26)
+FIXED_SEEDS = (10, 18, 43, 45)
 """Together they have every fault and setting of lenders."""
 FRESH_SEEDS = 20
 PROMPT_S = 0.1
 
 
-def seeds(count):
+def first_seeds(count):
     return pytest.mark.parametrize("seed", [0, *soak(*range(1, count))])
 
 
@@ -26,7 +26,7 @@ def calls_during(simulator, *faults, **options):
     return outcome.seen
 
 
-@seeds(10)
+@first_seeds(10)
 @pytest.mark.parametrize("faults", [["lender_blocked"], ["lender_blocked", "lender_reset"]], ids="+".join)
 def test_blocked_lender_delays_no_commit(simulator, seed, faults):
     seen = calls_during(simulator, *faults, seed=seed, for_s=15, calls_s=14)
@@ -34,23 +34,23 @@ def test_blocked_lender_delays_no_commit(simulator, seed, faults):
     assert max(seen["durations_s"]) < PROMPT_S * len(faults)
 
 
-@seeds(10)
-@pytest.mark.parametrize("has_firewall", [False, True], ids=["store node", "firewall"])
-def test_reload_of_the_lender_fails_no_call(simulator, seed, has_firewall):
-    seen = calls_during(simulator, "lender_reloaded", seed=seed, for_s=0, calls_s=4, has_firewall=has_firewall)
+@first_seeds(10)
+@pytest.mark.parametrize("firewall", ["", "all"], ids=["store node", "firewall"])
+def test_reload_of_the_lender_fails_no_call(simulator, seed, firewall):
+    seen = calls_during(simulator, "lender_reloaded", seed=seed, for_s=0, calls_s=4, firewall=firewall)
     assert seen["lenders"] == ["lender.3"]
     assert set(seen["errors"]) == {""}
-    assert max(seen["durations_s"]) < (1.5 if has_firewall else PROMPT_S)
+    assert max(seen["durations_s"]) < (1.5 if firewall else PROMPT_S)
 
 
-@seeds(10)
+@first_seeds(10)
 @pytest.mark.parametrize("fault", ["lender_killed", "lender_frozen"])
 def test_second_lender_takes_over_a_commit_whose_response_was_lost(simulator, seed, fault):
     seen = calls_during(simulator, fault, seed=seed, lenders=2, for_s=8, calls_s=10)
     assert set(seen["errors"]) == {""}
 
 
-@seeds(10)
+@first_seeds(10)
 @pytest.mark.parametrize("fault", ["lender_killed", "lender_frozen", "lender_powered_off"])
 def test_calls_raise_after_five_seconds_of_an_outage_and_work_after_it(simulator, seed, fault):
     seen = calls_during(simulator, fault, seed=seed, for_s=8, calls_s=12)
@@ -59,19 +59,29 @@ def test_calls_raise_after_five_seconds_of_an_outage_and_work_after_it(simulator
     assert 5 <= seen["durations_s"][0] < 5.5
 
 
-@seeds(10)
+@first_seeds(10)
 def test_short_outage_fails_no_call(simulator, seed):
     seen = calls_during(simulator, "lender_killed", seed=seed, for_s=3, calls_s=5)
     assert set(seen["errors"]) == {""}
 
 
-@seeds(10)
-@pytest.mark.parametrize("free_ports", [False, True], ids=["fixed ports", "free ports"])
-def test_borrower_that_starts_first_waits_for_the_lender(simulator, seed, free_ports):
-    outcome = simulator.run_scenario(LateLender, seed=seed, late_s=20, free_ports=free_ports)
+@first_seeds(10)
+@pytest.mark.parametrize(("seeds", "firewall"), [("all", ""), ("lenders", "box"), ("others", ""), ("others", "box")])
+def test_borrower_that_starts_first_waits_for_the_lender(simulator, seed, seeds, firewall):
+    outcome = simulator.run_scenario(
+        LateLender, seed=seed, late_s=20, seeds=seeds, firewall=firewall, client_store=True
+    )
     assert outcome.violations == {}
     assert (outcome.seen["worker"], outcome.seen["error"]) == ("w0.0", "")
     assert 20 < outcome.seen["started_s"] < 23
+
+
+@first_seeds(10)
+def test_first_request_of_an_idle_borrower_after_an_outage_works(simulator, seed):
+    outcome = simulator.run_scenario(IdleBorrower, seed=seed, pause_s=2)
+    during, after = outcome.seen
+    assert (outcome.violations, after) == ({}, "")
+    assert "lender.2 has lent it, and is gone" in during
 
 
 @pytest.mark.parametrize("seed", FIXED_SEEDS)
@@ -83,8 +93,8 @@ def test_seed(simulator, seed):
 def test_fixed_seeds_have_every_fault_and_setting_of_lenders():
     plans = [with_lenders(plan_of(seed)) for seed in FIXED_SEEDS]
     assert {fault.kind for plan in plans for fault in plan.faults} >= set(LENDER_FAULTS)
-    for name in ("lenders", "lender_works", "free_ports"):
-        assert len({getattr(plan.settings, name) for plan in plans}) == 2
+    for name, count in (("lenders", 2), ("lender_works", 2), ("seeds", 3)):
+        assert len({getattr(plan.settings, name) for plan in plans}) == count
 
 
 @pytest.mark.parametrize("_batch", soak(*range(10)))

@@ -78,17 +78,16 @@ class BorrowedStore(GroupCommit):
         """Wait with the settings of a starting runtime. Raises ConfigError, or StoreError once it may not wait."""
         connection = self._connection
         settings = connection.settings = connection.settings._replace(config=config)
-        lenders: list[Record] = []
-        if config.port and connection.node is None:
-            # This process may be the seed of the lenders, which can then find it only at its member's port.
-            scout = connection.open(settings)
-            await self._wait(scout, may_wait)
-            lenders = scout.records_of_lenders()
-            await connection.close()
         node = connection.open(settings.without_ports())
-        for lender in lenders:
-            node.meet(lender)
-        await self._wait(node, may_wait)
+        stand_in = _Connection(settings)
+        try:
+            if config.port:
+                # This process may be the seed of the lenders, which can then find it only at its member's port. They
+                # learn of the store node there, and dial it if it can't dial them.
+                node.meet(stand_in.open(settings).node.record)
+            await self._wait(node, may_wait)
+        finally:
+            await stand_in.close()
 
     async def _wait(self, node: BorrowingNode, may_wait: Callable[[], bool]) -> None:
         identity = self._borrowed.identity

@@ -140,7 +140,3 @@ class BorrowingNode(StoreNode):
                     " this process the same URL"
                 )
         return ""
-
-    def records_of_lenders(self) -> list[Record]:
-        """Return the records of the lenders."""
-        return [record for record in self.node.membership.live() if record.node_id in self._lenders]

@@ -15,15 +15,19 @@ from tests.simulation.cluster.scenarios.scenario import Scenario
 AGENT = AgentId("tally", "a")
 WARM_S = 2  # after which a borrower would also ask the lender's event loop
 GAP_S = 0.25
+OUTAGE_S = 8
 BEFORE_ALL_S = 1e-9
 
 
 class Lending(Scenario):
     agent_type = AGENT.type
 
-    def __init__(self, *, lenders=1, free_ports=False, **options):
-        self.settings = Settings(workers=1, engine="cluster", lenders=lenders, free_ports=free_ports)
+    def __init__(self, *, lenders=1, seeds="all", firewall="", client_store=False, **options):
+        """``firewall`` closes the free ports of ``all`` machines, or of the ``box``."""
+        self.settings = Settings(workers=1, engine="cluster", lenders=lenders, seeds=seeds, client_store=client_store)
         super().__init__(**options)
+        if firewall:
+            self.network.closes_free_ports = lambda machine: firewall == "all" or machine is self.fleet.box
 
     async def register(self, runtime, _release):
         await Tally.register(runtime, AGENT.type, partial(Tally, self))
@@ -44,12 +48,11 @@ class Lending(Scenario):
 class TroubledLender(Lending):
     """The ``faults`` strike between a call's commit and its response. Calls go on for ``calls_s``."""
 
-    def __init__(self, *, faults, for_s, calls_s, has_firewall=False, **options):
+    def __init__(self, *, faults, for_s, calls_s, **options):
         super().__init__(**options)
         self._faults = faults
         self._for_s = for_s
         self._calls_s = calls_s
-        self.network.admits_free_ports = not has_firewall
 
     async def play(self, client):
         await self.call(client, "first")
@@ -79,3 +82,25 @@ class LateLender(Lending):
         started_s = self.kernel.now_s
         error, _ = await self.call(client, "first")
         return {"started_s": started_s, "worker": worker.process.name, "error": error}
+
+
+class IdleBorrower(Lending):
+    """A client's request fails during an outage. Its next one comes ``pause_s`` after the lender is back."""
+
+    def __init__(self, *, pause_s, **options):
+        super().__init__(client_store=True, **options)
+        self._pause_s = pause_s
+
+    async def play(self, client):
+        self.inject("lender_killed", OUTAGE_S)
+        back_s = self.kernel.now_s + OUTAGE_S
+        during = await self._submit(client, "during")
+        await asyncio.sleep(back_s + self._pause_s - self.kernel.now_s)
+        return [during, await self._submit(client, "after")]
+
+    async def _submit(self, client, job_id):
+        try:
+            await client.submit(Item(job_id), AGENT, job_id=job_id)
+        except TRANSIENT as error:
+            return str(error)
+        return ""
