@@ -5,6 +5,7 @@ import signal
 
 import pytest
 from autogen_core import AgentId
+from autogen_core.exceptions import UndeliverableException
 
 from tests.integration.runner.runners import APP
 from tests.support.clusters import within
@@ -49,6 +50,30 @@ async def test_model_that_fits_only_once_is_replaced_for_each_sighup(run, caller
     assert runner.log.count("loads the model") == 3
     assert "WARNING" not in runner.log
     assert "restarting" not in runner.log
+
+
+@pytest.mark.slow
+async def test_calls_outlast_a_gap_in_which_a_mistyped_name_fails(run, caller, tmp_path):
+    runner = run(*STOP_FIRST, "--state", f"sqlite:///{tmp_path}/state.db", app=ONLY_ONCE)
+    await runner.ready()
+
+    async def count(key):
+        total = 0
+        while "reload complete" not in runner.log:
+            total += 1
+            assert await caller.send_message(1, AgentId("clerk", key)) == total
+
+    counting = asyncio.gather(*map(count, "bcde"))
+    await within(caller.send_message(1, CLERK))
+    (tmp_path / "loading").touch()
+    runner.process.send_signal(signal.SIGHUP)
+    await runner.logs("loads the model", times=2)
+    waiting = asyncio.create_task(caller.send_message(1, CLERK))
+    with pytest.raises(UndeliverableException):
+        await within(caller.send_message(1, AgentId("clrek", "a")))
+    (tmp_path / "loading").unlink()
+    assert await within(waiting) == 2
+    await within(counting)
 
 
 async def test_sigterm_during_the_gap_ends_the_runner_cleanly(run, tmp_path):
