@@ -73,7 +73,7 @@ async def test_jobs_and_events_that_lose_their_host_run_elsewhere_in_order(site:
     await site.reads("x,y,z", key="bob")
 
 
-async def test_work_waits_while_no_csharp_process_hosts_the_type_and_calls_fail(site: Site) -> None:
+async def test_work_waits_while_no_csharp_process_hosts_the_type_and_calls_fail_at_their_deadline(site: Site) -> None:
     stalling = await site.served(stalls=True, sidecar_waits_s=1.0)
     jobs = [await site.caller.submit(Act("add", text), ledger("ann")) for text in "abc"]
     await stalling.report("hangs")
@@ -85,9 +85,11 @@ async def test_work_waits_while_no_csharp_process_hosts_the_type_and_calls_fail(
     await eventually(lambda: not is_hosted(site))
     jobs.append(await site.caller.submit(Act("add", "d"), ledger("ann")))
     await site.caller.publish_message(Act("add", "x"), TopicId("acts", "bob"), durable=True)
-    with pytest.raises(UndeliverableException):
-        await site.ask("add", "lost", key="eve")
+    waiting = asyncio.create_task(site.ask("add", "kept", key="joe"))
+    with pytest.raises(UndeliverableException, match="and died"):
+        await site.ask("add", "lost", key="eve", timeout_s=6)
     await site.sharp()
+    assert await waiting == "1"
     assert [await within(job.result()) for job in jobs] == ["1", "2", "3", "4"]
     await site.reads("x", key="bob")
     assert await site.ask("read", key="eve") == ""

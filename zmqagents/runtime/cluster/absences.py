@@ -5,7 +5,7 @@ errors and commands say who hosted it.
 
 An entry loses a type or an instance as soon as any member hosts it, whatever its name or machine, and ends with the
 last one. So a restart, a reload and a scale-down leave no trace. What a new release no longer hosts ends with the
-arrival of the host's *successor*; see ``_succeeds``.
+arrival of the host's *successor*; see ``_find_successors``.
 
 *Rejected:* telling a successor by its machine. One machine may run several workers, each with types of its own.
 """
@@ -98,13 +98,10 @@ class _Entry:
     absence: Absence
     since_ms: int
     size_bytes: int
-    successor: Record | None = None
-    succeeded_ms: int = 0
-
-    @property
-    def is_replaced(self) -> bool:
-        """Whether its runner has a newer worker, which has completed its set-up before it joined."""
-        return self.successor is not None and _is_reloaded_as(self.absence, self.successor)
+    succeeded_ms: int | None = None
+    """Since when it has had a successor; None while it has none."""
+    is_replaced: bool = False
+    """Whether its runner has a newer worker, which has completed its set-up before it joined."""
 
 
 class AbsentHosts:
@@ -162,12 +159,13 @@ class AbsentHosts:
         membership = self._node.membership
         has_changed = self._pruned_at != membership.changes
         self._pruned_at = membership.changes
+        if has_changed:
+            self._find_successors(now_ms)
         for node_id, entry in list(self._entries.items()):
             if has_changed:
                 entry.absence = self._unhosted(entry.absence)
-                self._follow_successor(entry, now_ms)
             is_empty = not (entry.absence.types or entry.absence.instances)
-            is_succeeded = entry.successor is not None and now_ms - entry.succeeded_ms >= SUCCESSION_MS
+            is_succeeded = entry.succeeded_ms is not None and now_ms - entry.succeeded_ms >= SUCCESSION_MS
             if is_empty or is_succeeded or now_ms - entry.since_ms >= LIFE_MS:
                 del self._entries[node_id]
 
@@ -178,12 +176,21 @@ class AbsentHosts:
         instances = frozenset(key for key in unregistered if not directory.hosts(agent_type_of(key)))
         return replace(absence, types=types, instances=instances)
 
-    def _follow_successor(self, entry: _Entry, now_ms: int) -> None:
-        successors = (record for record in self._node.membership.live() if _succeeds(record, entry.absence))
-        successor = next(successors, None)
-        if entry.successor is None:
-            entry.succeeded_ms = now_ms
-        entry.successor = successor
+    def _find_successors(self, now_ms: int) -> None:
+        """Find the member that has taken each host's place: its runner's newer worker, or one with its name."""
+        members = [record for record in self._node.membership.live() if record.phase is Phase.ACTIVE]
+        members.sort(key=attrgetter("started_ms"))
+        by_name = {record.instance_id: record for record in members if record.instance_id and not record.guest}
+        has_runners = any(entry.absence.runner for entry in self._entries.values())
+        newest = {_runner_of(record): record for record in members} if has_runners else {}
+        for entry in self._entries.values():
+            absence = entry.absence
+            worker = newest.get(absence.runner) if absence.runner else None
+            entry.is_replaced = worker is not None and worker.started_ms > absence.started_ms
+            if not (entry.is_replaced or absence.instance_id in by_name):
+                entry.succeeded_ms = None
+            elif entry.succeeded_ms is None:
+                entry.succeeded_ms = now_ms
 
     # -- queries -----------------------------------------------------------------------------------------------
 
@@ -197,7 +204,8 @@ class AbsentHosts:
 
     def is_absent(self, agent: AgentKey) -> bool:
         """Return whether the agent had a host, and has none now."""
-        return self._entry_of(agent) is not None
+        self.prune()
+        return any(entry.absence.had(agent) for entry in self._entries.values())  # unsorted: each waiting call asks
 
     def is_retired(self, agent: AgentKey) -> bool:
         """Return whether a reload has just replaced the agent's last host by one that doesn't have it."""
@@ -271,18 +279,6 @@ def _own_subscriptions(absence: Absence) -> list[SubscriptionEntry]:
         or subscription.agent_type in types
         or subscription.agent_type + HANDLERS_SUFFIX in types
     ]
-
-
-def _succeeds(record: Record, absence: Absence) -> bool:
-    """Return whether a member has taken an absent host's place: under its name, or as its runner's newer worker."""
-    if record.phase is not Phase.ACTIVE or record.guest:
-        return False
-    has_its_name = bool(record.instance_id) and record.instance_id == absence.instance_id
-    return has_its_name or _is_reloaded_as(absence, record)
-
-
-def _is_reloaded_as(absence: Absence, record: Record) -> bool:
-    return record.started_ms > absence.started_ms and RUNNER + absence.runner in record.features
 
 
 def _runner_of(record: Record) -> str:

@@ -13,7 +13,7 @@ from typing import Any
 
 from autogen_core import AgentId, CancellationToken, TopicId
 
-from zmqagents._tasks import Exit, catch_exit, raise_if_interrupted, result_or_exit, setting
+from zmqagents._tasks import Exit, catch_exit, create_task, raise_if_interrupted, result_or_exit, setting
 from zmqagents.errors import CallTimeoutError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
@@ -58,8 +58,8 @@ class Multicall:
         directory = self._node.directory
         subscribers = (f"{agent_type}/{self._topic.source}" for agent_type in directory.agent_types(self._topic.type))
         self._call(key for key in subscribers if not self._absent.is_retired(key))
-        searches = [asyncio.ensure_future(self._match_at(owner)) for owner in directory.opaque_owners]
-        searches.append(asyncio.ensure_future(self._add_absent()))
+        searches = [create_task(self._match_at(owner)) for owner in directory.opaque_owners]
+        searches.append(create_task(self._add_absent()))
         if token is not None:
             for search in searches:
                 token.link_future(search)
