@@ -8,10 +8,11 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, event, type_subscription
 
 from tests.dotnet.programs import MARKS, RUNTIMES, StartActor
-from tests.support.clusters import Cluster, activated, endpoint_of, eventually, within
+from tests.support.clusters import Cluster, activated, endpoint_of, eventually, node_of, within
 from tests.support.effort import soak
 from tests.support.lines import new_line
 from tests.support.messages import Number
+from tests.support.timeouts import DEADLINE_S
 from zmqagents import UnsupportedError
 
 pytestmark = [*MARKS, pytest.mark.parametrize("runtime", [RUNTIMES[0], *soak(*RUNTIMES[1:])])]
@@ -90,3 +91,16 @@ async def test_listings_show_its_subscriptions_and_refuse_its_agents(cluster: Cl
     assert ("type", "news", "sharp", peer.node_id) in rows
     with pytest.raises(UnsupportedError, match="can't list the active agents: sharp is hosted in C#"):
         await python.active_agents("sharp")
+
+
+async def test_durable_events_wait_for_a_subscriber_that_is_down(cluster: Cluster, start_actor: StartActor, tmp_path):
+    python = await cluster.host(state=f"sqlite:{tmp_path}/box.db", discovery_timeout_s=0.1)
+    actor = await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="sharp")
+    await python.wait_for_agents("sharp", timeout_s=DEADLINE_S)
+    actor.kill()
+    await eventually(lambda: not node_of(python).directory.agent_types("news"))
+    for number in range(3):
+        await within(python.publish_message(Number(number), TopicId("news", "b"), durable=True))
+
+    actor = await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="sharp")
+    assert [report["value"]["number"] for report in await actor.all_reports("event", 3)] == [0, 1, 2]

@@ -18,9 +18,12 @@ from zmqagents.runtime.lending.store_node import NodeSettings
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.loans import Loan
 from zmqagents.state.opening import describe_store, open_store
-from zmqagents.state.records import Transaction
+from zmqagents.state.reads import INTERNAL
+from zmqagents.state.records import StoredRecord, Transaction, Write
 from zmqagents.state.urls import DefaultUrl, default_url, is_borrowed, url_of
 from zmqagents.transport.base import Transport
+
+_BORROWING = f"{INTERNAL}borrowing/"  # a queue; with a persisted type that has used a borrowed store, the key
 
 
 class Absence(NamedTuple):
@@ -85,32 +88,67 @@ class DefaultStore(GroupCommit):
         self._view = None if folder is None else FolderView(url.file, folder)
         self._file = self._view or SqliteStore(url.file)
         super().__init__(self._file, describe_store(url))
-        self._types: set[str] = set()
-        """The registered types that may have data from an earlier run."""
-        self.persisted_type = ""
-        """One of the persisted types that this process hosts, if it has any."""
+        self._url = url
+        self._types: dict[str, bool] = {}
+        """The registered types that may have data from an earlier run, and whether each is persisted."""
+        self._borrowing_type = ""
+        """One of the persisted types whose states an earlier run has kept in a borrowed store."""
         self.holds_data = False
         """Whether it has data of this process's types, or any that this process has written."""
         self.refusal = ""
-        """Why this process has given it up for the cluster's store, until its next start."""
-        self.is_replaced = False
+        """Why this process has given it up for the cluster's store, until its next start with it."""
+        self._is_replaced = False
         """Whether this process borrows that store, and so may host persisted types."""
         self.on_needed: Callable[[], None] = lambda: None
         """A callback for when ``is_needed`` may have become true."""
 
     @property
+    def _persisted_types(self) -> list[str]:
+        return [agent_type for agent_type, is_persisted in self._types.items() if is_persisted]
+
+    @property
+    def persisted_type(self) -> str:
+        """One of the persisted types that this process hosts, if it has any."""
+        return next(iter(self._persisted_types), "")
+
+    @property
     def is_needed(self) -> bool:
         """Whether this process would lose something by giving it up."""
-        return self.holds_data or bool(self.persisted_type)
+        return self.holds_data or bool(self.persisted_type and not self._borrowing_type)
 
     @override
     async def start(self, cluster: str) -> str:
         identity = await super().start(cluster)
         self.refusal = ""
-        self.is_replaced = False
         has_data = await self._has_data(sorted(self._types))
         self.holds_data |= has_data
+        self._borrowing_type = await self._first_borrowing(self._persisted_types)
         return identity
+
+    async def replace(self, refusal: str) -> None:
+        """Give way to a borrowed store, and remember that the persisted types have their states there."""
+        self.refusal = refusal
+        self._is_replaced = True
+        await self._note_borrowing(self._persisted_types)
+
+    def require_states_here(self) -> None:
+        """Raise ConfigError if a type would start empty, only because its lender has yet to start."""
+        if self._borrowing_type and not self.holds_data:
+            raise self._lender_missing(self._borrowing_type)
+
+    def _lender_missing(self, agent_type: str) -> ConfigError:
+        return ConfigError(
+            f"agent type {agent_type!r} has its states in the store of another member, which isn't running. Set"
+            f" ZMQAGENTS_STATE=cluster to wait for it, or ZMQAGENTS_STATE={self._url} to start empty"
+        )
+
+    async def _note_borrowing(self, agent_types: Sequence[str]) -> None:
+        records = (StoredRecord(_BORROWING + agent_type, 1, _BORROWING, 0, b"") for agent_type in agent_types)
+        await self.transact([Transaction([Write(record.key, None, record)]) for record in records])
+
+    async def _first_borrowing(self, agent_types: Sequence[str]) -> str:
+        records = await self.get_records([_BORROWING + agent_type for agent_type in agent_types])
+        return next((record.key.removeprefix(_BORROWING) for record in records if record is not None), "")
 
     @override
     def submit(
@@ -149,16 +187,25 @@ class DefaultStore(GroupCommit):
             return
         if not (is_started and self.refusal):  # a store that has given way isn't taken for the folder
             await self._admit(agent_type, is_persisted=is_persisted, is_started=is_started)
-        has_data = is_started and not self.holds_data and await self._has_data([agent_type])
-        lacks_store = is_persisted and not self.is_replaced
-        if is_started and self.refusal and (lacks_store or has_data):
+        if is_started:
+            await self._check_late_type(agent_type, is_persisted=is_persisted)
+        self._types[agent_type] = is_persisted
+        self.on_needed()
+
+    async def _check_late_type(self, agent_type: str, *, is_persisted: bool) -> None:
+        """Do for a type that is registered after the start what the start has done for the others."""
+        if self.holds_data and not self.refusal:
+            return
+        has_borrowed = is_persisted and bool(await self._first_borrowing([agent_type]))
+        has_data = await self._has_data([agent_type])
+        if self.refusal and (has_data or (is_persisted and not self._is_replaced)):
             need = "has data in the default store" if has_data else "is persisted"
             raise ConfigError(f"agent type {agent_type!r} {need}, but {self.refusal}")
-        self._types.add(agent_type)
+        if self._is_replaced:
+            await self._note_borrowing([agent_type] if is_persisted else [])
+        elif has_borrowed and not has_data:
+            raise self._lender_missing(agent_type)
         self.holds_data |= has_data
-        if is_persisted:
-            self.persisted_type = agent_type
-        self.on_needed()
 
     async def _admit(self, agent_type: str, *, is_persisted: bool, is_started: bool) -> None:
         view = self._view

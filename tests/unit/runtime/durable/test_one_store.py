@@ -16,8 +16,6 @@ from zmqagents import persistent
 from zmqagents.cli.checks.findings import Severity
 from zmqagents.errors import ConfigError, RuntimeNotStartedError, StateError
 from zmqagents.protocol.wire.records import REACHES_STORE, has_yielded
-from zmqagents.runtime.cluster.presence import MemberRecord
-from zmqagents.runtime.durable.hosts.one_store import OneStore
 from zmqagents.state import default_url
 
 READERS = [AgentId("reader", str(number)) for number in range(12)]
@@ -231,19 +229,6 @@ async def test_store_stays_the_clusters_when_its_oldest_member_is_replaced(wired
     await asyncio.sleep(10)
     assert has_yielded(node_of(laptop).record)
     assert set(await deposit(successor, 0)) == {100}
-
-
-async def test_member_of_the_previous_release_decides_the_store_too(wired, file, monkeypatch):
-    """It announces only ``store:`` and ``events:``, and checks nothing."""
-    features = MemberRecord._features
-    with monkeypatch.context() as patches:
-        patches.setattr(MemberRecord, "_features", lambda record: features(record) - {"lendable"})
-        patches.setattr(OneStore, "refresh", lambda _: None)
-        await wired.host(Account, state=file("box"))
-        with pytest.raises(ConfigError, match="one store"):
-            await wired.host(state=file("laptop"))
-        with pytest.raises(ConfigError, match="'account' is persisted"):  # it lends nothing
-            await wired.host(Account, state=default_url(wired.name))
 
 
 # -- default stores --------------------------------------------------------------------------------------------------

@@ -51,15 +51,23 @@ _MOVING_DATA = "To move this store's data there, use `zmqagents state export` an
 class OptionalStore(Protocol):
     """What this module needs of a ``DefaultStore``, which documents it."""
 
-    persisted_type: str
     holds_data: bool
     refusal: str
-    is_replaced: bool
     on_needed: Callable[[], None]
 
     @property
     def is_needed(self) -> bool:
         """Whether this process would lose something by giving it up."""
+
+    @property
+    def persisted_type(self) -> str:
+        """One of the persisted types that this process hosts, if it has any."""
+
+    async def replace(self, refusal: str) -> None:
+        """Give way to a borrowed store."""
+
+    def require_states_here(self) -> None:
+        """Raise ConfigError if a type has its states in a store that was borrowed earlier."""
 
 
 class OtherStoreError(ConfigError):
@@ -153,14 +161,15 @@ class OneStore:
         if first is not None and first.store == self._identity and self._copies is not None:
             await self._copies.examine(first.node_id)
         rival = self._rival()
-        if rival is None:
-            return
         default = self._default
+        if rival is None:
+            if default is not None:
+                default.require_states_here()
+            return
         if default is None or default.holds_data:
             raise OtherStoreError(f"{self._conflict(rival)}. {_MOVING_DATA}")
         if self._may_borrow(rival.store):
-            default.refusal = self._conflict(rival)
-            default.is_replaced = True
+            await default.replace(self._conflict(rival))
             logger.info(
                 "default-store-unused", "this process borrows the cluster's store, and leaves %s unused", self._name
             )
