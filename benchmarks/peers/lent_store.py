@@ -57,17 +57,17 @@ class StoreHost(Database):
     async def start(self, address: Address) -> Address:
         """See Side."""
         address = await super().start(address)
-        is_lender = self.options["engine"] == "sqlite"
-        if is_lender or self.options.get("probed"):
+        self._is_lender = self.options["engine"] == "sqlite"
+        if self._is_lender or self.options.get("probed"):
             self._runtime = make_runtime({"settings": {"state": address["store"]}}, address)
             for name, agent in OWN_TYPES.items():
                 await agent.register(self._runtime, name, agent)
             await self._stack.enter_async_context(self._runtime)
-        return {**address, "store": "cluster"} if is_lender else address
+        return {**address, "store": "cluster"} if self._is_lender else address
 
     async def cpu_s(self) -> float:
-        """What it has used so far, with PostgreSQL's processes."""
-        return time.process_time() + await super().cpu_s()
+        """What the lender, or else PostgreSQL, has used so far."""
+        return time.process_time() if self._is_lender else await super().cpu_s()
 
     async def be_busy(self, seconds: float) -> None:
         """Hold the interpreter's lock as a handler would that computes, and yields only every BUSY_S."""
