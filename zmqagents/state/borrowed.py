@@ -60,6 +60,8 @@ class Lenders(Protocol):
 class BorrowedEngine(Engine):
     """Sends each request to a lender, and repeats it at any other of the same file until one responds."""
 
+    overlaps_steps = True
+
     def __init__(self, lenders: Lenders) -> None:
         super().__init__()
         self._lenders = lenders
