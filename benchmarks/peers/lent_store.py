@@ -183,13 +183,12 @@ class StoreCaller(ZmqCaller):
 
     async def call(self, prepared: Ask) -> Answer:
         """See Caller."""
-        answer: Answer
         if self._work == "call":
-            answer = await self._runtime.send_message(prepared, next(self._targets))
-        else:
-            message = Plan(prepared.text, STEPS) if self._work == "steps" else prepared
-            answer = await (await self._runtime.submit(message, next(self._targets))).result()
-        return answer
+            answer: Answer = await self._runtime.send_message(prepared, next(self._targets))
+            return answer
+        message = Plan(prepared.text, STEPS) if self._work == "steps" else prepared
+        result: Answer = await (await self._runtime.submit(message, next(self._targets))).result()
+        return result
 
 
 ADAPTER = Adapter(StoreCaller, StoreUser, StoreHost, Prober)
