@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from enum import IntEnum
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, get_type_hints
 
 import msgspec
 from msgspec import Raw, Struct
@@ -22,8 +22,17 @@ from zmqagents.state.reads import (
     QueueCursor,
     Read,
 )
-from zmqagents.state.records import StoredRecord, Transaction
+from zmqagents.state.records import StoredRecord, Transaction, Write
 from zmqagents.state.store import Row
+
+if TYPE_CHECKING:
+    _Transaction = Transaction
+else:
+    # A lender decodes the bodies of records as views of the request. Copying the chunks of a state of 100 MB would
+    # double its memory, and hold the interpreter's lock, which its own calls need, for a tenth of a second or more.
+    _Record = NamedTuple("_Record", {**get_type_hints(StoredRecord), "body": memoryview | None}.items())
+    _Write = NamedTuple("_Write", {**get_type_hints(Write), "record": _Record | None}.items())
+    _Transaction = NamedTuple("_Transaction", {**get_type_hints(Transaction), "writes": Sequence[_Write]}.items())
 
 
 class _Action(Struct, frozen=True, array_like=True):
@@ -53,7 +62,7 @@ class Claim(_Action, frozen=True, tag=3):
 class Transact(_Action, frozen=True, tag=4):
     """Transactions, whose result has a 1 for each that was applied, and a 0 for each that was refused."""
 
-    transactions: Sequence[Transaction]
+    transactions: Sequence[_Transaction]
 
 
 class Forget(_Action, frozen=True, tag=5):

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from functools import partial
 
+from msgspec import msgpack
+
 from tests.simulation.cluster.store import IDENTITY, Connection, FileStore
 from zmqagents.errors import StoreError
 from zmqagents.state.lent import SESSIONS
 from zmqagents.state.loans import Loan
 from zmqagents.state.reads import GetRecords
+from zmqagents.state.records import Transaction
 from zmqagents.state.sqlite_tables import SqliteTables
 
 
@@ -98,4 +101,5 @@ class Tables(SqliteTables):
                 self._has_transacted = False
                 return super().transact(transactions)
         self._has_transacted = True
-        return self._database.apply(self._borrower, transactions)
+        copies = msgpack.decode(msgpack.encode(transactions), type=list[Transaction])  # a view's repr has its address
+        return self._database.apply(self._borrower, copies)

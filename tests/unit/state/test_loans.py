@@ -2,6 +2,7 @@
 
 import asyncio
 import sqlite3
+import tracemalloc
 from contextlib import closing
 
 import pytest
@@ -148,6 +149,20 @@ async def test_rejected_write_fails_no_other_borrower_in_its_transaction(wire):
 
 async def test_malformed_request_is_rejected(wire):
     assert (await wire.deliver(b"\x93\x01")).status is loan_messages.Status.REJECTED
+
+
+def test_lender_decodes_a_request_without_copying_its_bodies():
+    writes = [Write(str(key), None, StoredRecord(str(key), 1, "", 0, b"", bytes(8_000))) for key in range(100)]
+    request = loan_messages.encode(loan_messages.Request(1, 1, 0, loan_messages.Transact([Transaction(writes)])))
+
+    tracemalloc.start()
+    try:
+        loan_messages.decode_request(request)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak_bytes < len(request) / 4
 
 
 async def test_read_only_borrower_writes_nothing(wire):
