@@ -54,6 +54,6 @@ class Restart(Scenario):
         return {"outcomes": dict(outcomes), "meanwhile": meanwhile}
 
     async def _ask(self, newcomer):
-        newcomer.runtime = self.fleet._runtime(has_store=False)  # ``start_client`` would wait for the worker
+        newcomer.runtime = self.fleet._runtime(newcomer, has_store=False)  # ``start_client`` would wait for a worker
         await newcomer.runtime.start()
         return [str(result) for result in (await newcomer.runtime.ask_all("Hello", TOPIC)).values()]
