@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Collection
+from typing import Any
 
 from zmqagents._text import printable
 from zmqagents.protocol.effects import CallFailure
@@ -19,6 +20,7 @@ from zmqagents.state.engine import RejectedError
 from zmqagents.state.server import UnavailableError
 
 STORE_NODE_GRACE_S = 1.0  # for a connection to a store node, before its member's event loop serves instead
+_MEMBER_POLL_S = 0.1  # while a request waits there
 STALL_S = 2.0  # without progress, after which a transfer no longer excuses a late response
 LENDER_ADVICE = "start a process with ZMQAGENTS_STATE=sqlite:FILE on the machine that has the file"
 
@@ -107,6 +109,9 @@ class BorrowingNode(StoreNode):
             raise UnavailableError(f"{lender.label} has gone", committed=False)
         self.driver.message_queued(urgent=True)
         try:
+            if lender.node_id in self._members and await self._finds_store_node_first(lender, ended):
+                node.cancel(call_id)
+                raise UnavailableError(f"the event loop of {lender.label}, which lends it, is busy")
             outcome = await ended
         except asyncio.CancelledError:
             self._hung = lender.node_id
@@ -118,6 +123,19 @@ class BorrowingNode(StoreNode):
             raise RejectedError(printable(outcome.text))  # only rows are that large, and claiming again does no harm
         is_unsent = outcome is CallFailure.UNDELIVERABLE
         raise UnavailableError(f"{lender.label}, which lends it, was lost", committed=False if is_unsent else None)
+
+    async def _finds_store_node_first(self, member: Lender, ended: asyncio.Future[Any]) -> bool:
+        """Wait for a member's response, or for a connection to a store node on its file, and return which came first.
+
+        After lost connections, the one to the member may be back first, although a handler blocks its event loop.
+        """
+        while True:
+            await asyncio.wait([ended], timeout=_MEMBER_POLL_S)
+            if ended.done():
+                return False
+            best = self.choose(member.identity, member.place, ())
+            if best is not None and best.place == member.place and best.node_id not in self._members:
+                return True
 
     def why_none(self, identity: str) -> str:
         lenders = [lender for lender in self._lenders.values() if identity in ("", lender.identity)]
