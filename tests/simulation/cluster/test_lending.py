@@ -5,7 +5,13 @@ import os
 import pytest
 
 from tests.simulation.cluster.plan import LENDER_FAULTS, plan_of, with_lenders
-from tests.simulation.cluster.scenarios.lending import IdleBorrower, LateLender, TroubledLender
+from tests.simulation.cluster.scenarios.lending import (
+    IdleBorrower,
+    LateLender,
+    RebootedLender,
+    TroubledLender,
+    WokenBorrower,
+)
 from tests.support.effort import soak
 
 pytestmark = pytest.mark.slow
@@ -16,8 +22,8 @@ FRESH_SEEDS = 20
 PROMPT_S = 0.1
 
 
-def first_seeds(count):
-    return pytest.mark.parametrize("seed", [0, *soak(*range(1, count))])
+def first_seeds(count, default=0):
+    return pytest.mark.parametrize("seed", [default, *soak(*(seed for seed in range(count) if seed != default))])
 
 
 def calls_during(simulator, *faults, **options):
@@ -32,6 +38,14 @@ def test_blocked_lender_delays_no_commit(simulator, seed, faults):
     seen = calls_during(simulator, *faults, seed=seed, for_s=15, calls_s=14)
     assert set(seen["errors"]) == {""}
     assert max(seen["durations_s"]) < PROMPT_S * len(faults)
+
+
+@first_seeds(10, default=1)
+def test_borrower_that_has_slept_does_not_wait_for_a_blocked_lender(simulator, seed):
+    outcome = simulator.run_scenario(WokenBorrower, seed=seed, network_ms=10, client_store=True)
+    error, duration_s = outcome.seen
+    assert (outcome.violations, error) == ({}, "")
+    assert duration_s < 2
 
 
 @first_seeds(10)
@@ -57,6 +71,12 @@ def test_calls_raise_after_five_seconds_of_an_outage_and_work_after_it(simulator
     assert set(seen["errors"]) == {"StateError", ""}
     assert (seen["errors"][0], seen["errors"][-1]) == ("StateError", "")
     assert 5 <= seen["durations_s"][0] < 5.5
+
+
+@first_seeds(10, default=1)
+def test_rebooted_lender_leaves_running_jobs_to_their_borrower(simulator, seed):
+    outcome = simulator.run_scenario(RebootedLender, seed=seed, off_s=15)
+    assert (outcome.violations, set(outcome.seen)) == ({}, {1})
 
 
 @first_seeds(10)

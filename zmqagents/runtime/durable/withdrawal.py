@@ -7,6 +7,7 @@ homes for the type's agents.
 Persisted agents migrate at once. Other agents would lose their in-memory state, so they stay until durable work arrives
 for them. Registered instances always stay. Withdrawal begins after 5 seconds without the store, and running calls of
 the migrating agents raise StateError. Time in which this process is blocked, or waits for its peers, doesn't count.
+A borrower takes 4 seconds more, since a lender that has come back can write before its borrowers have reconnected.
 
 The process takes work again once the store has worked for 5 seconds. That period doubles with each withdrawal, up to
 about 5 minutes.
@@ -47,6 +48,7 @@ logger = Log()
 # Time is counted in ticks, so that a blocked event loop is not taken for a store that hangs.
 TICK_S = 1.0
 FAILED_TICKS = 5  # more with failures than without; a reconnection or a failover takes fewer
+LENDER_TICKS = 5  # in a row in which a peer writes, for a borrower: each reconnects to a lender in its own time
 PROBE_TICKS = 4  # without any request; where there are heartbeats, they come sooner
 RECOVERY_TICKS, MAX_RECOVERY_TICKS = 5, 320  # in a row without a failure; doubled by each withdrawal
 STABLE_TICKS = 600  # after this many, earlier withdrawals are forgotten
@@ -136,6 +138,7 @@ class Withdrawal:
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         confirmed: set[NodeId] = set()
+        confirmed_ticks = 0
         was_late = False
         while True:
             began_s = loop.time()
@@ -152,7 +155,8 @@ class Withdrawal:
             is_cut_off = has_failed and self._health.is_lost and self._view.is_active
             # Withdraw only if the store still fails here after a peer has written to it. Otherwise it may be down for
             # everyone, and moving agents would help nobody.
-            if is_cut_off and confirmed:
+            confirmed_ticks = confirmed_ticks + 1 if is_cut_off and confirmed else 0
+            if confirmed_ticks >= (LENDER_TICKS if self._store.is_borrowed else 1):
                 self._withdraw(confirmed)
             elif self._is_withdrawn and not self._health.is_lost:
                 logger.warning("hosting-resumed", "this process can reach the state store again, and resumes hosting")

@@ -69,6 +69,8 @@ class _Connection:
 class BorrowedStore(GroupCommit):
     """The SQLite file of another member."""
 
+    is_borrowed = True
+
     def __init__(self, settings: NodeSettings) -> None:
         self._connection = _Connection(settings)
         self._borrowed = BorrowedEngine(self._connection)

@@ -11,21 +11,23 @@ from tests.simulation.cluster.agents import Item, Tally
 from tests.simulation.cluster.oracle import TRANSIENT
 from tests.simulation.cluster.plan import Settings
 from tests.simulation.cluster.scenarios.scenario import Scenario
+from tests.support.internals import lifecycle_of
 
 AGENT = AgentId("tally", "a")
 WARM_S = 2  # after which a borrower would also ask the lender's event loop
 GAP_S = 0.25
 OUTAGE_S = 8
+JOBS = 6
 BEFORE_ALL_S = 1e-9
 
 
 class Lending(Scenario):
     agent_type = AGENT.type
 
-    def __init__(self, *, lenders=1, seeds="all", firewall="", client_store=False, **options):
+    def __init__(self, *, seed, trace, firewall="", workers=1, **settings):
         """``firewall`` closes the free ports of ``all`` machines, or of the ``box``."""
-        self.settings = Settings(workers=1, engine="cluster", lenders=lenders, seeds=seeds, client_store=client_store)
-        super().__init__(**options)
+        self.settings = Settings(workers=workers, engine="cluster", **settings)
+        super().__init__(seed=seed, trace=trace)
         if firewall:
             self.network.closes_free_ports = lambda machine: firewall == "all" or machine is self.fleet.box
 
@@ -70,6 +72,18 @@ class TroubledLender(Lending):
         }
 
 
+class WokenBorrower(Lending):
+    """The borrower is frozen until its connections have timed out, while the lender's event loop is blocked."""
+
+    async def play(self, client):
+        await self.call(client, "first")
+        await asyncio.sleep(WARM_S)
+        self.inject("lender_blocked", 30)
+        self.inject("freeze", 4)
+        await asyncio.sleep(4 - GAP_S)
+        return await self.call(client, "second")
+
+
 class LateLender(Lending):
     """The lender's machine boots ``late_s`` after the others."""
 
@@ -82,6 +96,26 @@ class LateLender(Lending):
         started_s = self.kernel.now_s
         error, _ = await self.call(client, "first")
         return {"started_s": started_s, "worker": worker.process.name, "error": error}
+
+
+class RebootedLender(Lending):
+    """The lender is a worker and the only seed. Its machine is off for ``off_s``, while a borrower runs jobs."""
+
+    def __init__(self, *, off_s, **options):
+        super().__init__(workers=2, lender_works=True, seeds="lenders", **options)
+        self._off_s = off_s
+
+    async def play(self, client):
+        """Return how often the handler of each of the borrower's jobs has begun."""
+        agents = [AgentId(AGENT.type, str(number)) for number in range(JOBS)]
+        for agent in agents:
+            await client.submit(Item(f"job{agent.key}", self._off_s + 5), agent, job_id=f"job{agent.key}")
+        await self.until(lambda: len(self.oracle.runs) == JOBS)
+        borrower = lifecycle_of(self.fleet.workers[1].runtime).running.view.own
+        running = [job for job in self.oracle.messages.values() if job.runner == borrower]
+        self.inject("lender_powered_off", self._off_s)
+        await self.until(lambda: not any(job.is_pending for job in self.oracle.messages.values()))
+        return [self.oracle.runs[f"{job.agent} {job.id}"] for job in running]
 
 
 class IdleBorrower(Lending):
