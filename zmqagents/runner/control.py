@@ -94,6 +94,8 @@ class Report(msgspec.Struct, frozen=True):
     """The reason why the worker exits. The runner prints it, so that an error common to all workers appears once."""
     footprint: Footprint | None = None
     """An addition to the worker's footprint. If it is set, the other fields mean nothing."""
+    awaits_lender: bool = False
+    """Whether its start waits for the machine that has the store, which doesn't count towards the start's timeout."""
 
 
 def encode(message: Launch | Report) -> bytes:

@@ -56,6 +56,8 @@ class WorkerProcess:
         self.report = Report()
         self.footprint = Footprint()
         self.joined_s: float | None = None
+        self.lender_waits = 0
+        """How often it has reported that its start waits for a lender."""
         self.status: int | None = None
         """The exit status."""
         self._launch = launch
@@ -215,6 +217,7 @@ class WorkerProcess:
         self._measure_memory()
         previous, self.report, self._last_report_s = self.report, report, monotonic()
         self._missed_heartbeats = 0
+        self.lender_waits += report.awaits_lender
         if report.phase == "stopping" and self._stopping_s is None:
             self._stopping_s = self._last_report_s
         if report.phase == "running" and report != previous:

@@ -211,7 +211,11 @@ class Supervisor:
         def is_settled() -> bool:
             return has_started() or worker.has_exited or bool(worker.report.error)
 
-        await self._until_at_most(is_settled, self._timeouts.start_s)
+        lender_waits = -1
+        # The time starts again if the worker has waited for a lender meanwhile, whose machine may boot much later.
+        while not is_settled() and lender_waits != worker.lender_waits:
+            lender_waits = worker.lender_waits
+            await self._until_at_most(is_settled, self._timeouts.start_s)
         if has_started():
             return worker
         if worker.report.error:

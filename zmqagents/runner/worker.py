@@ -63,6 +63,7 @@ async def serve(
     worker = _Worker(runtime, send=send, application=launch.application, loop=loop)
     async with AsyncExitStack() as stack:
         stack.enter_context(loop.reporting_crash(worker.note_crash))  # a set-up that starts the runtime gets jobs too
+        stack.callback(create_task(worker.report_wait_for_lender()).cancel)
         await enter_setup(stack, setup, runtime, launch.application.setup)
         # After the set-up, so that the application's own configuration wins.
         log_to_stderr(
@@ -138,6 +139,12 @@ class _Worker:
                     await self._runtime.stop()
                 heartbeats.cancel()  # the runner ends a clean-up that hangs
                 await self._runtime.close()
+
+    async def report_wait_for_lender(self) -> None:
+        while self._lifecycle.joined is None:
+            if self._lifecycle.awaits_lender:
+                self._send(Report(awaits_lender=True))
+            await asyncio.sleep(HEARTBEAT_S / 2)
 
     def note_crash(self) -> None:
         """Count the end of the event loop against the running work, unless a stop was requested before."""

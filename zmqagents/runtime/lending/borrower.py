@@ -75,15 +75,25 @@ class BorrowedStore(GroupCommit):
         self._connection = _Connection(settings)
         self._borrowed = BorrowedEngine(self._connection)
         super().__init__(self._borrowed, "the cluster's store")
+        self.is_waiting = False
+        """Whether ``wait_for_lender`` is under way."""
 
     async def wait_for_lender(self, config: RuntimeConfig, *, may_wait: Callable[[], bool]) -> None:
         """Wait with the settings of a starting runtime. Raises ConfigError, or StoreError once it may not wait."""
+        self._connection.settings = self._connection.settings._replace(config=config)
+        self.is_waiting = True
+        try:
+            await self._find_lender(may_wait)
+        finally:
+            self.is_waiting = False
+
+    async def _find_lender(self, may_wait: Callable[[], bool]) -> None:
         connection = self._connection
-        settings = connection.settings = connection.settings._replace(config=config)
+        settings = connection.settings
         node = connection.open(settings.without_ports())
         stand_in = _Connection(settings)
         try:
-            if config.port:
+            if settings.config.port:
                 # This process may be the seed of the lenders, which can then find it only at its member's port. They
                 # learn of the store node there, and dial it if it can't dial them.
                 node.meet(stand_in.open(settings).node.record)
