@@ -61,8 +61,8 @@ StoreUrl = Annotated[
         "--state",
         metavar="URL",
         help="The store: sqlite:///PATH, cluster for the file of a running member, redis://HOST or"
-        " postgresql://HOST/DATABASE. Default: ZMQAGENTS_STATE, or the file that"
-        " create_distributed_runtime uses for the cluster.",
+        " postgresql://HOST/DATABASE. Default: ZMQAGENTS_STATE, or the file that create_distributed_runtime uses for"
+        " the cluster.",
     ),
 ]
 Cluster = Annotated[

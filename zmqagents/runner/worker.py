@@ -103,7 +103,7 @@ class _Worker:
     ) -> None:
         self._runtime = runtime
         self._lifecycle = runtime._lifecycle  # noqa: SLF001 - not part of the public interface
-        self._store = runtime._registry.store  # noqa: SLF001
+        self._registry = runtime._registry  # noqa: SLF001
         self._send = send
         self._application = application
         self._loop = loop
@@ -183,10 +183,11 @@ class _Worker:
 
         The error goes to the log only: the probes need no authentication.
         """
-        if self._store is None or not self._application.monitored:  # the start has checked it
+        store = self._registry.store  # a start may replace a default store with a borrowed one
+        if store is None or not self._application.monitored:  # the start has checked it
             return True
         try:
-            await self._store.check_writable()
+            await store.check_writable()
         except StoreError as error:
             self._log.warn_once("store-unwritable", None, "the store is not writable: %s", error)
             return False

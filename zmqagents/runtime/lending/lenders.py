@@ -138,12 +138,13 @@ class BorrowingNode(StoreNode):
                 return True
 
     def why_none(self, identity: str) -> str:
+        identity = identity or cluster_store(self.node.membership.live())
         lenders = [lender for lender in self._lenders.values() if identity in ("", lender.identity)]
         if lenders:
             return f"{lenders[0].label} lends it, but this process can't connect to that one"
         if self._lenders and identity:
             label = next(iter(self._lenders.values())).label
-            return f"{label} lends another file than the one that this process has used: {LENDER_ADVICE}"
+            return f"{label} lends another file than the cluster's: {LENDER_ADVICE}"
         if self._latest is not None:
             return f"{self._latest.label} has lent it, and is gone: {LENDER_ADVICE}"
         advice = f"no member lends an SQLite file: {LENDER_ADVICE}"
