@@ -26,17 +26,17 @@ class Sessions:
         self._oracle = oracle
         self._stores = {}
         self._applied = {}
-        """By process: the number of its latest transactions."""
+        """By that key: the number of its latest transactions."""
 
     def add(self, process, store):
         self.processes[f"{SESSIONS}{store.engine._session:x}"] = process
         self._stores[store] = process
 
-    def applied(self, process, number):
-        latest = self._applied.get(process, 0)
+    def applied(self, key, number):
+        process, latest = self.processes[key], self._applied.get(key, 0)
         self._oracle.check(number != latest, "retried write is applied again", f"{number} of {process.name}")
         self._oracle.check(number >= latest, "abandoned write is applied", f"{number} of {process.name}")
-        self._applied[process] = max(latest, number)
+        self._applied[key] = max(latest, number)
 
     def with_failures(self):
         """Return the names of the borrowers at which a request has failed."""
@@ -97,7 +97,7 @@ class Tables(SqliteTables):
         match transactions:
             case [([(key, _, record), *_], _)] if key.startswith(SESSIONS):
                 if self._has_transacted:
-                    self._sessions.applied(self._borrower, record.version)
+                    self._sessions.applied(key, record.version)
                 self._has_transacted = False
                 return super().transact(transactions)
         self._has_transacted = True
