@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import sys
 from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
@@ -22,10 +23,27 @@ from threading import Lock, Thread
 from typing import Any
 
 from zmqagents._platform.forking import after_fork
+from zmqagents.errors import ConfigError
 
 AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
 
 POOL_THREADS = min((os.cpu_count() or 1) + 4, 32)  # as many as the default executor has
+
+
+def require_native_threads() -> None:
+    """Raise ConfigError if threads are greenlets. Ours block in C, which would freeze the whole process."""
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        library = "gevent"
+    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
+        library = "eventlet"
+    else:
+        return
+    raise ConfigError(
+        f"zmqagents needs native threads, but {library} has monkey-patched threading. Start the runtime in a process"
+        f" without {library}; with gunicorn, use gthread or uvicorn workers"
+    )
 
 
 class _BurstPool(Executor):

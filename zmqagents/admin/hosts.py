@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
-from zmqagents._text import abridged
+from zmqagents._text import abridged, without_uuids
 from zmqagents.protocol.wire.ids import short
-from zmqagents.runtime.api.monitoring import HostedAgents, PeerInfo, without_uuids
+from zmqagents.runtime.api.monitoring import HostedAgents, PeerInfo
 
 MAX_NAMES_CHARS = 120
 

@@ -12,9 +12,10 @@ from multiprocessing.util import Finalize
 from typing import Any
 
 from zmqagents._logging import Log
+from zmqagents._platform.threads import require_native_threads
 from zmqagents._tasks import Exit, cancel_and_wait, catch_exit, result_or_exit
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
-from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of, require_native_threads, this_process
+from zmqagents.runtime.api.client import ZmqAgentRuntime, internals_of, this_process
 
 CLOSED = "the BlockingClient is closed"
 _WAKE_S = 0.2  # on Windows, Ctrl-C doesn't interrupt the wait for a lock

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import re
-from functools import lru_cache
-
 from autogen_core import AgentId, TopicId
 
 from zmqagents._platform import environment
-from zmqagents._text import check_text, printable
+from zmqagents._text import check_text
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.ids import AgentKey
 
@@ -16,8 +13,6 @@ MAX_CACHED = 100_000  # about 30 MiB; then the cache is emptied
 _COUNTER = 1 << 48  # the counter's start, so that it always has 12 hexadecimal digits after a leading 1
 _UUID_CHARS = 36
 _HYPHENS = 4
-
-_UUID = re.compile(r"[ _.:-]?[0-9a-fA-F]{8}-?(?:[0-9a-fA-F]{4}-?){3}[0-9a-fA-F]{12}")
 
 _ids: dict[AgentKey, AgentId] = {}
 
@@ -54,12 +49,6 @@ def agent_id(key: AgentKey) -> AgentId:
             _ids.clear()
         known = _ids[key] = AgentId.from_str(key)
     return known
-
-
-@lru_cache(10_000)
-def without_uuids(name: str) -> str:
-    """Return an agent or topic type for display, without the UUID that AgentChat adds for each team."""
-    return printable(_UUID.sub("", name)) or "(uuid)"
 
 
 def is_generated_id(message_id: str) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 
 from autogen_core import Agent, AgentId, Subscription
 
-from zmqagents._text import check_text
+from zmqagents._text import check_text, without_uuids
 from zmqagents.errors import RuntimeNotStartedError, StateError, UnsupportedError
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.node import Node
@@ -30,7 +30,7 @@ from zmqagents.runtime.cluster.process import claiming
 from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.durable.hosts.absent_types import FEW_SUBSCRIPTIONS
 from zmqagents.runtime.events.subscriptions import Subscriptions, size_of
-from zmqagents.runtime.identities import agent_key, without_uuids
+from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.limits.concurrency import TypeLimits, warn_if_immovable
 from zmqagents.runtime.serialization.exceptions import AgentNotFound

@@ -3,7 +3,7 @@
 from zmqagents.runtime import validation
 from zmqagents.runtime.calls.agent_operations import MessageSchemas, Schema, TypeSchemas
 from zmqagents.runtime.calls.streaming import Stream
-from zmqagents.runtime.cluster.process import require_native_threads, this_process
+from zmqagents.runtime.cluster.process import this_process
 from zmqagents.runtime.context import call_timeout, failing_promptly
 from zmqagents.runtime.durable.reminders import Reminder
 from zmqagents.runtime.events.dead_letters import DeadLetter
@@ -23,7 +23,6 @@ __all__ = [
     "create_distributed_runtime",
     "failing_promptly",
     "internals_of",
-    "require_native_threads",
     "this_process",
     "validation",
 ]

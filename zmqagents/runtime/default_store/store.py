@@ -8,11 +8,11 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, override
 
+from zmqagents._text import without_uuids
 from zmqagents.config import RuntimeConfig, default_file
 from zmqagents.errors import ConfigError, StateError
 from zmqagents.folder import Folder
 from zmqagents.runtime.default_store.contents import reads_of_data, stores_data
-from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.lending.borrower import BorrowedStore
 from zmqagents.runtime.lending.store_node import NodeSettings
 from zmqagents.state.group_commit import GroupCommit

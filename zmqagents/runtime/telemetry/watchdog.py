@@ -22,7 +22,7 @@ from types import FrameType
 import autogen_core
 
 from zmqagents._logging import Log
-from zmqagents.runtime.identities import without_uuids
+from zmqagents._text import without_uuids
 from zmqagents.runtime.telemetry.stats import Held
 
 logger = Log()

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from zmqagents.runtime.identities import without_uuids
+from zmqagents._text import without_uuids
 from zmqagents.runtime.telemetry.counters import (
     MAX_ERRORS,
     MAX_KEYS,

@@ -24,6 +24,7 @@ from contextlib import suppress
 from typing import cast
 
 from zmqagents._logging import Log
+from zmqagents._text import without_uuids
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
@@ -37,7 +38,6 @@ from zmqagents.runtime.durable.core.transitions import Interrupted, Rechecked
 from zmqagents.runtime.durable.parts import lifetime_s
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.store.storage import Swap
-from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.limits.pool import Ticket
 from zmqagents.runtime.tasks import Tasks
 

@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Callable
 
 from zmqagents._logging import Log
+from zmqagents._text import without_uuids
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.warnings import WarningKind
 from zmqagents.runtime.durable.introspection import Site
-from zmqagents.runtime.identities import without_uuids
 
 
 class WarningLog:
