@@ -271,6 +271,9 @@ def with_lenders(plan):
     """The plan with ``state="cluster"``. If it has faults, some more of them strike the lenders."""
     draw = random.Random(f"lenders {plan.seed}")
     faults = [fault for fault in plan.faults if fault.kind not in SERVER_FAULTS]
+    if any("worker's call" in story.moves for story in plan.stories):
+        # An isolated worker has no store either. Its job holds a slot until it can commit, and its own call waits.
+        faults = [replace(one, kind="isolate", for_s=35) if one.kind == "isolate_for_good" else one for one in faults]
     kinds = draw.sample(LENDER_FAULTS, draw.randint(1, 3))
     for _ in range(draw.randint(2, 4) if plan.faults else 0):
         aim = draw.choice([one for one in AIMS if one != STEP_END])
