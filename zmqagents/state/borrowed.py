@@ -25,9 +25,9 @@ from zmqagents.state.timeouts import Countdown
 logger = Log()
 
 _RETRY_PAUSE_S = 0.02
-_STALE_COPY = (
-    "the file of {lender} lacks this process's commits, so it is an older copy of the store. Start a process on the"
-    " original file, or restart all processes to go on with the copy"
+_COPY = (
+    "the file of {lender} is a copy of the one that this process has used. Start a process on the original file, or"
+    " restart all processes to go on with the copy"
 )
 
 
@@ -39,6 +39,12 @@ class Lender(NamedTuple):
     identity: str
     place: str
     """Equal for the lenders that have the same path on the same machine."""
+    inode: str
+    """Equal for the lenders that have one file, also in containers with other names; empty if unknown."""
+
+    def has_file_of(self, other: Lender) -> bool:
+        """Return whether both lend one file, as far as their records tell. A cloned disk has the same inode."""
+        return self.place == other.place or self.inode == other.inode != ""
 
 
 class Lenders(Protocol):
@@ -68,10 +74,10 @@ class BorrowedEngine(Engine):
         self._session = environment.current.entropy.getrandbits(63)
         self._numbers = itertools.count(1)
         self._confirmed = 0
-        self._place = ""
-        """Where the latest request was performed."""
-        self._stale_copies: dict[bytes, str] = {}
-        """The labels of the lenders whose file is an older copy, by node id."""
+        self._lender: Lender | None = None
+        """The first lender that was chosen, and then the latest that has performed a request."""
+        self._copies: dict[bytes, str] = {}
+        """The labels of the lenders whose file is a copy, by node id."""
         self._is_out_of_patience = False
         """Whether a request has waited for RECONNECT_S in vain. Later ones fail at once, until a lender is back."""
         self._outdated: set[str] = set()
@@ -159,33 +165,42 @@ class BorrowedEngine(Engine):
         self._is_out_of_patience = True
 
     async def _attempt(self, request: bytes) -> Any:
-        lender = self._lenders.choose(self._identity, self._place, self._stale_copies)
+        lender = self._choose(self._copies)
         if lender is None:
             raise self._no_lender()
-        self._identity = lender.identity
+        if self._lender is None:
+            self._lender = lender
+            self._identity = lender.identity
+        if not lender.has_file_of(self._lender):
+            raise self._exclude(lender)
+        is_in_same_place = lender.place == self._lender.place
         sent_us = self.clock.uptime_us()
         response = m.decode_response(await self._lenders.ask(lender, request))
         if response.status is m.Status.BEHIND:
-            raise self._fall_behind(lender, response.result)
+            raise self._accept_restore(lender, response.result) if is_in_same_place else self._exclude(lender)
         self._is_out_of_patience = False
         self.clock.observe(response.now_us, sent_us)
         if response.status is not m.Status.DONE:
             raise response.error(lender.label)
-        self._place = lender.place
+        self._lender = lender
         return response.result
 
+    def _choose(self, excluded: Collection[bytes]) -> Lender | None:
+        return self._lenders.choose(self._identity, "" if self._lender is None else self._lender.place, excluded)
+
+    def _exclude(self, copy: Lender) -> StoreError:
+        self._copies[copy.node_id] = copy.label
+        return UnavailableError(_COPY.format(lender=copy.label), committed=False)
+
     def _no_lender(self) -> StoreError:
-        for node_id, label in self._stale_copies.items():
-            others = self._stale_copies.keys() - {node_id}
-            if self._is_out_of_patience and self._lenders.choose(self._identity, self._place, others) is not None:
-                return GoneError(_STALE_COPY.format(lender=label))
+        for node_id, label in self._copies.items():
+            others = self._copies.keys() - {node_id}
+            if self._is_out_of_patience and self._choose(others) is not None:
+                return GoneError(_COPY.format(lender=label))
         return UnavailableError(self._lenders.why_none(self._identity), committed=False)
 
-    def _fall_behind(self, lender: Lender, latest: int) -> StoreError:
-        """Handle a file that lacks confirmed writes. It was restored if it is in the same place, or else is a copy."""
-        if lender.place != self._place:
-            self._stale_copies[lender.node_id] = lender.label
-            return UnavailableError(_STALE_COPY.format(lender=lender.label), committed=False)
+    def _accept_restore(self, lender: Lender, latest: int) -> StoreError:
+        """Go on with a file that has lost confirmed writes, and fence the agents that may remember them."""
         self._confirmed = latest
         self._outdated.update(self._held)
         for key in self._held:

@@ -49,5 +49,7 @@ class Loan(NamedTuple):
     identity: str
     place: str
     """The machine and the path of the file. Unlike the identity, it tells a copy from its original."""
+    inode: int
+    """The file's number, which tells that it is the same in a container with another name or path; 0 if unknown."""
     connect: Callable[..., LentFile]
     """Creates a connection. With ``may_block=True``, that may block the event loop on which it is used."""

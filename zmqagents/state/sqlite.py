@@ -109,7 +109,7 @@ class SqliteStore(Engine):
         """Return the means to serve this file to other processes."""
         place = f"{environment.current.host_name()}:{self._path.resolve()}"
         connect = partial(LentSqliteFile, self._path, self._identity, _migrate, durable=self._durable)
-        return Loan(self._identity, place, connect)
+        return Loan(self._identity, place, self._path.stat().st_ino, connect)
 
     async def _claim(self, keys: Sequence[str]) -> list[Row]:
         # Not flushed: a power cut also ends every process that knows the version.

@@ -49,7 +49,7 @@ class LendingStore(FileStore):
         self._sessions = sessions
 
     async def lend(self):
-        return Loan(IDENTITY, self._process.machine.name, partial(LentFile, self._database, self._sessions))
+        return Loan(IDENTITY, self._process.machine.name, 0, partial(LentFile, self._database, self._sessions))
 
 
 class LentFile:

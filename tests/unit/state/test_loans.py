@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.mistakes import messages_named
 from zmqagents import StoreError
+from zmqagents._platform import environment
 from zmqagents.state import Change, StoredRecord, Transaction, Write, borrowed, lent, loan_messages, open_store
 from zmqagents.state.borrowed import BorrowedEngine, Lender
 from zmqagents.state.engine import GoneError, RejectedError
@@ -32,7 +33,7 @@ class Wire:
         store = open_store(f"sqlite:{file}")
         loan = await store.lend()
         await store.close()
-        self.lender = Lender(bytes([len(self.lenders)]), file.name, loan.identity, loan.place)
+        self.lender = Lender(bytes([len(self.lenders)]), file.name, loan.identity, loan.place, str(loan.inode))
         self.lenders.append(LentStore(loan.connect(may_block=True)))
 
     async def deliver(self, request):
@@ -121,22 +122,28 @@ async def test_live_agents_are_fenced_after_a_restore(wire, tmp_path, caplog):
     assert await engine.commit([Change("cart/1", row.version, b"tea, jam")]) == [True]
 
 
-async def test_older_copy_in_another_place_is_never_used(wire, tmp_path):
+@pytest.mark.parametrize("kind", ["complete copy", "older clone of the disk"])
+async def test_copy_in_another_place_is_never_used(wire, tmp_path, kind):
     engine = BorrowedEngine(wire)
+    original = wire.lender
     copy(tmp_path / "lab.db", tmp_path / "copy.db")
     await engine.transact([INSERT])
+    if kind == "complete copy":
+        copy(tmp_path / "lab.db", tmp_path / "copy.db")
     await wire.start(tmp_path / "copy.db")
-    with pytest.raises(GoneError, match=r"copy\.db lacks this process's commits"):
+    if kind != "complete copy":
+        wire.lender = wire.lender._replace(inode=original.inode)
+    with pytest.raises(GoneError, match=r"copy\.db is a copy"):
         await engine.get_records(["job"])
     await wire.start(tmp_path / "lab.db")
     assert await engine.get_records(["job"]) == [INSERT.writes[0].record]
 
 
-async def test_file_that_was_moved_with_all_commits_is_used(wire, tmp_path):
+async def test_same_file_is_used_under_another_name_as_in_a_new_container(wire, tmp_path, monkeypatch):
     engine = BorrowedEngine(wire)
     await engine.transact([INSERT])
-    copy(tmp_path / "lab.db", tmp_path / "moved.db")
-    await wire.start(tmp_path / "moved.db")
+    monkeypatch.setattr(environment.current, "host_name", lambda: "successor")
+    await wire.start(tmp_path / "lab.db")
     assert await engine.transact([INSERT]) == [False]
 
 

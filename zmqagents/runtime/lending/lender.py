@@ -32,7 +32,7 @@ _RETRY_S = 1.0  # after the file could not be opened
 
 def _feature_of(loan: Loan) -> str:
     place = hashlib.blake2b(loan.place.encode(errors="surrogateescape"), digest_size=8).hexdigest()
-    return f"{LENDS_STORE}{loan.identity}:{place}"
+    return f"{LENDS_STORE}{loan.identity}:{place}:{loan.inode or ''}"
 
 
 class LendingNode(StoreNode):

@@ -28,8 +28,9 @@ LENDER_ADVICE = "start a process with ZMQAGENTS_STATE=sqlite:FILE on the machine
 def _lender_of(record: Record) -> Lender | None:
     for feature in record.features:
         if feature.startswith(LENDS_STORE):
-            identity, _, place = feature.removeprefix(LENDS_STORE).rpartition(":")
-            return Lender(record.node_id, record.instance_id.removesuffix("/store"), identity, place)
+            identity, _, rest = feature.removeprefix(LENDS_STORE).partition(":")
+            place, _, inode = rest.partition(":")
+            return Lender(record.node_id, record.instance_id.removesuffix("/store"), identity, place, inode)
     return None
 
 
