@@ -83,6 +83,7 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
         cluster_checks.check_policies(view),
         cluster_checks.check_stores(view),
         cluster_checks.check_store_access(view),
+        *cluster_checks.check_lender(config, view),
         *cluster_checks.check_store_driver(view),
         cluster_checks.check_split(view),
         cluster_checks.check_shared_store(view),

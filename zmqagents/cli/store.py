@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from zmqagents.admin.inspection import NoStoreError
-from zmqagents.cli.join_options import hidden_seeds
+from zmqagents.cli.join_options import lender_options
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig, make_config
@@ -69,7 +69,8 @@ class StoreTarget:
             await store.close()
 
     def _borrowed(self) -> GroupCommit:
-        target = self.target or Target(cluster=self.cluster, seeds=list(hidden_seeds.get() or ()) or None)
+        seeds, key_file = lender_options.get()
+        target = self.target or Target(cluster=self.cluster, seeds=seeds, key_file=key_file)
         settings = target.guest_settings()
         settings["state"] = CLUSTER
         return internals_of(ZmqAgentRuntime(**settings)).store

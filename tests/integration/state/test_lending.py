@@ -16,8 +16,10 @@ from tests.support.mistakes import messages_named
 from tests.support.ports import free_port
 from tests.support.tallies import Increment, Tally
 from zmqagents import ConfigError, StateError, StoreError, ZmqAgentRuntime, step
+from zmqagents.keys import make_key
 from zmqagents.runtime.lending import borrower
 from zmqagents.state import borrowed, open_store
+from zmqagents.state.lent import LentStore
 
 TALLY = AgentId("tally", "a")
 
@@ -245,14 +247,19 @@ async def test_state_of_100_mb_passes_in_both_directions(cluster, store):
     assert await within(second.send_message(0, album)) == stored
 
 
-async def test_commands_read_and_change_the_lent_store(cluster, store):
-    box = await cluster.host(Tally, state=store)
+async def test_commands_read_and_change_the_lent_store(cluster, store, tmp_path):
+    (tmp_path / "cluster.key").touch(0o600)
+    (tmp_path / "cluster.key").write_text(key := make_key())
+    box = await cluster.host(Tally, state=store, cluster_key=key)
     job = await box.submit(Increment(7), TALLY)
     await job.result()
     options = "--state", "cluster", "--cluster", cluster.name, "--seed", endpoint_of(box)
 
     async def run(*arguments):
-        ended = await commands.run(*arguments, *options, ZMQAGENTS_DISCOVERY="none")
+        key_file = "--key-file", str(tmp_path / "cluster.key")
+        ended = await commands.run(
+            *arguments, *options, *key_file, ZMQAGENTS_DISCOVERY="none", ZMQAGENTS_LISTEN="loopback"
+        )
         assert ended.status == 0, ended.stderr
         return ended.stdout
 
@@ -280,3 +287,43 @@ async def test_restarted_runtime_borrows_again(cluster, store):
     for expected in (1, 2):
         async with laptop:
             assert await count(laptop) == expected
+
+
+async def test_borrower_turns_to_the_successor_while_a_lender_is_still_closing(cluster, store, monkeypatch):
+    box = await cluster.host(state=store)
+    laptop = await cluster.host(Tally, state="cluster")
+    assert await count(laptop) == 1
+    await cluster.host(state=store)
+    may_close = threading.Event()
+    close = LentStore.close
+
+    async def close_late(lent):
+        await eventually(may_close.is_set)
+        await close(lent)
+
+    monkeypatch.setattr(LentStore, "close", close_late)
+    stopping = asyncio.create_task(box.stop())
+    try:
+        await eventually(lambda: len(laptop.peers()) == 1)
+        assert [await count(laptop) for _ in range(20)] == list(range(2, 22))
+    finally:
+        may_close.set()
+    await within(stopping)
+    await laptop.stop()
+
+
+async def test_lender_on_a_new_file_is_told_that_borrowers_await_the_original(cluster, store, tmp_path):
+    box = await cluster.host(state=store)
+    laptop = await cluster.host(state="cluster", instance_id="laptop")
+    await box.stop()
+    await eventually(lambda: joined_peers(laptop) == 1)
+    with pytest.raises(ConfigError, match=r"laptop .* borrows a file that nobody lends now.* absolute path"):
+        await cluster.host(state=f"sqlite:{tmp_path}/elsewhere.db")
+    await cluster.host(state=store)
+    await laptop.stop()
+
+
+@pytest.mark.slow
+async def test_doctor_fails_while_nobody_lends_the_store(cluster):
+    ended = await commands.run("doctor", "--cluster", cluster.name, "--wait", "0.2", ZMQAGENTS_STATE="cluster")
+    assert (ended.status, "no member has an SQLite file to lend" in ended.stdout) == (1, True)

@@ -60,6 +60,7 @@ class LendingNode(StoreNode):
     async def leave(self) -> None:
         """Finish the requests that have arrived, and leave. Borrowers repeat later ones at another lender."""
         self._is_closing = True
+        self.cluster.announce_leaving()
         try:
             await self._store.close()
         finally:

@@ -13,7 +13,7 @@ from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.members.stores import cluster_store
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
-from zmqagents.protocol.wire.records import BORROWS_STORE, LENDS_STORE, REPAIRS_STORE, Record
+from zmqagents.protocol.wire.records import BORROWS_STORE, LEAVING, LENDS_STORE, REPAIRS_STORE, Record
 from zmqagents.runtime.lending.store_node import NodeSettings, StoreNode
 from zmqagents.state.borrowed import Lender
 from zmqagents.state.engine import RejectedError
@@ -54,7 +54,8 @@ class BorrowingNode(StoreNode):
     def on_member_changed(self, change: MemberChange) -> None:
         node_id = change.record.node_id
         lender = _lender_of(change.record)
-        if lender is None or change.change in (MemberEvent.LEFT, MemberEvent.DIED):
+        is_closing = change.record.guest and change.record.phase is LEAVING  # a draining member still serves
+        if lender is None or is_closing or change.change in (MemberEvent.LEFT, MemberEvent.DIED):
             self._lenders.pop(node_id, None)
             self._members.pop(node_id, None)
             return

@@ -25,6 +25,7 @@ then be refused.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Protocol
 
@@ -32,7 +33,7 @@ from zmqagents._logging import Log
 from zmqagents.errors import ConfigError
 from zmqagents.protocol.members.stores import StoreRank, rank_of
 from zmqagents.protocol.wire.ids import NodeId
-from zmqagents.protocol.wire.records import LENDABLE_STORE, Phase
+from zmqagents.protocol.wire.records import BORROWS_STORE, LENDABLE_STORE, LENDS_STORE, Phase
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.cluster.presence import MemberRecord, StoreUse
 from zmqagents.runtime.cluster.view import ClusterView
@@ -44,6 +45,10 @@ logger = Log()
 _WAYS_OUT = (
     'If that is an SQLite file, use it from here with state="cluster" (ZMQAGENTS_STATE=cluster). If it is a server,'
     " give this process the same URL. For no store, set ZMQAGENTS_STATE=memory or state=None"
+)
+_WITHOUT_LENDER = (
+    "That process borrows a file that nobody lends now. If this one is to lend it, name that file by its absolute path,"
+    ' on the machine that has it. Otherwise set state="cluster" (ZMQAGENTS_STATE=cluster), which waits for the lender'
 )
 _MOVING_DATA = "To move this store's data there, use `zmqagents state export` and `zmqagents state import`"
 
@@ -151,7 +156,14 @@ class OneStore:
     def _conflict(self, rival: StoreRank) -> str:
         other = self._view.node.label(rival.node_id)
         relation = "a copy of" if rival.store == self._identity else "not"
-        return f"a cluster has one store, and {self._name} is {relation} the store of {other}. {_WAYS_OUT}"
+        advice = _WITHOUT_LENDER if self._lacks_lender(rival.store) else _WAYS_OUT
+        return f"a cluster has one store, and {self._name} is {relation} the store of {other}. {advice}"
+
+    def _lacks_lender(self, store: str) -> bool:
+        """Return whether borrowers are running, but nobody lends them the store."""
+        features = [name for member in self._view.members() for name in member.features]
+        is_lent = any(name.startswith(f"{LENDS_STORE}{store}:") for name in features)
+        return BORROWS_STORE in features and not is_lent
 
     # -- the start ---------------------------------------------------------------------------------------------
 
@@ -214,7 +226,8 @@ class OneStore:
 
     def _give_way(self, default: OptionalStore, rival: StoreRank) -> None:
         default.refusal = self._conflict(rival)
-        logger.info("default-store-unused", "this process goes on without a store, since %s", default.refusal)
+        level = logging.WARNING if hosted_types(self._view.node.record) else logging.INFO  # a host then refuses jobs
+        logger.log(level, "default-store-unused", "this process goes on without a store, since %s", default.refusal)
         self._set(StoreUse.GIVEN_UP, default.refusal)
 
     def _yield_to(self, rival: StoreRank) -> None:
