@@ -91,7 +91,8 @@ async def test_graph_is_cut_off_although_a_later_node_calls_another_model(shop, 
 
 @pytest.mark.parametrize("replies", [[AT_LIMIT], [AT_LIMIT, []]])
 @pytest.mark.parametrize("is_graph", [False, True])
-async def test_another_worker_knows_how_the_last_replayed_call_has_ended(shop, cluster, tmp_path, replies, is_graph):
+async def test_another_worker_knows_how_the_last_replayed_call_has_ended(shop, cluster, store, replies, is_graph):
+    agent_of(shop)  # imports Pydantic AI, whose calls a turn records only if it was imported before
     model, has_written = real_clients.chat_model("completions", shop.provider.url), asyncio.Event()
 
     async def write(_):
@@ -108,7 +109,7 @@ async def test_another_worker_knows_how_the_last_replayed_call_has_ended(shop, c
         await hang_once(text)
 
     async def start_worker():
-        worker = await cluster.host(state=f"sqlite:///{tmp_path}/writer.db", drain_timeout_s=0.1)
+        worker = await cluster.host(state=store, drain_timeout_s=0.1)
         agent, adapter = (graph_of(write, hang_once), None) if is_graph else (function, FunctionAdapter)
         await host(worker, agent, name="writer", adapter=adapter)
         return worker

@@ -32,8 +32,8 @@ from zmqagents.state import (
     Write,
     open_store,
     postgresql,
-    sqlite,
     sqlite_file,
+    sqlite_tables,
 )
 
 pytestmark = pytest.mark.integration
@@ -205,7 +205,7 @@ async def keep_outcomes(url: str, count: int) -> None:
 
 
 async def test_sqlite_deletes_old_outcomes_as_new_ones_come(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sqlite, "OUTCOMES_KEPT_S", -2)
+    monkeypatch.setattr(sqlite_tables, "OUTCOMES_KEPT_S", -2)
     await keep_outcomes(f"sqlite://{tmp_path}/shop.db", 20)
     with closing(sqlite3.connect(tmp_path / "shop.db")) as db:
         assert db.execute("SELECT count(*) < 3 FROM outcomes").fetchone() == (1,)

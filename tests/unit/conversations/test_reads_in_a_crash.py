@@ -10,6 +10,7 @@ from zmqagents.conversations import Conversation, host
 from zmqagents.conversations.formats import ConversationExport
 from zmqagents.conversations.hosting.agent import ConversationAgent
 from zmqagents.conversations.messages import ConversationQuery
+from zmqagents.runtime.calls.patience import ABSENT_HOST_S
 from zmqagents.runtime.inspection.summaries import StateSummaries
 
 
@@ -84,5 +85,6 @@ async def test_read_reports_the_crash_if_no_host_is_left(wired, kill_first_reade
     chat = await begun_chat(wired, PlainAgent(), hosts=1, adapter=PlainAdapter)
     kill_first_reader()
 
-    with pytest.raises(PeerLost):
-        await within(chat.history())
+    with pytest.raises(PeerLost) as raised:
+        await within(chat.history(), ABSENT_HOST_S + 5)  # in virtual time
+    assert "and died" in str(raised.value.__cause__)
