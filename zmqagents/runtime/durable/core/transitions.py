@@ -45,8 +45,11 @@ from zmqagents.runtime.durable.core.message import (
     LOST,
     MAX_ERROR_CHARS,
     MAX_LISTED_WAITS,
+    NEVER_MS,
     SUSPENDED,
     Blocked,
+    Changed,
+    Difference,
     DurableMessage,
     EndedAttempt,
     Kind,
@@ -61,6 +64,7 @@ MAX_PARENT_RECHECK_MS = 3_600_000
 DEAD_LETTER_RETENTION_MS = 30 * DAY_MS
 CLEANUP_FAILED = "its clean-up failed: "  # the start of such a job's error
 CANCELLED_LATE = "it was cancelled after its last step had finished, so nothing was cleaned up"
+WAYS_ON = 'Deploy code that matches, or use resume(changed="keep") or resume(changed="run")'
 _OUTAGES = (Cause.OUTAGE, Cause.LOST_PEER)
 
 
@@ -178,6 +182,7 @@ class Succeeded(JobEvent, frozen=True):
             changed_ms=now_ms,
             waits=(),
             is_closing=False,
+            difference=None,
             body=self.body or message.body,
         )
         return Transition(succeeded, is_retained=message.retention_ms > 0, keeps_changes=True)
@@ -355,6 +360,8 @@ class Suspended(JobEvent, frozen=True):
         if any(wait.kind == "job" for wait in self.waits):
             due_ms = min(due_ms, now_ms + MIN_RECHECK_MS)
         waiting = replace(_excused(message, SUSPENDED, now_ms), waits=listed, due_ms=due_ms)
+        if waiting.difference is not None:
+            waiting = replace(waiting, difference=None, changed="")
         return Transition(_progressed(waiting) if self.has_progressed else waiting)
 
 
@@ -414,6 +421,28 @@ class NoCapableHost(JobEvent, frozen=True):
             return Transition(_dead_lettered(message, f"it was blocked for event_retention_s: {reason}", now_ms))
         blocked = Blocked(self.until_ms, message.position_ms, 0 if error is None else error.stored_version)
         return Transition(_blocked(_excused(message, "blocked", now_ms), blocked, reason))
+
+
+class Stopped(JobEvent, frozen=True):
+    """Blocks a job whose replay differs, without expiry. A turn becomes a dead letter, since somebody waits for it."""
+
+    difference: Difference
+    is_turn: bool = False
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        earlier = message.difference
+        # After an operator's decision, it has stopped for a new reason.
+        is_new = earlier is None or bool(message.changed)
+        since_ms = now_ms if earlier is None or is_new else earlier.since_ms
+        difference = replace(self.difference, since_ms=since_ms)
+        job = replace(message, difference=difference, changed="")
+        reason = f"{abridged(difference.text, MAX_ERROR_CHARS - len(WAYS_ON) - 20)}. {WAYS_ON}"
+        if self.is_turn:
+            log = LogLine("turn-replay-differs", "%s has failed: %s", (job.label, reason), is_error=True)
+            return Transition(_dead_lettered(job, reason, now_ms), log=log)
+        blocked = _blocked(_excused(job, "blocked", now_ms), Blocked(NEVER_MS, job.position_ms), reason)
+        log = LogLine("job-blocked", "%s is blocked: %s", (job.label, reason), is_error=True)
+        return Transition(blocked, log=log if is_new else None)
 
 
 class CalleeAbsent(JobEvent, frozen=True):
@@ -489,13 +518,17 @@ class CleanedUp(JobEvent, frozen=True):
 
 
 class Resumed(JobEvent, frozen=True):
-    """Queues a failed message again with a fresh retry budget, keeping its journal and its signals."""
+    """Queues a failed or stopped message again with a fresh retry budget, keeping its journal and its signals."""
 
     rerun: Sequence[int] = ()
     """The journal indexes of the failures to discard, so that their steps run again."""
+    changed: Changed = ""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
-        return Transition(replace(_resumed(message, now_ms), rerun=tuple(sorted({*message.rerun, *self.rerun}))))
+        queued = replace(_resumed(message, now_ms), rerun=tuple(sorted({*message.rerun, *self.rerun})))
+        if message.difference is None:  # nobody has seen a difference, so none is accepted
+            return Transition(queued)
+        return Transition(replace(queued, difference=message.difference, changed=self.changed, error=None))
 
 
 class Retried(JobEvent, frozen=True):
@@ -551,7 +584,7 @@ def _excused(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessa
 
 def _progressed(message: DurableMessage) -> DurableMessage:
     """Return the message with the counters reset that progress resets."""
-    return replace(message, crashes=0, lost_runners=(), outages=0, failed_activations=0)
+    return replace(message, crashes=0, lost_runners=(), outages=0, failed_activations=0, difference=None, changed="")
 
 
 def _blocked(message: DurableMessage, blocked: Blocked, reason: str) -> DurableMessage:
