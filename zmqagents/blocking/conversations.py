@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from datetime import datetime
-from typing import Any, Unpack
+from typing import Any, Literal, Unpack
 
 from zmqagents.blocking.handles import iterate
 from zmqagents.blocking.runtime_thread import RuntimeThread
@@ -196,9 +196,13 @@ class BlockingTurn:
         """Cancel the turn, and roll it back unless ``keep``, as ``SubmittedTurn.cancel`` does."""
         return self._run(lambda turn: turn.cancel(keep=keep))
 
-    def retry(self) -> bool:
+    def retry(self, *, force: bool = False) -> bool:
         """Queue a failed or cancelled turn again. Returns False if it is in any other state."""
-        return self._run(SubmittedTurn.retry)
+        return self._run(lambda turn: turn.retry(force=force))
+
+    def resume(self, *, changed: Literal["keep", "run"] | None = None) -> bool:
+        """Continue a failed turn, as ``SubmittedTurn.resume`` does. Returns False if it has not failed."""
+        return self._run(lambda turn: turn.resume(changed=changed))
 
     def _turn(self, thread: RuntimeThread) -> SubmittedTurn:
         return Conversation(thread.runtime, *self._conversation).turn(self.id)

@@ -102,6 +102,7 @@ class BlockingJob:
         Raises:
             JobCancelledError: The job was cancelled.
             JobFailedError: The job is a dead letter.
+            JobBlockedError: The job has been blocked for a minute, because its replay differs. It can still continue.
             JobNotFoundError: There is no such job.
             Exception: Whatever the handler raised in its last attempt.
         """
@@ -123,27 +124,30 @@ class BlockingJob:
 
         Args:
             from_step: The name of an outermost step, or ``(name, count)``. See ``Job.retry`` for what the job loses.
-            force: Allows a redo that does more than run steps again, such as that of a succeeded job.
+            force: Allows a retry that discards some finished steps and keeps others, or a redo that does more than run
+                steps again, such as that of a succeeded job.
 
         Returns:
             False if the job is in any other state.
         """
         return self._run(lambda job: job.retry(from_step=from_step, force=force))
 
-    def resume(self, *, rerun: Collection[str] = ()) -> bool:
-        """Continue a failed job or a dead letter where it failed, with its steps, signals and waits.
+    def resume(self, *, rerun: Collection[str] = (), changed: Literal["keep", "run"] | None = None) -> bool:
+        """Continue a failed job, or one that is blocked because its replay differs, with its steps, signals and waits.
 
         Args:
             rerun: The names of failed steps that run again too, although later steps have followed them.
+            changed: For a replay that differs: ``"keep"`` lets the stored results stand, and ``"run"`` runs the steps
+                that have changed. See ``Job.resume``.
 
         Returns:
             False if the job is in any other state.
 
         Raises:
             JobError: Later steps have acted on the failure. The message names them. Or ``rerun`` has a name that is no
-                failed step's.
+                failed step's. Or ``changed`` is given for a job that has failed for another reason.
         """
-        return self._run(lambda job: job.resume(rerun=rerun))
+        return self._run(lambda job: job.resume(rerun=rerun, changed=changed))
 
     @overload
     def parts(self, after: int = 0, *, with_status: Literal[False] = False) -> Generator[JobPart]: ...

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import base64
 import json
-import math
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
@@ -21,6 +20,7 @@ from msgspec.structs import asdict, replace
 from zmqagents._text import abridged, printable
 from zmqagents.runtime.durable.core.entries import Entry, label_of, rerun_name_of
 from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind, Payload
+from zmqagents.runtime.durable.core.redo import finished_work
 from zmqagents.runtime.durable.store import reminder_rows
 from zmqagents.runtime.durable.store.approvals import OpenRequest, described, read_all
 from zmqagents.runtime.durable.store.journal_records import JobHistory, read_history, read_journal
@@ -329,14 +329,7 @@ async def repeated_by_retry(store: RecordStore, job: DurableMessage) -> Repeats 
 
 def repeats_in(discarded: list[Entry]) -> Repeats | None:
     """Summarize the discarded journal entries that have had their effect. Returns None if none has."""
-    cancelled_at = min((entry.index for entry in discarded if entry.kind == "cancel"), default=math.inf)
-    repeated = [
-        entry
-        for entry in discarded
-        if (entry.kind == "step" or entry.is_operation) and not entry.is_set_aside
-        if entry.outcome == "done" or entry.is_final or entry.has_result
-        if max(entry.seen[:1], default=-1) < cancelled_at  # only another cancellation repeats the clean-up
-    ]
+    repeated = finished_work(discarded)
     return Repeats(len(repeated), [label_of(entry) for entry in repeated[:MAX_NAMED_STEPS]]) if repeated else None
 
 

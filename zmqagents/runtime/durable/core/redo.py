@@ -5,10 +5,14 @@ work that was already under way can't depend on the outcome, so it stays. The re
 just before the step's end could have left it, which every replay can continue.
 
 A redo repeats effects on purpose. It asks for ``force=True`` only where it would do more than run some steps again.
+
+A plain ``retry()`` cuts the journal where the job's first wait ended. Nobody has chosen that place, so the retry asks
+for ``force=True`` if there are finished steps on both sides of it.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -18,6 +22,11 @@ from zmqagents._text import abridged, closest_first
 from zmqagents.errors import JobError
 from zmqagents.runtime.durable.core.entries import Entry, FromStep, label_of, seen_by, unused_failures
 from zmqagents.runtime.durable.core.message import DurableMessage
+
+MAX_NAMED = 3  # steps of each kind, in a refusal
+OTHER_WAYS_THAN_FORCE = (
+    "Use resume() to continue a failed job with all its steps, or from_step= (--from-step) to choose where it restarts"
+)
 
 
 class Cut(NamedTuple):
@@ -30,6 +39,36 @@ class Cut(NamedTuple):
     """The discarded entries, and the failures among the others that a failed attempt has reset."""
     risks: list[str]
     """The reasons why the redo needs ``force=True``; empty if it doesn't."""
+
+
+def finished_work(entries: Sequence[Entry]) -> list[Entry]:
+    """Select the steps, submits and signals that have had their effect, except those of a clean-up."""
+    cancelled_at = min((entry.index for entry in entries if entry.kind == "cancel"), default=math.inf)
+    return [
+        entry
+        for entry in entries
+        if (entry.kind == "step" or entry.is_operation) and not entry.is_set_aside
+        if entry.outcome == "done" or entry.is_final or entry.has_result
+        if max(entry.seen[:1], default=-1) < cancelled_at  # only another cancellation repeats the clean-up
+    ]
+
+
+def check_plain_retry(job: DurableMessage, entries: Sequence[Entry]) -> None:
+    """Raise JobError if a retry would discard some finished steps, such as a refund, and keep others."""
+    cut_index = job.entries if job.first_outcome is None else job.first_outcome
+    finished = finished_work(entries)
+    kept = [entry for entry in finished if entry.index < cut_index]
+    discarded = [entry for entry in finished if entry.index >= cut_index]
+    if kept and discarded:
+        raise JobError(
+            f"{job.label} needs force=True (--force) to be retried: it would keep {_some_of(kept)}, but discard"
+            f" {_some_of(discarded)}. {OTHER_WAYS_THAN_FORCE}"
+        )
+
+
+def _some_of(entries: Sequence[Entry]) -> str:
+    labels = ", ".join(abridged(label_of(entry), 100) for entry in entries[:MAX_NAMED])
+    return labels if len(entries) <= MAX_NAMED else f"{labels} and {len(entries) - MAX_NAMED:,} more"
 
 
 def cut_at(job: DurableMessage, entries: Sequence[Entry], start: FromStep, *, has_state: bool) -> Cut:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from zmqagents.errors import JobError
 from zmqagents.runtime.durable.core.entries import FromStep, outlasts_requeueing
 from zmqagents.runtime.durable.core.message import DurableMessage, encode, encode_body
-from zmqagents.runtime.durable.core.redo import Cut, cut_at
+from zmqagents.runtime.durable.core.redo import Cut, check_plain_retry, cut_at
 from zmqagents.runtime.durable.core.transitions import Redone
 from zmqagents.runtime.durable.store.journal_records import (
     current_entries,
@@ -21,6 +21,7 @@ from zmqagents.runtime.durable.store.journal_records import (
     load_job,
     owned_write,
     read_all_entries,
+    read_journal,
 )
 from zmqagents.runtime.durable.store.storage import required_body_of
 from zmqagents.runtime.schema import MAILBOX, journal_of
@@ -35,6 +36,13 @@ class Redo(NamedTuple):
     cut: Cut
     event: Redone
     writes: list[Write]
+
+
+async def check_retry(store: RecordStore, job: DurableMessage) -> None:
+    """Raise JobError if a retry without ``from_step`` needs ``force``."""
+    if job.first_outcome:  # otherwise the job keeps all of its journal, or none
+        entries, _ = await read_journal(store, job)
+        check_plain_retry(job, [entry for entry, _ in entries])
 
 
 async def prepare_redo(store: RecordStore, job: DurableMessage, start: FromStep, now_ms: int, *, force: bool) -> Redo:

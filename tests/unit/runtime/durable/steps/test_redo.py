@@ -125,11 +125,6 @@ async def test_malformed_step_is_a_type_error(host, from_step):
         await host.job(ACTOR, "any").retry(from_step=from_step)
 
 
-async def test_force_without_a_step_is_refused(host):
-    with pytest.raises(ValueError, match="only to from_step"):
-        await host.job(ACTOR, "any").retry(force=True)
-
-
 @pytest.mark.parametrize(
     ("from_step", "numbers"), [("search", [4, 5, 6]), (("search", 2), [1, 4, 5]), ("search#3", [1, 2, 4])]
 )
@@ -187,7 +182,7 @@ async def test_plain_retry_after_a_redo_still_starts_over_at_the_first_wait(host
     job = await ended(host, doomed, signals=[("order", "tea")])
     await job.retry(from_step="draft")
     await reach(job, "failed")
-    await job.retry()
+    await job.retry(force=True)
     await job.signal("order", "coffee")
     await reach(job, "failed")
     assert (calls["charge"], calls["draft"], calls["coffee"]) == (1, 3, 1)

@@ -201,7 +201,7 @@ async def test_automatic_retry_replays_an_approval_and_a_manual_one_asks_again(h
     await reach(job, "waiting")
     await job.signal("approval", "stale")
     await reach(job, "failed")
-    assert await job.retry()
+    assert await job.retry(force=True)
     await reach(job, "waiting")
     assert [one.name for one in await job.steps()] == ["quote"]
     await job.signal("approval", "fresh")
