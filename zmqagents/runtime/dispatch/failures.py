@@ -47,7 +47,8 @@ class Cause(Enum):
     RAISED_UNREPEATABLE = auto()
     """An event's handler raised, and a retry could repeat its effects.
 
-    Either its changes were committed, or nothing permits a retry: no rollback, ``@idempotent`` or ``durable=True``.
+    Its changes were committed, one of its steps has finished, or nothing permits a retry: no rollback, ``@idempotent``
+    or ``durable=True``.
     """
     CANCELLED = auto()
     """Something other than the runtime cancelled the handler's task."""

@@ -132,9 +132,10 @@ class Receipts:
         else:
             await self._states.commit(activation, {event.name: _HANDLED})
 
-    async def add_failure(self, agent: AgentKey, token: str) -> None:
+    async def add_failure(self, agent: AgentKey, token: str, *, is_rolled_back: bool) -> None:
         """Store the failure receipt of an event that has become a dead letter, if the agent is persisted."""
-        if self._states.has_records and self._states.get(agent) is not None:
+        is_persisted = is_rolled_back or self._states.get(agent) is not None  # a rollback has ended its activation
+        if self._states.has_records and is_persisted:
             with suppress(StoreError):  # then a duplicate runs, and the operator's retry still has only one effect
                 await self._states.store.transact([Transaction([self._write(agent, _FAILED + base_of(token))])])
 
@@ -173,7 +174,7 @@ class _Entry(Struct, eq=False):
     outages: int = 0
     activation: Activation | None = None
     has_failed: bool = False
-    """Whether its handler has raised, and was not rolled back."""
+    """Whether its handler has raised, and either was not rolled back or has taken a step."""
     duplicates: asyncio.Event | None = None
     """An asyncio event that is set when this entry ends, for duplicates that arrived meanwhile."""
 
@@ -291,6 +292,7 @@ class Inbox:
                 return result
             if result.status is Status.RAISED and entry.event.is_stored:  # without a receipt, it can run again
                 if self._roll_back(entry, activation):
+                    entry.has_failed = _would_repeat_step()
                     return replace(result, rolled_back=True)
                 entry.has_failed = True
                 if digest is not None and digest == await _digest_of(activation.agent):
@@ -299,6 +301,8 @@ class Inbox:
             try:
                 await shielded_from_scopes(self._receipts.commit(activation, entry.event))
             except StateError:
+                if entry.has_failed and _would_repeat_step():  # its changes are lost with the commit
+                    return replace(result, committed=False, rolled_back=True)
                 if not await self._count_lost_commit(queue, entry, activation, started_s):
                     raise
                 queue.running.pop(entry, None)
@@ -475,6 +479,12 @@ class Inbox:
                 if entry.event.is_unique:  # the receipt of any other may be that of a different event
                     entry.event = entry.event._replace(is_first=False)
         return agent, activation
+
+
+def _would_repeat_step() -> bool:
+    """Return whether another run of this task's handler would repeat one of its steps."""
+    handler = running_handler()
+    return handler is not None and handler.track_steps().reason_not_to_retry() != ""
 
 
 async def _digest_of(agent: Agent) -> int | None:
