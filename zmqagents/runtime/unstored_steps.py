@@ -15,7 +15,8 @@ class UnstoredSteps:
     """The steps that one handler and its tasks have taken."""
 
     def __init__(self) -> None:
-        self._finished = ""
+        self._repeated = ""
+        """Describes the first work that a retry would repeat."""
         self._running: list[str] = []
         self._is_closed = False
         self.failure: BaseException | None = None
@@ -31,7 +32,13 @@ class UnstoredSteps:
             yield
         finally:
             self._running.remove(name)
-        self._finished = self._finished or name
+        self._repeated = self._repeated or f"step {name!r:.60}, which has finished"
+
+    def begin_function(self, name: str) -> None:
+        """Count a ``recorded`` function from its start, since nothing sees its calls. Raises as ``taking`` does."""
+        if self._is_closed:
+            raise asyncio.CancelledError
+        self._repeated = self._repeated or f"the model and tool calls of recorded({name!r:.60})"
 
     def close(self) -> None:
         """Refuse the steps of the tasks that a failed handler has left behind, since its retry takes them."""
@@ -39,13 +46,13 @@ class UnstoredSteps:
 
     def reason_not_to_retry(self) -> str:
         """Return the text for the dead letter of a handler that has failed; empty if a retry would repeat no step."""
-        if self._finished:
-            step = f"{self._finished!r:.60}, which has finished"
+        if self._repeated:
+            repeated = self._repeated
         elif self._running:  # ``gather`` raises at the first failure, and lets its other steps finish
-            step = f"{self._running[0]!r:.60}, which was still running"
+            repeated = f"step {self._running[0]!r:.60}, which was still running"
         else:
             return ""
         return (
-            f"a retry would repeat step {step}. Only a job stores its steps, so use"
+            f"a retry would repeat {repeated}. Only a job stores its steps, so use"
             " runtime.submit(work, self.id, job_id=ctx.message_id)"
         )

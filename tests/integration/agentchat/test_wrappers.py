@@ -16,6 +16,7 @@ import autogen_core as core
 from zmqagents.agentchat import compat, functions, gaps, images, internals as chat, models, steps
 from zmqagents.conversations.functions import core_tools
 from zmqagents.runtime import autogen_compat
+from zmqagents.runtime.context import is_running_job
 
 class Client(core.models.ChatCompletionClient):
     async def create(self): ...
@@ -61,7 +62,7 @@ async def main():
     images.undecoded()
     autogen_compat.report_teams()
     autogen_compat.extend_serializer_lookup(list)
-    autogen_compat.warn_of_unhandled_calls(core.SingleThreadedAgentRuntime())
+    autogen_compat.warn_of_unhandled_calls(core.SingleThreadedAgentRuntime(), is_running_job)
     for owner, name in WRAPPED:
         assert getattr(owner, name) not in (function, coroutine, generator), name
         for arguments, options in [(("self",), {"renamed": 1}), (("self", 1, 2, 3), {"added": 4})]:

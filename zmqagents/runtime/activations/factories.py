@@ -16,6 +16,7 @@ from zmqagents._logging import Log
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import printable
 from zmqagents.runtime.autogen_compat import warn_of_unhandled_calls
+from zmqagents.runtime.context import is_running_job
 from zmqagents.runtime.telemetry.event_log import EventLog
 
 logger = Log("autogen_core")
@@ -50,7 +51,7 @@ class Factories:
         self._on_other_class = on_other_class
         self._other_classes: dict[str, WeakSet[type[Agent]]] = {}
         """The classes that ``on_other_class`` has accepted, by type. A factory may define one in each call."""
-        warn_of_unhandled_calls(runtime)
+        warn_of_unhandled_calls(runtime, is_running_job)
 
     def add(self, agent_type: str, factory: Factory, expected_class: type[Agent] | None, *, keyed: bool) -> None:
         """Register the factory of an agent type. Raises ValueError if the type is already registered.

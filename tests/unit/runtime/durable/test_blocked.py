@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 from autogen_core import AgentId, MessageContext, UnknownPayload, message_handler, type_subscription
+from autogen_core.exceptions import CantHandleException
 
 from tests.support.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore, RecordData
@@ -202,7 +203,8 @@ async def test_event_waits_for_a_repair_if_the_lookup_of_its_class_is_rejected(
 async def test_class_that_no_host_has_announced_does_not_wait(deploy, data, caplog):
     host = await deploy(SerialBook)
     await send(host, "event", Refund(1))
-    assert await within((await host.submit(Refund(2), AgentId("book", "2"))).result()) is None
+    with pytest.raises(CantHandleException, match="'book' accepts this job's Refund"):
+        await within((await host.submit(Refund(2), AgentId("book", "2"))).result())
     await eventually(lambda: not any(one.is_pending for one in stored(data)))
     assert caplog.text.count("has announced a handler for 'Refund'") == 1
 

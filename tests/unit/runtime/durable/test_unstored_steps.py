@@ -100,8 +100,11 @@ async def in_an_outer_step(agent):
 
 
 async def in_a_recorded_function(agent):
-    await recorded("pay", pay)
-    await mail()
+    async def run_agent():
+        await pay()
+        await mail()
+
+    await recorded("clerk", run_agent)
 
 
 async def with_a_change(agent):
