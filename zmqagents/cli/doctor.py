@@ -73,6 +73,7 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
         *await check_seeds(config, view.peers, view.serving_forwarders),
         cluster_checks.check_cluster(config, view),
         *cluster_checks.check_absent_hosts(view),
+        *cluster_checks.check_stopped_jobs(view),
         cluster_checks.check_firewalls(view),
         cluster_checks.check_pairs(view),
         cluster_checks.check_neighbours(config, view),

@@ -84,9 +84,15 @@ class Actions:
         print_note(
             f"{counted(total, self._subject.value)} in {name}" + ("; --limit 0 shows all" if total > len(found) else "")
         )
+        if any(summary_of(message).difference for message in found):
+            print_note(
+                "where a replay differs, deploy code that matches, or use `zmqagents jobs resume --changed keep` or"
+                " `--changed run`; `zmqagents jobs show` explains them"
+            )
 
     def _row(self, message: DurableMessage) -> tuple[str, ...]:
-        submitted = format_time(summary_of(message).submitted)
+        summary = summary_of(message)
+        submitted = format_time(summary.submitted)
         status = message.kind.value if self._subject is Subject.DEAD_LETTERS else message.status
         error = textwrap.shorten(message.error or "-", MAX_DETAIL_CHARS, placeholder=" ...")
         if message.is_cleaning_up:
@@ -94,6 +100,7 @@ class Actions:
         elif message.is_blocked:  # the reason ends with the class or the version
             status = "blocked"
             error = (message.error or "").removeprefix("blocked: ")
+        error = summary.difference or error
         if message.warnings:
             status += f", {counted(len(message.warnings), 'warning')}"
         return submitted, message.agent, message.id, message.type_name, status, str(message.attempts), error
@@ -132,10 +139,16 @@ class Actions:
         if self._as_json:
             print_json(document)
             return
-        omitted = {"timeline", "omitted", "cause", "awaited_signals", "warnings", "rerun_names", "retry_repeats"}
+        omitted = {"timeline", "omitted", "cause", "awaited_signals", "warnings", "rerun_names"}
+        omitted |= {"difference", "retry_repeats", "retry_needs_force"}
         if not verbose:
             omitted.add("traceback")
-        if details.cause is not None:
+        if details.difference is not None:
+            omitted.add("last_error")
+            outcome = "failed" if details.dead else "is blocked"
+            typer.secho(printable(f"{message.label} {outcome}, because its replay differs:"), bold=True)
+            typer.echo(textwrap.indent(printable(details.difference, lines=True), "  ") + "\n")
+        elif details.cause is not None:
             omitted.add("last_error")
             typer.secho(printable(f"{message.label} failed:"), bold=True)
             typer.echo(textwrap.indent(printable(details.cause, lines=True), "  ") + "\n")
@@ -205,6 +218,14 @@ class Actions:
 
 
 def _print_ways_on(job: JobDetails) -> None:
+    if job.difference is not None:
+        resume = printable(shlex.join(["zmqagents", "jobs", "resume", job.agent, job.id]))
+        if job.dead:
+            print_note(f"to continue it, deploy code that matches its stored steps, and then run: {resume}")
+        else:
+            print_note("it continues by itself once a worker's code matches its stored steps")
+        print_note(f"or let the stored results stand: {resume} --changed keep")
+        print_note(f"or run the steps that have changed, which may repeat an effect: {resume} --changed run")
     if job.rerun_names:
         options = [word for name in job.rerun_names for word in ("--rerun", name)]
         command = shlex.join(["zmqagents", "jobs", "resume", job.agent, job.id, *options])
@@ -215,7 +236,8 @@ def _print_ways_on(job: JobDetails) -> None:
         )
     if job.retry_repeats is not None:
         alternative = "; `jobs resume` keeps stored results" if job.state == "failed" else ""
-        print_note(f"`jobs retry` would repeat {job.retry_repeats}{alternative}")
+        command = "jobs retry --force" if job.retry_needs_force else "jobs retry"
+        print_note(f"`{command}` would repeat {job.retry_repeats}{alternative}")
 
 
 def _timeline_rows(timeline: list[TimelineEntry]) -> list[tuple[str, ...]]:

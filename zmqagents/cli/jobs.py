@@ -36,6 +36,7 @@ _SUBJECTS = {jobs: "jobs", reminders: "reminders", dead_letters: "dead-letters",
 _UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 Limit = Annotated[int, typer.Option("--limit", metavar="N", min=0, help="Only the newest N; 0 for all.")]
+Force = Annotated[bool, typer.Option("--force", help="Accept what a refusal has warned of.")]
 MessageId = Annotated[str, typer.Argument(metavar="ID", help="As `list` shows it.")]
 
 
@@ -48,6 +49,13 @@ class JobState(StrEnum):
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     CANCELLED = "cancelled"
+
+
+class Decision(StrEnum):
+    """What to do about a replay that differs."""
+
+    KEEP = "keep"
+    RUN = "run"
 
 
 class MessageKind(StrEnum):
@@ -123,6 +131,10 @@ class ResumeOptions(JobFilters):
             help="Also run this failed step of one job again, as `show` names it; repeatable.",
         ),
     ] = field(default=None, compare=False)
+    changed: Annotated[
+        Decision | None,
+        typer.Option(help="If the replay differs: keep the stored results, or run the steps that have changed."),
+    ] = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,9 +145,7 @@ class RetryOptions(JobFilters):
         str | None,
         typer.Option(metavar="STEP", help="Redo this outermost step, as `show` names it, and all that began after it."),
     ] = field(default=None, compare=False)
-    force: Annotated[bool, typer.Option("--force", help="With --from-step: accept what a refusal has warned of.")] = (
-        field(default=False, compare=False)
-    )
+    force: Force = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,6 +153,13 @@ class DeadLetterFilters(Filters):
     """The options that select dead letters."""
 
     kind: Annotated[MessageKind | None, typer.Option("--kind", help="Only dead letters of this kind.")] = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeadLetterRetryOptions(DeadLetterFilters):
+    """The options of ``dead-letters retry``; see ``CancelOptions``."""
+
+    force: Force = field(default=False, compare=False)
 
 
 def _parse_moment(text: str, option: str) -> Moment:
@@ -356,15 +373,21 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
         if rerun and is_bulk:
             raise typer.BadParameter("this option applies to a single job: pass TYPE/KEY and ID", param_hint="--rerun")
         actions = _actions(app, url, cluster, as_json=as_json)
-        change = change_for(name, _subject_of(app), rerun=rerun or ())
+        decision = filters.changed if isinstance(filters, ResumeOptions) else None
+        change = change_for(
+            name,
+            _subject_of(app),
+            rerun=rerun or (),
+            changed="" if decision is None else decision.value,
+            force=isinstance(filters, RetryOptions | DeadLetterRetryOptions) and filters.force,
+            is_bulk=is_bulk,
+        )
         if isinstance(filters, RetryOptions) and filters.from_step is not None:
             # With --all and --force, a forgotten filter must not redo every job that has ever succeeded.
             includes_succeeded = not is_bulk or filters.status is JobState.SUCCEEDED
             change = redo_from(filters.from_step, force=filters.force, includes_succeeded=includes_succeeded)
             if not (includes_succeeded or filters.status or as_json):
                 typer.echo("succeeded jobs are left out; --status succeeded selects them", err=True)
-        elif isinstance(filters, RetryOptions) and filters.force:
-            raise typer.BadParameter("it applies only to --from-step", param_hint="--force")
         children = isinstance(filters, CancelOptions) and filters.children
         if agent is not None and message_id is not None:
             work = actions.change_one(change, agent, message_id, children=children)
@@ -385,13 +408,23 @@ _add_bulk_command(
     jobs,
     "retry",
     "Queue failed or cancelled jobs again.\n\nSteps after a job's first wait run again, and all steps after a clean-up."
-    " `show` lists them; `resume` continues a failed job without that.\n\nWith --from-step, earlier steps and waits"
-    " stay. That also redoes a succeeded job, given its ID or --status succeeded.",
+    " `show` lists them; `resume` continues a failed job without that. A retry that would repeat some finished steps"
+    " and keep others needs --force.\n\nWith --from-step, earlier steps and waits stay. That also redoes a succeeded"
+    " job, given its ID or --status succeeded.",
     RetryOptions,
 )
-_add_bulk_command(jobs, "resume", "Continue failed jobs, keeping their steps and signals.", ResumeOptions)
+_add_bulk_command(
+    jobs,
+    "resume",
+    "Continue failed or blocked jobs, keeping their steps and signals.\n\nA job that is blocked because its replay"
+    " differs only tries again, unless you pass --changed. With `keep`, stored results stand although their arguments"
+    " differ, a renamed step takes the stored result, and steps that the code no longer reaches are skipped. With"
+    " `run`, new steps and steps with other arguments run, so an effect may happen twice. With filters or --all,"
+    " --changed leaves out the jobs that have no difference.",
+    ResumeOptions,
+)
 _add_show_command(dead_letters, "Print a dead letter with its payload.")
-_add_bulk_command(dead_letters, "retry", "Queue dead letters again.", DeadLetterFilters)
+_add_bulk_command(dead_letters, "retry", "Queue dead letters again.", DeadLetterRetryOptions)
 _add_bulk_command(dead_letters, "resume", "As `retry`, but jobs keep their waits and signals.", DeadLetterFilters)
 _add_bulk_command(dead_letters, "delete", "Delete dead letters.", DeadLetterFilters)
 _add_show_command(events, "Print a waiting event with its payload.")

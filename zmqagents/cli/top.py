@@ -113,7 +113,7 @@ def _notes(summary: ClusterSummary) -> list[str]:
         ),
         *(f"{process.process} can't reach the store" for process in processes if not process.store_reachable),
         *(
-            f"{queue.type} has {counted(queue.blocked, 'blocked message')} that no live host can handle"
+            f"{queue.type} has {counted(queue.blocked, 'blocked message')}: `zmqagents jobs list` says why"
             for queue in summary.queues
             if queue.blocked
         ),

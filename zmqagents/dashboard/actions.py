@@ -18,6 +18,7 @@ from zmqagents.runtime.api.jobs import check_name
 from zmqagents.runtime.api.records import DurableMessage, Kind, Payload, Signal
 
 Name = Annotated[str, Meta(min_length=1, max_length=MAX_TEXT_CHARS)]
+_DECISIONS = {"": "", "keep": ", keeping its stored results", "run": ", running its changed steps"}
 
 
 class _Action(Struct, tag_field="action", forbid_unknown_fields=True):
@@ -35,6 +36,10 @@ class ChangeAction(_Action, tag="change"):
     """The time of submission that the page has shown. An id may be used again, and another store may have it too."""
     kind: Kind = Kind.JOB
     children: bool = False
+    force: bool = False
+    changed: Literal["", "keep", "run"] = ""
+    difference: str = ""
+    """The difference that the page has shown, which ``changed`` decides."""
 
 
 class RedoAction(_Action, tag="redo"):
@@ -130,14 +135,18 @@ async def _apply(operator: Operator, action: Action) -> str:
         return f"sent the signal {signal.name!r}"
     if action.children and action.change != "cancel":
         raise JobError("only a cancellation can include a job's children")
+    if action.changed and (action.change, action.kind) != ("resume", Kind.JOB):
+        raise JobError("only a job that is resumed takes a decision about its replay")
     subject = _subject_of(action)
-    change = change_for(action.change, subject)
+    change = change_for(action.change, subject, changed=action.changed, force=action.force)
     message = await _find(operator, action, subject, action.kind)
+    if action.changed and summary_of(message).difference not in (None, action.difference):
+        raise JobError(f"{message.label} has stopped at another difference than the page has shown: look at it again")
     changed = await operator.change(change, subject, message, children=action.children)
     done = [changed.message.label] if changed.is_changed else []
     if action.children:
         done.append(counted(changed.descendants, "descendant"))
-    return f"{change.done} {' and '.join(done)}"
+    return f"{change.done} {' and '.join(done)}{_DECISIONS[action.changed]}"
 
 
 def _subject_of(action: ChangeAction) -> Subject:

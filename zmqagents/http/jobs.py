@@ -42,6 +42,8 @@ class JobDocument(Struct):
     submitted: datetime
     updated: datetime
     waiting_for: list[WaitDocument]
+    blocked: Literal[True] | UnsetType = UNSET
+    """Set while a queued job waits for an operator or a deploy, because its replay differs."""
     response: Any = UNSET
     error: dict[str, Any] | UnsetType = UNSET
 
@@ -55,9 +57,12 @@ def summary_of(job_id: str, status: JobStatus) -> JobDocument:
     waits = [
         WaitDocument(wait.kind, None if wait.kind == "job" else wait.name, wait.deadline) for wait in status.waiting_for
     ]
-    return JobDocument(
+    document = JobDocument(
         job_id, status.state, status.attempts, status.submitted, status.updated or status.submitted, waits
     )
+    if status.state == "queued" and status.difference is not None:  # its text is for operators
+        document.blocked = True
+    return document
 
 
 async def state_of(job: Job | SubmittedTurn) -> JobState | None:
@@ -82,10 +87,10 @@ async def document_of(job: Job, read: Callable[[UnknownPayload], Any]) -> JobDoc
 async def follow(job: Job, after: int = 0) -> AsyncGenerator[Iterator[JobPart] | JobStatus]:
     """Yield a job's statuses and batches of its raw parts, until it has ended in any way.
 
-    Raises only if it can't be followed.
+    Raises only if it can't be followed. A blocked job is followed on, or its client would reconnect again and again.
     """
     try:
-        async with aclosing(job.raw()._batches(after, with_status=True)) as items:  # noqa: SLF001
+        async with aclosing(job.raw()._batches(after, with_status=True, until_blocked=False)) as items:  # noqa: SLF001
             async for item in items:
                 yield item
     except Exception:

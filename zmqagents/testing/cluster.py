@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class ReplayWarning(UserWarning):
-    """A job of the test has got a warning; see ``JobStatus.warnings``."""
+    """A job of the test has got a warning, or has stopped because its replay differs; see ``JobStatus``."""
 
 
 def _key_if_needed() -> str | None:

@@ -31,7 +31,7 @@ class CrashOutcome:
     states: dict[str, Any]
     """The persisted state of each agent, by ids such as ``"shop/ann"``. For a conversation, its history."""
     failures: list[str]
-    """The errors of the jobs, reminders and stored events that have failed for good."""
+    """The errors of the jobs, reminders and stored events that have failed for good, and of stopped jobs."""
 
 
 class Difference(NamedTuple):

@@ -240,6 +240,7 @@ class CrashRun(AgentCluster):
         runtime = self.runtime(state=store, **settings)
         # Each stands for a process, also if the settings give all of them one instance id.
         runtime._registry.given_name = f"crash-test-{len(self._runtimes)}"  # noqa: SLF001
+        runtime._registry.is_crash_test = True  # noqa: SLF001
         return runtime
 
     async def _supervise(self) -> None:

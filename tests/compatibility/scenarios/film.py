@@ -38,7 +38,7 @@ class Camera(RoutedAgent):
 
 async def start(scene):
     measured.clear()
-    runtime = scene.runtime(strict_replay=True)
+    runtime = scene.runtime()
     await Camera.register(runtime, "camera", lambda: Camera(scene.half))
     await runtime.start()
     return runtime

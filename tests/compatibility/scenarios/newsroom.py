@@ -97,7 +97,7 @@ class Editor(RoutedAgent):
 
 async def start(scene):
     filed.clear()
-    runtime = scene.runtime(strict_replay=True)
+    runtime = scene.runtime()
     await Editor.register(runtime, "editor", lambda: Editor(scene.half))
     await host(runtime, object(), name="writer", adapter=Writer)
     await runtime.start()

@@ -55,7 +55,7 @@ class Billing(RoutedAgent):
 
 async def start(scene):
     runs.clear()
-    runtime = scene.runtime(strict_replay=True)
+    runtime = scene.runtime()
     await Billing.register(runtime, "billing", lambda: Billing("Bills"))
     await runtime.start()
     return runtime

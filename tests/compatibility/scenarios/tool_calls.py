@@ -21,7 +21,7 @@ async def start(scene, after_payment):
         await after_payment()
         return "<charged>"
 
-    runtime = scene.runtime(strict_replay=True)
+    runtime = scene.runtime()
     await Counter.register(runtime, "counter", Counter)
     await host(runtime, shops.pydantic_ai([charge]), name="shop")
     await runtime.start()

@@ -91,7 +91,7 @@ async def test_scheduled_agent_mails_one_digest_a_day():
         assert outcome.effects["mail"] == [('{"sales":7}',)] * 2
         assert not outcome.failures
 
-    await crash_test(names["setup"], scenario, check=check, max_runs=kill_points(5), strict_replay=True)
+    await crash_test(names["setup"], scenario, check=check, max_runs=kill_points(5))
 
 
 async def test_turn_in_a_step_replays_its_requests(agent_cluster):
@@ -109,7 +109,7 @@ async def test_turn_in_a_step_replays_its_requests(agent_cluster):
             response = await step("ask", take_turn, chat, message)
             return len(response.requests)
 
-    runtime = agent_cluster.runtime(state=agent_cluster.store, always_replay=True, strict_replay=True)
+    runtime = agent_cluster.runtime(state=agent_cluster.store, always_replay=True)
     pay = pydantic_ai.Tool(lambda: "paid", name="pay", requires_approval=True)
     await host(runtime, pydantic_ai.Agent("test", tools=[pay]), name="analyst")
     await Asker.register(runtime, "asker", lambda: Asker("Asks"))
@@ -167,7 +167,7 @@ async def test_running_loop_takes_new_code_only_with_a_patch_per_iteration(agent
             async def on_plan(self, message: str, ctx: MessageContext) -> None:
                 await names["run"]()
 
-        runtime = agent_cluster.runtime(state=agent_cluster.store, strict_replay=True)
+        runtime = agent_cluster.runtime(state=agent_cluster.store)
         await Billing.register(runtime, "billing", lambda: Billing("Bills"))
         await runtime.start()
         return runtime

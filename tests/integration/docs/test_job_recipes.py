@@ -68,7 +68,7 @@ async def test_endless_job_handles_each_signal_of_concurrent_senders_once():
     booked = []
     meter = recipe("Meter", book=booked.append, READINGS_PER_JOB=2)
     async with AgentCluster() as cluster:
-        runtime = cluster.runtime(state=cluster.store, strict_replay=True)
+        runtime = cluster.runtime(state=cluster.store)
         await meter["setup"](runtime)
         await runtime.start()
         await send_readings(meter, runtime, cluster, senders=3, count=300)
@@ -85,7 +85,7 @@ async def test_endless_job_loses_no_signal_in_a_crash():
         assert sorted(outcome.effects["book"]) == [(one,) for one in range(5)]
         assert not outcome.failures
 
-    await crash_test(meter["setup"], scenario, check=check, max_runs=kill_points(10), strict_replay=True)
+    await crash_test(meter["setup"], scenario, check=check, max_runs=kill_points(10))
 
 
 async def test_endless_poll_outlasts_a_failure_in_each_job():
@@ -98,7 +98,7 @@ async def test_endless_poll_outlasts_a_failure_in_each_job():
 
     watcher = recipe("Watcher", check_prices=check_prices, POLLS_PER_JOB=2)
     async with AgentCluster() as cluster:
-        runtime = cluster.runtime(state=cluster.store, strict_replay=True)
+        runtime = cluster.runtime(state=cluster.store)
         await watcher["setup"](runtime)
         await runtime.start()
         await runtime.submit(0, ANN, job_id="run-0", retry=watcher["RETRY"])
@@ -139,4 +139,4 @@ async def test_parsed_responses_survive_crashes():
     async def scenario(runtime, cluster):
         return await (await runtime.submit(script(guide), ACTOR, job_id="1")).result()
 
-    await crash_test(setup, scenario, strict_replay=True, max_runs=kill_points())
+    await crash_test(setup, scenario, max_runs=kill_points())

@@ -53,7 +53,7 @@ def run_test(form, tmp_path, monkeypatch):
 @pytest.mark.parametrize("form", ["job", "chat"])
 @pytest.mark.parametrize("always_replay", [False, *soak(True)])
 async def test_example_survives_crashes_without_a_warning(run_test, always_replay, capsys):
-    await run_test(strict_replay=True, always_replay=always_replay, max_runs=kill_points(1))
+    await run_test(always_replay=always_replay, max_runs=kill_points(1))
     assert "effects: search, mail" in capsys.readouterr().out
 
 

@@ -30,7 +30,6 @@ async def test_refusal_changes_nothing_and_names_the_way_out(host):
     job = await reaching("succeeded", host, report, "o")
     assert "(--force)" in await run("jobs retry actor/1 o --from-step ship", 1)
     assert "it has search, search#2" in await run("jobs retry actor/1 o --from-step serch --force", 1)
-    assert "only to --from-step" in await run("jobs retry actor/1 o --force", 2)
     assert len(await job.steps()) == 4
 
 

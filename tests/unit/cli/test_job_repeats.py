@@ -116,7 +116,10 @@ async def test_retry_names_the_steps_and_operations_after_the_first_wait(host):
     job = await signalled(host, order)
     announced = (await document("jobs show actor/1 o"))["retry_repeats"]["names"]
     assert [name[:13] for name in announced] == ["step 'charge'", "the submit to", "the signal 'p"]
-    output = await run("jobs retry actor/1 o")
+    assert "`jobs retry --force` would repeat step 'charge'" in await run("jobs show actor/1 o")
+    for selection in ("actor/1 o", "--all"):
+        assert "would keep step 'quote', but discard step 'charge'" in await run(f"jobs retry {selection}", 1)
+    output = await run("jobs retry actor/1 o --force")
     assert f"will repeat finished work: {', '.join(announced)}\n`zmqagents jobs resume`" in output
     await reach(job, "waiting")
     await job.signal("go")

@@ -9,6 +9,10 @@ const CHANGES = {
   cancel: { title: "Cancel", states: ["queued", "running", "waiting"], text: "Stops the job. It may still run steps to clean up." },
   delete: { title: "Delete", states: ["failed"], text: "Removes the dead letter for good." },
 };
+const DECISIONS = {
+  keep: { title: "Keep stored results", text: "Continues with the stored results, although their arguments differ. A renamed step takes the stored result, and stored steps that the code no longer reaches are skipped." },
+  run: { title: "Run changed steps", text: "Runs new steps, and runs again those whose arguments differ. An effect, such as a payment, may happen twice." },
+};
 const CANCEL_REMINDER = "Deletes the reminder. A worker whose setup still declares it sets it again at its next start.";
 const FINISHED = ["succeeded", "failed", "cancelled"];
 const NOTICE_MS = 10_000;
@@ -46,6 +50,12 @@ export class Actions {
       ${changes.map((name) => html`<button @click=${() => this.change(name, message, store)}>${CHANGES[name].title}</button>`)}`;
   }
 
+  // The buttons of a job whose replay differs. Only its own view has them, since that shows the difference in full.
+  decisionButtons(job, store) {
+    if (!this.isAllowed) return "";
+    return Object.entries(DECISIONS).map(([changed, { title }]) => html`<button @click=${() => this.decide(changed, job, store)}>${title}</button>`);
+  }
+
   redoButton(job, step, store) {
     if (!this.isAllowed || job.cleaning_up || !FINISHED.includes(job.state)) return "";
     return html`<button aria-label=${`Redo from ${step.name}`} @click=${() => this.redo(job, step.name, store)}>Redo from here</button>`;
@@ -65,8 +75,15 @@ export class Actions {
     const children = change === "cancel" && kind === "job" ? html`<label class="check"><input type="checkbox" name="children"> Also the jobs that it has submitted</label>` : "";
     const repeats = change === "retry" && kind === "job" ? this.repeats(agent, id) : "";
     this.ask(`${title} ${kind}`, html`<p><code>${agent} ${id}</code></p><p>${text}</p>${repeats}${children}`, (form) => (
-      { action: "change", change, store, agent, id, kind, submitted, children: form.has("children") }
+      { action: "change", change, store, agent, id, kind, submitted, children: form.has("children"), force: form.has("force") }
     ));
+  }
+
+  decide(changed, { agent, id, submitted, difference }, store) {
+    const { title, text } = DECISIONS[changed];
+    const fields = html`<p><code>${agent} ${id}</code></p><p class="warning">${difference}</p><p>${text}</p>
+      <p>This covers every difference in the job's next replay, including any after this one.</p>`;
+    this.ask(title, fields, () => ({ action: "change", change: "resume", store, agent, id, submitted, changed, difference }));
   }
 
   // What a retry would run again. A list doesn't know that, so the element is filled once the job is read.
@@ -77,6 +94,11 @@ export class Actions {
       const { names, count: total } = job.retry_repeats;
       const others = total > names.length ? ` and ${count(total - names.length)} more` : "";
       element.textContent = `This repeats what has finished: ${names.join(", ")}${others}.${job.state === "failed" ? " Resume continues without that." : ""}`;
+      if (!job.retry_needs_force) return;
+      element.append(" After a retry, the earlier steps still count as done, even if a later one has undone them.");
+      const label = Object.assign(document.createElement("label"), { className: "check" });
+      render(html`<input type="checkbox" name="force" required> Retry it all the same`, label);
+      element.after(label);
     }).catch(() => (element.textContent = "The job can't be read, so it is unknown which finished steps would run again."));
     return element;
   }

@@ -63,6 +63,13 @@ function agentView(view) {
     ${stored ? Object.keys(KINDS).map((kind) => messages(view, kind)) : ""}`;
 }
 
+function difference(job, buttons) {
+  const deploy = job.dead ? "Deploy code that matches its stored steps, and resume it." : "It continues by itself once a worker's code matches its stored steps.";
+  return html`<section class="full difference"><h2>Its replay differs <span class="buttons">${buttons}</span></h2><p class="warning">${job.difference}</p>
+    <p>It has stopped before acting on the difference, and keeps its steps and signals. ${deploy}
+      Or keep the stored results with <code>zmqagents jobs resume --changed keep</code>, or run the changed steps with <code>--changed run</code>.</p></section>`;
+}
+
 function jobView(view, id, actions, tree) {
   const { job } = view;
   if (!job) return view.store_error ? "" : html`<section class="full">${empty(`${view.agent} has no job ${id}. Finished jobs are deleted after their retention time.`)}</section>`;
@@ -70,9 +77,9 @@ function jobView(view, id, actions, tree) {
   const facts = [
     ["State", html`${badge(stateOf(job))}${job.cleaning_up ? ", cleaning up" : ""}`], ["Message", job.message_type], ["User", userLink(job.user)], ["Sender", job.sender && agentLink(job.sender)], ["Parent job", job.parent && html`<a href=${linkTo(...job.parent)}>${job.parent.join(" ")}</a>`], ["Submitted", moment(job.submitted)],
     ["Duration", durationOf(job)], ["Tokens", tokensOf(job)], ["Waits for", job.waits_for], [job.waits_for ? "Wait ends" : "Due", job.due && job.state !== "running" && moment(job.due)], ["Repeats", repetitionOf(job)],
-    ["Attempts", `${job.attempts}${job.crashes ? `, ${job.crashes} of them crashed` : ""}`], ["Last error", !job.cause && job.last_error], ["Deleted", job.expires && moment(job.expires)],
+    ["Attempts", `${job.attempts}${job.crashes ? `, ${job.crashes} of them crashed` : ""}`], ["Last error", !job.cause && !job.difference && job.last_error], ["Deleted", job.expires && moment(job.expires)],
   ];
-  return html`${job.cause ? html`<section class="full"><h2>Cause</h2><pre class="cause">${job.cause}</pre></section>` : ""}
+  return html`${job.difference ? difference(job, actions.decisionButtons(job, view.store)) : job.cause ? html`<section class="full"><h2>Cause</h2><pre class="cause">${job.cause}</pre></section>` : ""}
     ${job.warnings.length ? html`<section class="full"><h2>Warnings <small>what a replay could not vouch for</small></h2>
       ${job.warnings.map((warning) => html`<p class="warning">${warning.text}${warning.accepted ? html` <small>accepted by a resume or retry</small>` : ""}</p>`)}</section>` : ""}
     <section class="full history"><h2>Timeline <small>attempts, steps, waits and children</small></h2>${tree.render(job, (step) => actions.redoButton(job, step, view.store))}</section>

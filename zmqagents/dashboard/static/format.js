@@ -2,7 +2,7 @@
 
 const STATE_CLASSES = {
   failed: "hot", "dead letter": "hot", running: "good",
-  "timed out": "warm", waiting: "warm", retrying: "warm", unread: "warm", paused: "warm",
+  "timed out": "warm", waiting: "warm", retrying: "warm", unread: "warm", paused: "warm", blocked: "warm",
   cancelled: "calm", suspended: "calm", interrupted: "calm", abandoned: "calm", "late signal": "calm", "cut off": "calm",
 };
 

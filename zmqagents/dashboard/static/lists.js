@@ -16,11 +16,16 @@ const amount = (listing, noun) => `${listing.next ? "At least " : ""}${plural(li
 export function storedFindings({ data, error }) {
   if (error) return [{ level: "bad", title: "Stored work is unknown:", text: error }];
   if (!data?.summary) return [];
-  const { dead, failed, approvals, retrying, blocked, due_since: dueSince } = data.summary;
+  const { dead, failed, approvals, retrying, blocked, stopped, due_since: dueSince } = data.summary;
   const latest = ({ messages: [message] }) => `${message.agent}, ${ago(message.changed ?? message.submitted)}: ${message.last_error}`;
   const found = [];
   if (dead.count) found.push({ level: "bad", link: listLink("dead"), title: `${amount(dead, "dead letter")}:`, text: latest(dead) });
   if (failed.count) found.push({ level: "bad", link: listLink("runs", { state: "failed" }), title: `${amount(failed, "failed run")}:`, text: latest(failed) });
+  if (stopped.count) {
+    const [{ agent, id, difference }] = stopped.messages;
+    const waysOn = "Deploy code that matches, or open the job to keep its stored results or run the changed steps.";
+    found.push({ level: "bad", link: linkTo(agent, id), title: `${amount(stopped, "blocked job")}:`, text: `${agent} ${id}: ${difference}. ${waysOn}` });
+  }
   if (blocked?.count) found.push({ level: "warn", link: linkTo(blocked.messages[0].agent, blocked.messages[0].id), title: `${amount(blocked, "blocked message")}:`, text: latest(blocked) });
   if (retrying.count) found.push({ level: "warn", link: listLink("schedules"), title: `${amount(retrying, "reminder")} being retried:`, text: latest(retrying) });
   if (approvals.count) found.push({ level: "warn", link: listLink("approvals"), title: `${amount(approvals, "open request")}:`, text: "waiting for an approval or an answer." });

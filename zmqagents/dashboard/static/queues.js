@@ -41,6 +41,6 @@ export function alertsOf({ name, depth, oldestS, refused, jobs, oldestJobS, bloc
   if (refused) warn("refused", refused, `The queue of ${name} has overflowed:`, `${count(refused)} refused recently. Raise max_queued, or add capacity.`);
   if (oldestS > LONG_WAIT_S) warn("queue", oldestS, `${name} is at its concurrency limit:`, `${count(depth)} queued, the oldest for ${duration(oldestS)}.`);
   if (oldestJobS > OLD_JOB_S) warn("jobs", oldestJobS, `${name} has a job backlog:`, `${count(jobs)} due or running, the oldest for ${duration(oldestJobS)}.`);
-  if (blocked) warn("blocked", blocked, `${name} has ${plural(blocked, "blocked message")}:`, "no live host handles the class, or can load the agent's state.");
+  if (blocked) warn("blocked", blocked, `${name} has ${plural(blocked, "blocked message")}:`, "no live host handles the class, can load the agent's state, or has code that matches a job's steps.");
   return alerts;
 }

@@ -11,7 +11,7 @@ export const listLink = (list, filters = {}) => `#${new URLSearchParams([["list"
 export const agentLink = (agent) => html`<a href=${linkTo(agent)} title=${agent}>${agent}</a>`;
 export const userLink = (user) => (user ? html`<a href=${listLink("runs", { user })} title=${`All runs of ${user}`}>${user}</a>` : "");
 
-export const stateOf = (message) => (message.dead ? "dead letter" : message.state);
+export const stateOf = ({ dead, difference, state }) => (dead ? "dead letter" : difference ? "blocked" : state);
 export const badge = (state) => html`<span class=${classOf(state)}>${state}</span>`;
 export const warningMark = ({ warnings }) => (warnings?.length ? html` <small class="warm" title=${warnings.map((warning) => warning.text).join("\n")}>${plural(warnings.length, "warning")}</small>` : "");
 export const moment = (time) => html`<time datetime=${time} title=${new Date(time).toLocaleString()}>${ago(time)}</time>`;
@@ -45,6 +45,7 @@ export function repetitionOf(message) {
 }
 
 export function notesOf(message) {
+  if (message.difference) return message.difference;
   const notes = [];
   if (message.cleaning_up) notes.push("cleaning up");
   if (message.requests) notes.push("asked for an approval or an answer");

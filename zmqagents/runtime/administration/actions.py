@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from enum import Enum
 from functools import partial
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from msgspec import UNSET, Struct, UnsetType
 
@@ -27,7 +27,7 @@ from zmqagents.runtime.durable.hosts.heartbeats import live_clusters
 from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in, set_owner
 from zmqagents.runtime.durable.retention import owns_anything
 from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_all, send_signal
-from zmqagents.runtime.durable.store.journal_records import Signal
+from zmqagents.runtime.durable.store.journal_records import Signal, difference_of, is_resumable
 from zmqagents.runtime.durable.store.redo import prepare_redo
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection.reports import Repeats
@@ -62,9 +62,13 @@ class OperatorAction(NamedTuple):
     """The states to which the action applies, as applications see them."""
     rewrite: messages.Rewrite
     is_redo: bool = False
+    condition: Callable[[DurableMessage], object] | None = None
+    """What a message in one of these states must meet too."""
 
     def applies(self, subject: Subject, message: DurableMessage) -> bool:
         """Return whether this action can change a message."""
+        if self.condition is not None and not self.condition(message):
+            return False
         return message.status in self.states and subject.covers(message)
 
 
@@ -73,16 +77,30 @@ RETRY = OperatorAction("retried", ("failed", "cancelled"), messages.retried)
 CHANGES = {
     "cancel": CANCEL,
     "retry": RETRY,
-    "resume": OperatorAction("resumed", ("failed",), messages.resumed),
+    "resume": OperatorAction("resumed", ("failed", "queued"), messages.resumed, condition=is_resumable),
     "delete": OperatorAction("deleted", ("failed",), messages.deleted),
 }
 
 
-def change_for(name: str, subject: Subject, *, rerun: Collection[str] = ()) -> OperatorAction:
-    """Return the change with this name. A cancelled reminder leaves no outcome, as after ``cancel_reminder``."""
+def change_for(
+    name: str,
+    subject: Subject,
+    *,
+    rerun: Collection[str] = (),
+    changed: Literal["", "keep", "run"] = "",
+    force: bool = False,
+    is_bulk: bool = False,
+) -> OperatorAction:
+    """Return the change with this name. A cancelled reminder leaves no outcome, as after ``cancel_reminder``.
+
+    With ``is_bulk``, ``changed`` leaves out the jobs that have no difference, instead of being refused for each.
+    """
     change = CHANGES[name]
     if name == "resume":
-        return change._replace(rewrite=partial(messages.resumed, rerun=rerun))
+        condition = difference_of if changed and is_bulk else change.condition
+        return change._replace(rewrite=partial(messages.resumed, rerun=rerun, changed=changed), condition=condition)
+    if name == "retry":
+        return change._replace(rewrite=partial(messages.retried, force=force))
     return change._replace(rewrite=messages.deleted) if change is CANCEL and subject is Subject.REMINDERS else change
 
 

@@ -13,17 +13,17 @@ from msgspec import UnsetType
 from zmqagents.errors import JobError
 from zmqagents.runtime.durable.core.entries import FromStep
 from zmqagents.runtime.durable.core.life_cycle import apply
-from zmqagents.runtime.durable.core.message import DurableMessage, Kind
+from zmqagents.runtime.durable.core.message import Changed, DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import CancelRequested, Retried
 from zmqagents.runtime.durable.retention import BODIES_PAGE, delete_agent
 from zmqagents.runtime.durable.store.journal_records import read_children, read_jobs, resumption_of, wake_parent
-from zmqagents.runtime.durable.store.redo import prepare_redo
+from zmqagents.runtime.durable.store.redo import prepare_redo, read_retry_cut
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.durable.user_data import UserDeletion, keys_of_user
 from zmqagents.runtime.inspection.readers import turns
 from zmqagents.runtime.inspection.reports import Repeats
 from zmqagents.runtime.inspection.runs import is_owner, read_user
-from zmqagents.runtime.inspection.stored import agent_types, repeated_by_retry, repeats_in, unfinished
+from zmqagents.runtime.inspection.stored import agent_types, repeats_in, unfinished
 from zmqagents.runtime.schema import DEAD, MESSAGE
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore, Write
@@ -156,13 +156,14 @@ async def cancelled(_store: RecordStore, job: DurableMessage, now_ms: int) -> Me
     return MessageChange(apply(job, CancelRequested(), now_ms=now_ms).message)
 
 
-async def retried(store: RecordStore, message: DurableMessage, now_ms: int) -> MessageChange:
+async def retried(store: RecordStore, message: DurableMessage, now_ms: int, *, force: bool = False) -> MessageChange:
     """Rewrite a message for a retry. It refuses during a clean-up, since there may be no host to finish that."""
     _refuse_during_cleanup(message)
     await _refuse_kept_turn(store, message)
-    return MessageChange(
-        apply(message, Retried(), now_ms=now_ms).message, repeats=await repeated_by_retry(store, message)
-    )
+    cut = await read_retry_cut(store, message)
+    if not force:
+        cut.check(message)
+    return MessageChange(apply(message, Retried(), now_ms=now_ms).message, repeats=repeats_in(cut.discarded))
 
 
 async def redone(
@@ -181,12 +182,12 @@ def _refuse_during_cleanup(job: DurableMessage) -> None:
 
 
 async def resumed(
-    store: RecordStore, message: DurableMessage, now_ms: int, *, rerun: Collection[str] = ()
+    store: RecordStore, message: DurableMessage, now_ms: int, *, rerun: Collection[str] = (), changed: Changed = ""
 ) -> MessageChange:
-    """Rewrite a failed job to continue with its journal. Reminders and events have no journal, and are retried."""
+    """Rewrite a job to continue with its journal. Reminders and events have no journal, and are retried."""
     if message.kind is not Kind.JOB:
         return MessageChange(apply(message, Retried(), now_ms=now_ms).message)
-    resumption, others = await resumption_of(store, message, rerun)
+    resumption, others = await resumption_of(store, message, rerun, changed)
     await _refuse_kept_turn(store, message)
     return MessageChange(apply(message, resumption, now_ms=now_ms).message, others)
 

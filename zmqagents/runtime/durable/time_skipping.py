@@ -117,7 +117,7 @@ class TimeSkipper:
                 await self._records.apply(message, Retained(target_ms + 2 * MIN_RETENTION_MS))
 
     async def _wake(self, snapshot: _Snapshot) -> None:
-        """Make schedulers and running jobs recheck their deadlines, since their event loop timers don't jump."""
+        """Make schedulers, running jobs and callers recheck their deadlines, since event loop timers don't jump."""
         for service in self._services():
             if service.records is None:
                 continue
@@ -126,3 +126,5 @@ class TimeSkipper:
             for message in snapshot.messages.values():
                 if message.is_running and message.runner == service.view.own:
                     await service.operations.ask(message.runner, CHECK_SIGNALS, message.key)
+                elif message.is_stopped:  # its callers are told after a minute
+                    service.records.scheduler.watchers.notify(message.key, None)

@@ -42,9 +42,9 @@ def _parts_of(transaction: Transaction) -> Iterator[str]:
 
 
 async def read_contents(store: SqliteStore) -> tuple[dict[str, Any], list[str]]:
-    """Return the states of all agents, and a sorted description of the failed jobs, reminders and stored events."""
+    """Return the states of all agents, and a sorted description of the messages that have failed or stopped."""
     rows = await store.rows("", "", ALL)
     states = {key: decode_state(value) for key, _, value in rows if value and not key.startswith(REMINDER_ROWS)}
     messages = messages_in(await store.list_records(MESSAGE.prefix, "", ALL))
-    failed = (message for message in messages if message.status == "failed")
+    failed = (message for message in messages if message.status == "failed" or message.is_stopped)
     return states, sorted(f"{message.kind.value} of {message.agent}: {message.error}" for message in failed)

@@ -139,6 +139,12 @@ async def summarize(store: GroupCommit) -> StoreSummary:
         listing = await _collect(scan, matches, BUDGET)
         return Listing(messages=listing.messages[:1], count=listing.count, scanned=listing.scanned, next=listing.next)
 
+    blocked = await _collect(_blocked(store), lambda _: True, BUDGET)
+
+    def count_blocked(*, has_difference: bool) -> Listing:
+        found = [message for message in blocked.messages if (message.difference is not None) == has_difference]
+        return Listing(messages=found[:1], count=len(found), scanned=blocked.scanned, next=blocked.next)
+
     failed = ListRequest("runs", state="failed")
     dead = ListRequest("dead")
     approvals = ListRequest("approvals")
@@ -148,7 +154,8 @@ async def summarize(store: GroupCommit) -> StoreSummary:
         approvals=await count(_scan(store, approvals), partial(_matches, approvals)),
         due_since=await _due_since(store),
         retrying=await count(_scan(store, ListRequest("schedules")), _is_retrying_reminder),
-        blocked=await count(_blocked(store), lambda _: True),
+        blocked=count_blocked(has_difference=False),
+        stopped=count_blocked(has_difference=True),
     )
 
 

@@ -23,7 +23,8 @@ from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kin
 from zmqagents.runtime.durable.core.redo import finished_work
 from zmqagents.runtime.durable.store import reminder_rows
 from zmqagents.runtime.durable.store.approvals import OpenRequest, described, read_all
-from zmqagents.runtime.durable.store.journal_records import JobHistory, read_history, read_journal
+from zmqagents.runtime.durable.store.journal_records import JobHistory, difference_of, read_history
+from zmqagents.runtime.durable.store.redo import read_retry_cut
 from zmqagents.runtime.durable.store.storage import MessageStore, body_of, by_due_time
 from zmqagents.runtime.inspection.cause import cause_of
 from zmqagents.runtime.inspection.readers import GraphWrites, turns
@@ -199,7 +200,9 @@ async def _add(
 def summary_of(message: DurableMessage) -> MessageSummary:
     """Convert a message's header to its report."""
     due = None if message.due_ms == NEVER_MS else iso_time(message.due_ms)
-    waits = ["a host that can handle it"] if message.is_blocked else map(describe_wait, message.waits)
+    waits = list(map(describe_wait, message.waits))
+    if message.is_blocked:
+        waits = ["code that matches, or an operator" if message.is_stopped else "a host that can handle it"]
     return MessageSummary(
         agent=message.agent,
         id=message.id,
@@ -220,6 +223,7 @@ def summary_of(message: DurableMessage) -> MessageSummary:
         waits_for=", ".join(waits) or None,
         awaited_signals=[wait.name for wait in message.waits if wait.kind == "signal"],
         changed=iso_time(message.changed_ms) if message.changed_ms else None,
+        difference=difference_of(message),
         warnings=[WarningReport(warning.text, warning.is_accepted) for warning in message.warnings],
     )
 
@@ -286,11 +290,13 @@ async def details_of(
         payload = result and (writes.of(entry.name) or result)  # a failed run of the same node has neither
         entry.payload = None if payload is None else brief(payload)
         details.timeline.append(entry)
-    if message.status == "failed":
+    if message.status == "failed" or message.is_stopped:
         details.rerun_names = _rerun_names([entry for entry, _ in history.entries])
     if message.status in ("failed", "cancelled"):
         with suppress(DamagedRecordError):
-            details.retry_repeats = await repeated_by_retry(store, message)
+            cut = await read_retry_cut(store, message)
+            details.retry_repeats = repeats_in(cut.discarded)
+            details.retry_needs_force = cut.needs_force
     if message.parent is not None:
         agent, _, job_id = split_key(message.parent.key)
         details.parent = agent, job_id
@@ -317,14 +323,6 @@ def _rerun_names(entries: list[Entry]) -> list[str]:
         if finished.isdisjoint(entry.path[:level] for level in range(1, len(entry.path)))  # else no replay gets to it
     )
     return list(dict.fromkeys(names))[:MAX_NAMED_STEPS]
-
-
-async def repeated_by_retry(store: RecordStore, job: DurableMessage) -> Repeats | None:
-    """Summarize the finished work in the part of the journal that ``Retried`` cuts off, or return None."""
-    if job.first_outcome is None:
-        return None
-    entries, _ = await read_journal(store, job)
-    return repeats_in([entry for entry, _ in entries if entry.index >= job.first_outcome])
 
 
 def repeats_in(discarded: list[Entry]) -> Repeats | None:

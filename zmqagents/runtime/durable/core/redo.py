@@ -24,9 +24,6 @@ from zmqagents.runtime.durable.core.entries import Entry, FromStep, label_of, se
 from zmqagents.runtime.durable.core.message import DurableMessage
 
 MAX_NAMED = 3  # steps of each kind, in a refusal
-OTHER_WAYS_THAN_FORCE = (
-    "Use resume() to continue a failed job with all its steps, or from_step= (--from-step) to choose where it restarts"
-)
 
 
 class Cut(NamedTuple):
@@ -41,6 +38,27 @@ class Cut(NamedTuple):
     """The reasons why the redo needs ``force=True``; empty if it doesn't."""
 
 
+class RetryCut(NamedTuple):
+    """A job's finished work, divided for a plain retry. ``kept`` may be incomplete if nothing is discarded."""
+
+    kept: list[Entry]
+    discarded: list[Entry]
+
+    @property
+    def needs_force(self) -> bool:
+        """Whether the retry would discard some finished steps, such as a refund, and keep others."""
+        return bool(self.kept and self.discarded)
+
+    def check(self, job: DurableMessage) -> None:
+        """Raise JobError if the retry needs ``force``."""
+        if self.needs_force:
+            raise JobError(
+                f"{job.label} needs force=True (--force) to be retried: it would keep {_some_of(self.kept)}, but"
+                f" discard {_some_of(self.discarded)}. Use resume to continue a failed job with all its steps, or"
+                " from_step (--from-step) to choose where it restarts"
+            )
+
+
 def finished_work(entries: Sequence[Entry]) -> list[Entry]:
     """Select the steps, submits and signals that have had their effect, except those of a clean-up."""
     cancelled_at = min((entry.index for entry in entries if entry.kind == "cancel"), default=math.inf)
@@ -51,19 +69,6 @@ def finished_work(entries: Sequence[Entry]) -> list[Entry]:
         if entry.outcome == "done" or entry.is_final or entry.has_result
         if max(entry.seen[:1], default=-1) < cancelled_at  # only another cancellation repeats the clean-up
     ]
-
-
-def check_plain_retry(job: DurableMessage, entries: Sequence[Entry]) -> None:
-    """Raise JobError if a retry would discard some finished steps, such as a refund, and keep others."""
-    cut_index = job.entries if job.first_outcome is None else job.first_outcome
-    finished = finished_work(entries)
-    kept = [entry for entry in finished if entry.index < cut_index]
-    discarded = [entry for entry in finished if entry.index >= cut_index]
-    if kept and discarded:
-        raise JobError(
-            f"{job.label} needs force=True (--force) to be retried: it would keep {_some_of(kept)}, but discard"
-            f" {_some_of(discarded)}. {OTHER_WAYS_THAN_FORCE}"
-        )
 
 
 def _some_of(entries: Sequence[Entry]) -> str:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from zmqagents.errors import JobError
 from zmqagents.runtime.durable.core.entries import FromStep, outlasts_requeueing
 from zmqagents.runtime.durable.core.message import DurableMessage, encode, encode_body
-from zmqagents.runtime.durable.core.redo import Cut, check_plain_retry, cut_at
+from zmqagents.runtime.durable.core.redo import Cut, RetryCut, cut_at, finished_work
 from zmqagents.runtime.durable.core.transitions import Redone
 from zmqagents.runtime.durable.store.journal_records import (
     current_entries,
@@ -38,11 +38,16 @@ class Redo(NamedTuple):
     writes: list[Write]
 
 
-async def check_retry(store: RecordStore, job: DurableMessage) -> None:
-    """Raise JobError if a retry without ``from_step`` needs ``force``."""
-    if job.first_outcome:  # otherwise the job keeps all of its journal, or none
-        entries, _ = await read_journal(store, job)
-        check_plain_retry(job, [entry for entry, _ in entries])
+async def read_retry_cut(store: RecordStore, job: DurableMessage) -> RetryCut:
+    """Read what a retry without ``from_step`` would do to a job's finished work."""
+    if job.first_outcome is None:  # it discards nothing
+        return RetryCut([], [])
+    entries, _ = await read_journal(store, job)
+    finished = finished_work([entry for entry, _ in entries])
+    return RetryCut(
+        kept=[entry for entry in finished if entry.index < job.first_outcome],
+        discarded=[entry for entry in finished if entry.index >= job.first_outcome],
+    )
 
 
 async def prepare_redo(store: RecordStore, job: DurableMessage, start: FromStep, now_ms: int, *, force: bool) -> Redo:
