@@ -25,6 +25,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmqagents.runtime.durable.core.bars import BARRED_STARTS, unbarred
 from zmqagents.runtime.durable.core.checksums import verify_checksum
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import DurableMessage, decode_header
@@ -48,6 +49,8 @@ def upgraded_message(record: StoredRecord) -> DurableMessage:
     """Return the job, reminder or event in a record. Raises ValueError."""
     header = decode_header(record.header.removeprefix(_FOR_0_8_0).lstrip(_WRAPPER))
     message = replace(header, version=record.version, due_ms=record.due_ms, body=record.body)
+    if message.starts == BARRED_STARTS:
+        message = unbarred(message)
     if message.changed_ms or message.is_pending or message.dead:
         return message
     # Release 0.2.0 has finished it, and only its expiry tells when.
