@@ -35,6 +35,10 @@ class NotedCalls:
         for number, noted in enumerate(notes.callee_calls):
             self._unclaimed[noted["place"], noted["type"]][number] = noted
 
+    def has_message(self, digest: str) -> bool:
+        """Return whether an earlier call had a message with this digest."""
+        return any(noted["message"] == digest for noted in self._notes.callee_calls)
+
     def claim(self, call: NotedCall, *, precedes_question: bool) -> FoundCall:
         """Return the entry of the call that this one repeats, or else add this one."""
         unclaimed = self._unclaimed[call["place"], call["type"]]

@@ -14,6 +14,11 @@ def text_of(path: Path) -> str:
     return "".join([*path[:1], *(f"{name}/" for name in path[1:])])
 
 
+def numbered_name(name: str, count: int) -> str:
+    """Return the name of the step that follows ``count`` others of its name."""
+    return f"{name} #{count + 1}" if count else name
+
+
 def is_in(path: Path, outer: Path) -> bool:
     """Return whether ``path`` is the step ``outer``, or one inside it."""
     return path[: len(outer)] == outer

@@ -5,7 +5,7 @@ A fact that was never stored gets the value that can't make a tool run twice. Th
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 
@@ -38,3 +38,15 @@ def upgraded_notes(stored: Mapping[str, Any]) -> dict[str, Any]:
         "read_refusals": list(stored["answers"]),  # so that none gives a warning
     }
     return {**unknown, **stored, "steps": steps}
+
+
+def own_steps_in(keys: Iterable[Any], finished: Collection[str]) -> dict[str, Any]:
+    """Return records for a hosted function's steps with these paths. Up to release 0.13.0, they had only keys."""
+    records = {}
+    for scope, name, number, _, _ in keys:
+        path = f"{name} #{number}/" if number > 1 else f"{name}/"
+        if not scope and name.startswith("step ") and path in finished:
+            # Nothing says in which task it has run.
+            unknown = {"function": "", "kind": "step", "state": "done", "is_concurrent": True}
+            records[path] = {"scope": scope, "name": name, "count": number - 1, **unknown}
+    return records

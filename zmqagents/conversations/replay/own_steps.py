@@ -1,0 +1,293 @@
+"""Compares the application's own steps in a turn's function with those that the turn has stored.
+
+The turn that answers an ``ask`` is another job, or none, so the runtime can't do that. The rule is that of a job: the
+stored steps come before any new one, and have the same arguments. It covers the function's steps, its ``recorded``
+calls and its questions. It doesn't cover the model calls and tools of its agents, so edited instructions stop nothing.
+
+A retry may ask a model again. What follows may then differ, unless a finished step has acted on the first answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from zmqagents.conversations.replay.notes import ORDER_S, OwnRecord, TurnNotes
+from zmqagents.conversations.replay.step_names import RIVAL_S, StepNames, UsedName
+from zmqagents.conversations.turn import digest_of
+from zmqagents.conversations.upgrades.records import own_steps_in
+from zmqagents.errors import JobError
+from zmqagents.runtime.api.replay import StepPolicy
+
+PATIENCE_S = 10.0  # for other tasks to reach their next stored step, as after a call that isn't recorded
+
+Settle = Callable[[str], Awaitable[str]]
+"""Takes the text of a difference, and returns an operator's decision about it, or else stops the turn."""
+
+
+@dataclass(frozen=True)
+class Position:
+    """Where a function's code is."""
+
+    scope: str
+    """The path of the step that it runs in."""
+    functions: tuple[str, ...]
+    """The labels of its function, and of those around it whose stored steps come first too. It may have none."""
+    is_concurrent: bool
+    """Whether it is in another task than the outermost of these functions."""
+
+
+@dataclass(frozen=True)
+class OwnCall:
+    """A ``step`` or a ``recorded`` call of the application."""
+
+    kind: Literal["step", "recorded"]
+    position: Position
+    policy: StepPolicy
+    key: str
+    """The hash that tells concurrent calls of one name apart."""
+    arguments: str
+    """The hash that a replay compares. It equals ``key``, unless that also covers variables outside the function."""
+
+
+class OwnSteps:
+    """One attempt's use of the ``own_steps`` in the notes. ``store`` adds records to the journal."""
+
+    def __init__(self, notes: TurnNotes, names: StepNames, store: Callable[[str, OwnRecord], None]) -> None:
+        self._notes = notes
+        self._records = notes.own_steps
+        self._names = names
+        self._store = store
+        self._ahead: dict[str, None] = {}
+        """The paths of the stored records that the replay has yet to reach, in order."""
+        self._passed: set[str] = set()
+        """Those among them that precede a record which it has reached."""
+        self._without_effect: set[str] = set()
+        """The paths of the failed steps and ``recorded`` calls that it has yet to reach."""
+        self._renamed: dict[str, str] = {}
+        """The path of the call that has taken each of these results under another name."""
+        self._reached = asyncio.Event()
+        self._decision = ""
+
+    def restore(self, records: dict[str, OwnRecord], fatal: Collection[str]) -> None:
+        """Add the records of earlier attempts, before the first step. The ``fatal`` failures have ended one."""
+        self._records |= records
+        self._records |= own_steps_in(self._notes.keys, self._notes.steps.keys() - self._records.keys())
+        for path, record in list(self._records.items()):
+            if record["state"] == "failed" and path in fatal:
+                del self._records[path]
+            elif record["state"] == "replaced":
+                self._names.use_of(record["scope"], record["name"]).claim(record["count"])
+            elif record["state"] == "failed" or record["kind"] == "recorded":
+                self._without_effect.add(path)
+        self._ahead = dict.fromkeys(path for path, record in self._records.items() if record["state"] == "done")
+
+    def note_new_answer(self) -> None:
+        """Stop comparing what has had no effect, since a model has given an answer that no earlier attempt had."""
+        while self._without_effect:
+            path = self._without_effect.pop()
+            self._set(path, {**self._records[path], "state": "outdated"})
+            self._ahead.pop(path, None)
+
+    def ask(self, position: Position, name: str) -> None:
+        """Note that the function's own code asks a question. ``name`` has its function's label."""
+        use = self._names.use_of(position.scope, name)
+        count = use.next_count
+        use.take(count)
+        self._reach(use.path_of(count))
+        self._set(use.path_of(count), _record_of(use, count, "question", position))
+
+    @asynccontextmanager
+    async def using(self, name: str, call: OwnCall, settle: Settle) -> AsyncIterator[str]:
+        """Yield the numbered name of a call, which runs or is replayed during the block."""
+        use = self._names.use_of(call.position.scope, name)
+        with use.running_one():
+            count = await self._find(use, call)
+            if count is None:
+                count = await self._add(use, call, settle)
+            else:
+                count = await self._compare(use, count, call, settle)
+            self._names.set_key(use, count, digest_of(call.key))
+            numbered = use.take(count)
+            path = use.path_of(count)
+            record = self._records.get(path)
+            if record is not None and "takes" in record:
+                numbered = self._take_result(path, record["takes"])
+            elif record is None or record["state"] in ("begun", "outdated"):
+                begun = _record_of(use, count, call.kind, call.position, "begun")
+                self._records[path] = {**begun, "arguments": call.arguments}
+            if call.kind == "recorded":
+                self.end(path, call, has_failed=False)
+            self._reach(path)
+            yield numbered
+
+    def end(self, path: str, call: OwnCall, *, has_failed: bool) -> None:
+        """Store the arguments of a step that has run, before its outcome."""
+        record = self._records[path].copy()
+        record["state"] = "failed" if has_failed else "done"
+        record["arguments"] = call.arguments
+        record["is_optional"] = call.policy.is_added
+        self._set(path, record)
+
+    # -- matching ------------------------------------------------------------------------------------------------------
+
+    async def _find(self, use: UsedName, call: OwnCall) -> int | None:
+        """Return the count of the earlier call that this one stands for, or None if it is new."""
+        count = use.find(use.earlier, digest_of(call.key).encode())
+        if count is not None:
+            return count
+        if use.unclaimed_counts():  # the earlier attempt may have ended before the second of two such calls began
+            await asyncio.sleep(RIVAL_S)
+        for count in use.unclaimed_counts():
+            if not use.is_concurrent or self._stored_arguments(use, count) == call.arguments:
+                return count
+        stands_for_any = not call.policy.compares and bool(use.unclaimed_counts())
+        if use.unclaimed_counts() or not call.policy.is_added:
+            await self._wait_for_others(call.position, ORDER_S if stands_for_any else PATIENCE_S)
+        return next((count for count in use.unclaimed_counts() if use.path_of(count) in self._ahead), None)
+
+    def _stored_arguments(self, use: UsedName, count: int) -> str | None:
+        record = self._records.get(use.path_of(count))
+        return None if record is None else record.get("arguments")
+
+    def _due(self, position: Position) -> list[str]:
+        """Return the paths of the records that the replay must reach before anything new runs at this position."""
+        records = ((path, self._records[path]) for path in self._ahead)
+        return [
+            path
+            for path, record in records
+            if record["scope"] == position.scope
+            and record["function"] in position.functions
+            and not record.get("is_optional")
+        ]
+
+    async def _wait_for_others(self, position: Position, patience_s: float) -> None:
+        """Wait while other tasks reach the stored steps. A replayed task may overtake them, since it takes no time."""
+        with suppress(TimeoutError):
+            while due := self._due(position):
+                if not (position.is_concurrent or any(self._records[path]["is_concurrent"] for path in due)):
+                    return
+                await asyncio.wait_for(self._reached.wait(), patience_s)
+
+    def _reach(self, path: str) -> None:
+        self._without_effect.discard(path)
+        if path not in self._ahead:
+            return
+        for earlier in self._ahead:
+            if earlier == path:
+                break
+            self._passed.add(earlier)
+        del self._ahead[path]
+        self._reached.set()
+        self._reached = asyncio.Event()
+
+    # -- differences ---------------------------------------------------------------------------------------------------
+
+    async def _compare(self, use: UsedName, count: int, call: OwnCall, settle: Settle) -> int:
+        """Return the count of a call that stands for an earlier one. It is a new one if the call must run again."""
+        path = use.path_of(count)
+        record = self._records.get(path)
+        if record is None or record["state"] == "outdated" or not call.policy.compares:
+            return count
+        if record["state"] == "begun" and not self._notes.has_begun(path):  # it has no inner results or answers
+            return count
+        if use.earlier[count].fingerprint == digest_of(call.key).encode():
+            return count
+        # A record without arguments has only its key, which proves nothing if it also covers other variables.
+        is_equal = record["arguments"] == call.arguments if "arguments" in record else call.key != call.arguments
+        if is_equal:
+            return count
+        use.claim(count)  # a concurrent call must not take it meanwhile
+        text = (
+            f"{_label_of(record)} has other arguments than it had: read whatever can vary in a step. If its stored"
+            f" result should stand, use {call.kind}.options(compare=False)"
+        )
+        if await self._decide(text, settle) == "keep":
+            self._set(path, {**record, "arguments": call.arguments})
+            return count
+        self._set(path, {**record, "state": "replaced"})
+        self._reach(path)
+        self._notes.skip(lambda key: key.startswith(path))
+        if call.kind == "recorded":  # none of its steps is stored under its new name
+            self._make_optional(self._due(call.position))
+        return use.unused_count(use.earlier)
+
+    async def _add(self, use: UsedName, call: OwnCall, settle: Settle) -> int:
+        """Return the count of a new call, if that may run now."""
+        self._check_not_renamed(use)
+        due = [] if call.policy.is_added else self._due(call.position)
+        if not due:
+            return use.unused_count(use.earlier)
+        label = _label_of(_record_of(use, use.unused_count(use.earlier), call.kind, call.position))
+        text = (
+            f"{label} is new, but the replay has not reached the stored {_label_of(self._records[due[0]])}: read"
+            f" whatever can vary in a step. If a deploy has added it, use {call.kind}.options(added=True)"
+        )
+        decision = await self._decide(text, settle)
+        count = use.unused_count(use.earlier)
+        following = next((path for path in self._due(call.position) if path not in self._passed), None)
+        if decision == "keep" and following is not None and self._records[following]["kind"] == call.kind:
+            record = _record_of(use, count, call.kind, call.position)
+            self._set(use.path_of(count), {**record, "arguments": call.arguments, "takes": following})
+        else:
+            self._make_optional(self._due(call.position))
+        return count
+
+    async def _decide(self, text: str, settle: Settle) -> str:
+        self._decision = self._decision or await settle(text)
+        return self._decision
+
+    def _make_optional(self, paths: Iterable[str]) -> None:
+        for path in paths:
+            self._set(path, {**self._records[path], "is_optional": True})
+
+    def _take_result(self, path: str, stored_path: str) -> str:
+        """Return the numbered name of the stored call whose result the renamed call at ``path`` takes."""
+        stored = self._records[stored_path]
+        self._renamed[stored_path] = path
+        self._reach(stored_path)
+        if "takes" in stored:
+            return self._take_result(path, stored["takes"])
+        return self._names.use_of(stored["scope"], stored["name"]).take(stored["count"])
+
+    def _check_not_renamed(self, use: UsedName) -> None:
+        """Raise JobError if an added call has taken this one's result, which would make this one run a second time."""
+        for count in use.earlier:
+            path = self._renamed.get(use.path_of(count))
+            if path is not None and self._decision:
+                record = self._records[path]
+                self._set(path, {**record, "state": "replaced"})
+                raise JobError(
+                    f'resume(changed="keep") has given the result of {_label_of(self._records[use.path_of(count)])} to'
+                    f" {_label_of(record)}, but the code has both: use {record['kind']}.options(added=True)"
+                )
+
+    def _set(self, path: str, record: OwnRecord) -> None:
+        if self._records.get(path) != record:
+            self._records[path] = record
+            self._store(path, record)
+
+
+def _record_of(use: UsedName, count: int, kind: Any, position: Position, state: Any = "done") -> OwnRecord:
+    return OwnRecord(
+        scope=position.scope,
+        function=next(iter(position.functions), None),
+        name=use.name,
+        count=count,
+        kind=kind,
+        state=state,
+        is_concurrent=position.is_concurrent,
+    )
+
+
+def _label_of(record: OwnRecord) -> str:
+    if record["kind"] == "question":
+        return "question"
+    name = record["name"].removeprefix(record["function"] or "")
+    number = f" (number {record['count'] + 1})" if record["count"] else ""
+    if record["kind"] == "step":
+        return f"step {name.removeprefix('step ')!r}{number}"
+    return f"recorded({name!r}){number}"
