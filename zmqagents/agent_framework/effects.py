@@ -166,7 +166,7 @@ class StepEffects:
     def replay(self, record: Mapping[str, Any]) -> None:
         """Apply the changes that ``dump`` has recorded."""
         for text in record.get("lost", ()):
-            warn_of_tool_change(text)
+            warn_of_tool_change("tool-change-lost", text)
         changed = read_state(record.get("changed", {}))
         changed |= {name: unpack(data) for name, data in record.get("packed", {}).items()}
         state = dataclasses.replace(self._session, in_place=record.get("in_place", ()))
@@ -181,7 +181,10 @@ class StepEffects:
             has_survived = self._changed_objects.has_survived(record.get("tokens", {}).get(label, ""), container.value)
             if is_mapped(container.value, name):
                 if not has_survived:
-                    warn_of_tool_change(f"a replayed change of {name!r} in {label} is not made again: {ROW_REMEDY}")
+                    warn_of_tool_change(
+                        "row-change-skipped",
+                        f"a replayed change of {name!r} in {label} is not made again: {ROW_REMEDY}",
+                    )
             elif initial in self._initial(label, name):
                 self._apply(label, container, name, checkpoints.load(value), record["order"])
             elif not has_survived and not container.is_shared:
@@ -225,7 +228,8 @@ class StepEffects:
 
 def _warn_of_other_value(name: Any, label: str) -> None:
     warn_of_tool_change(
-        f"a replayed step's change of {name!r} in {label} is not made again: the attempt began with another value"
+        "tool-change-skipped",
+        f"a replayed step's change of {name!r} in {label} is not made again: the attempt began with another value",
     )
 
 

@@ -65,7 +65,8 @@ def warning_of_repeats(turn: TurnContext, effects: StepEffects, executor_id: str
     except Exception, asyncio.CancelledError:
         if _may_run_again(turn) and (names := effects.changed_members()):
             warn_of_tool_change(
+                "executor-change-repeated",
                 f"executor {executor_id} has changed {', '.join(map(repr, names))} and not finished, so a retry or an"
-                " answer changes that again: give it on_checkpoint_save and on_checkpoint_restore"
+                " answer changes that again: give it on_checkpoint_save and on_checkpoint_restore",
             )
         raise

@@ -70,6 +70,7 @@ class ThreadedCalls:
             await asyncio.wait(self._endings, timeout=deadline_s - now_s())
         if self._endings:
             warn_of_tool_change(
+                "tool-cut-off",
                 f"a tool was still running {MAX_SETTLE_S:g} s after {failed} had failed, so a retry repeats it:"
-                " give it an idempotency key, or run it alone (in Pydantic AI, with sequential=True)"
+                " give it an idempotency key, or run it alone (in Pydantic AI, with sequential=True)",
             )

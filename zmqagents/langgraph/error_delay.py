@@ -96,8 +96,9 @@ class ErrorDelay(AsyncCallbackHandler):
                 await asyncio.sleep(POLL_S)
             else:
                 self._recorder.warn(
+                    "tool-cut-off",
                     f"{task.name!r} has ended while work in or beside it was still running after {MAX_SETTLE_S:g} s,"
-                    " which the graph's next run repeats: give that an idempotency key, or run it in an earlier node"
+                    " which the graph's next run repeats: give that an idempotency key, or run it in an earlier node",
                 )
         finally:
             self._raising.discard(task)

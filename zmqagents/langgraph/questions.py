@@ -131,8 +131,9 @@ class Questions:
             count, namespace = len(used), given[internals.NAMESPACE]
             if not is_alone and new["digest"] in earlier:
                 self._recorder.warn(
+                    "interrupt-ambiguous",
                     f"concurrent branches of {task.name!r} pass equal values to interrupt(), so their answers may be"
-                    " swapped: put the item into the value"
+                    " swapped: put the item into the value",
                 )
             if (answered := self._answered(task, new, unused, has_fixed_position=has_fixed_position)) is not None:
                 self._taken.append(answered)
@@ -164,8 +165,9 @@ class Questions:
         found = counterpart_of(new, unused)
         if found is not None and found["digest"] != new["digest"]:
             self._recorder.warn(
+                "interrupt-value-varies",
                 f"{task.name!r} has passed another value to interrupt() than was shown, and has got that answer all"
-                f" the same: {REMEDY}"
+                f" the same: {REMEDY}",
             )
         elif found is None and any(memo["scope"] == task.name for memo in unused):
             if predecessor is not None:

@@ -49,7 +49,10 @@ class Refusals:
         """Return an error result for a blocked tool call, with a warning, or None if the call may run."""
         if (refusal := self._refusal_of(call)) is None:
             return None
-        self._recorder.warn(f"a rejected or edited call of {call['name']!r} is no longer reviewed, and has not run")
+        self._recorder.warn(
+            "rejected-call-blocked",
+            f"a rejected or edited call of {call['name']!r} is no longer reviewed, and has not run",
+        )
         text = f"The user has not approved this call as it is, so the tool has not run. {refusal['reason']}".strip()
         return ToolMessage(text, name=call["name"], tool_call_id=call["id"], status="error")
 

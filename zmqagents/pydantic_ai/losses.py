@@ -51,7 +51,7 @@ class Losses:
         # Without an entry, it is unknown whether the call has used a state.
         possible = [_state_warning("may have used", owner) for owner in self._state_owners]
         for text in sorted(set(further).union(*(logged or [possible]))):
-            warn_of_tool_change(text)
+            warn_of_tool_change("tool-hooks-skipped", text)
 
 
 def _state_warning(use: str, owner: str) -> str:

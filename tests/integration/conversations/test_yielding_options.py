@@ -1,7 +1,7 @@
 """An ``options`` function that yields: its clean-up, its errors, and the warning of uncommitted writes."""
 
 import asyncio
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +16,7 @@ from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.plain import KeepingAdapter
 from tests.integration.conversations.shops import as_job
 from tests.support.clusters import eventually, within
-from zmqagents import Retry, current_user
+from zmqagents import JobError, Retry, current_user
 from zmqagents.conversations import Conversation, ToolCall, ToolResult, ask, current_turn, host
 
 pytestmark = pytest.mark.integration
@@ -237,6 +237,35 @@ WRITES = {
     "statement": lambda db: db.execute(insert(Credit)),
     "text": lambda db: db.execute(text(" INSERT INTO credit VALUES (1)")),
 }
+
+
+@pytest.mark.parametrize("commits", ["never", "in the tool", "in the clean-up", "automatically"])
+async def test_answer_stops_if_the_pause_has_rolled_back_a_finished_tools_writes(hosted, db, commits):
+    async def pay(turn):
+        await turn.emit(ToolCall("1", "pay"))
+        if commits == "automatically":
+            db.connection(execution_options={"isolation_level": "AUTOCOMMIT"})
+        WRITES["statement"](db)
+        if commits == "in the tool":
+            db.commit()
+        await turn.emit(ToolResult("1", "pay"))
+
+    async def respond(turn):
+        await turn.step("pay", partial(pay, turn))
+        return await ask("Sure?")
+
+    def options(_turn):
+        try:
+            yield {"deps": Deps(db)}
+        finally:
+            (db.commit if commits == "in the clean-up" else db.rollback)()
+
+    ann = await hosted(respond, options=options)
+    [request] = (await ann.send("go")).requests
+    is_lost = db.get(Credit, 1) is None
+    assert is_lost == (commits == "never")
+    with pytest.raises(JobError, match="rolled back") if is_lost else nullcontext():
+        await ann.send(answers={request.id: "yes"})
 
 
 @pytest.mark.parametrize(

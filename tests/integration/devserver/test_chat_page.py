@@ -269,9 +269,8 @@ async def test_edit_of_an_earlier_message_outlasts_its_worker_and_reaches_anothe
 
 
 async def test_warning_of_a_turn_is_on_the_page(project, developer):
-    project.edit(
-        "app.py", '    return f"Shipped {order}"', '    warn("the parcel is lost")\n    return f"Shipped {order}"'
-    )
+    warning = '    warn("tool-change-lost", "the parcel is lost")\n'
+    project.edit("app.py", '    return f"Shipped {order}"', warning + '    return f"Shipped {order}"')
     project.edit(
         "app.py", "MODEL =", "from zmqagents.runtime.api.current_job import warn_of_tool_change as warn\nMODEL ="
     )

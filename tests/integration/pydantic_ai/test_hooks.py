@@ -13,7 +13,7 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.toolsets import WrapperToolset
 
 from tests.support.clusters import within
-from zmqagents import ConfigError, Retry
+from zmqagents import ConfigError, JobFailedError, Retry
 from zmqagents.conversations import Conversation, ToolResult, ask, host
 from zmqagents.pydantic_ai import PydanticAIAdapter, compat
 
@@ -88,15 +88,15 @@ async def test_replayed_hooks_enforce_their_limit_as_unhosted(retried):
     assert shop.refunds == 2
 
 
-async def test_hook_that_refuses_a_finished_call_in_a_replay_gives_a_warning(retried):
+async def test_hook_that_refuses_a_finished_call_in_a_replay_stops_the_turn(retried):
     async def only_once(ctx, *, args, **_):
         if shop.refunds:
             raise SkipToolExecution("refused")
         return args
 
     shop = Shop("refund")
-    _, warnings = await retried(shop.agent(Hooks(before_tool_execute=only_once)), replay_tool_hooks=True)
-    assert "a hook has refused a call of refund" in warnings
+    with pytest.raises(JobFailedError, match="a hook has refused a call of refund"):
+        await retried(shop.agent(Hooks(before_tool_execute=only_once)), replay_tool_hooks=True)
 
 
 async def test_hooks_of_a_delegate_are_replayed(retried):
@@ -168,14 +168,18 @@ async def test_failure_that_a_hook_has_recovered_from_is_not_repeated(retried, o
     assert (text, shop.refunds, bool(warnings)) == ("PermissionError('paid')", 1, not option)
 
 
-async def test_change_of_deps_before_a_replayed_failure_gives_a_warning(retried):
+async def test_change_of_deps_before_a_replayed_failure_stops_the_turn_until_it_is_resumed(retried, there):
     async def pay(ctx: RunContext):
         ctx.deps["spent"] = 80
         raise PermissionError
 
     agent = Shop("pay").agent(Hooks(tool_execute_error=lambda ctx, **_: "failed"), tools=[pay])
-    _, warnings = await retried(agent, replay_tool_hooks=True, options=lambda turn: {"deps": {}})
-    assert re.search(r"lost what tool pay \S+ changed in deps", warnings)
+    with pytest.raises(JobFailedError, match=r"lost what tool pay \S+ changed in deps"):
+        await retried(agent, replay_tool_hooks=True, options=lambda turn: {"deps": {}})
+    [turn] = [turn async for turn in Conversation(there, "shop", "ann").turns()]
+    await turn.resume(changed="keep")
+    assert (await within(turn.result())).text == "failed"
+    assert re.search(r"lost what tool pay \S+ changed in deps", str((await turn.status()).warnings))
 
 
 async def test_tool_of_an_outermost_wrapper_is_recorded_below_the_hooks(retried):
@@ -280,7 +284,7 @@ async def test_state_of_a_finished_delegate_gives_no_warning(retried):
 async def test_state_is_suspected_in_a_step_of_an_earlier_release(retried):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("zmqagents.pydantic_ai.losses.Losses.watch", lambda self, function: function())
-        patch.setattr("zmqagents.pydantic_ai.losses.warn_of_tool_change", lambda text: None)
+        patch.setattr("zmqagents.pydantic_ai.losses.warn_of_tool_change", lambda *_: None)
         _, warnings = await retried(Shop("pay").agent(budget("tool")), patch.undo, replay_tool_hooks=False)
     assert "may have used a CapabilityState of Budget" in warnings
 

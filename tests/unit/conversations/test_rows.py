@@ -65,7 +65,9 @@ PLACES = {"root": lambda row: row, "field": Deps, "list": lambda row: Deps([row]
 @pytest.fixture
 def warnings(monkeypatch):
     texts = []
-    monkeypatch.setattr("zmqagents.conversations.replay.deps.warn_of_tool_change", texts.append)
+    monkeypatch.setattr(
+        "zmqagents.conversations.replay.deps.warn_of_tool_change", lambda _name, text: texts.append(text)
+    )
     return texts
 
 

@@ -105,7 +105,7 @@ class AgentSource:
         def warn(state: str) -> None:
             text = f"a replay has changed {state} again, outside a step: change it in a tool, or make that idempotent"
             if adapter is not self.first:
-                warn_of_tool_change(text)
+                warn_of_tool_change("replay-repeats-change", text)
             else:  # nothing counts as shared in the first result, so others may have changed it
                 self._log.warn_once(
                     "replay-repeats-change", None, "unless the factory of %r shares it, %s", turn.identity.agent, text

@@ -17,6 +17,7 @@ from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
     AsyncExitStack,
+    ExitStack,
     asynccontextmanager,
     contextmanager,
     suppress,
@@ -25,7 +26,7 @@ from typing import Any
 
 from zmqagents._logging import Log
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.hosting.uncommitted import sessions_in, watching
+from zmqagents.conversations.hosting.uncommitted import SessionWatcher, sessions_in
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.runtime.api.serialization import members_of
 
@@ -46,11 +47,14 @@ async def run_with[T](returned: Any, turn: TurnContext, work: Callable[[], Await
     errors: list[BaseException] = []  # that of the work, then that which has left the function
     try:
         async with AsyncExitStack() as stack:
+            around_cleanup = stack.enter_context(ExitStack())
             options = await _enter(stack, returned)
             try:
                 turn.options = _checked(options, turn)
                 for session in sessions_in(options):
-                    stack.enter_context(watching(session, turn))
+                    watcher = SessionWatcher(session, turn)
+                    around_cleanup.enter_context(watcher.following_commits())
+                    stack.enter_context(watcher.watching())
                 return await work()
             except BaseException as error:
                 errors.append(error)

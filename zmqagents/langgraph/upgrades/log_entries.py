@@ -23,7 +23,9 @@ def context_changes(entry: Entry) -> Entry:
     logged: Entry = entry["context"]
     if "lost" not in logged:
         return logged
-    warn_of_tool_change(f"a graph resumes without what {entry['task']!r} did to its context: {logged['lost']}")
+    warn_of_tool_change(
+        "tool-change-lost", f"a graph resumes without what {entry['task']!r} did to its context: {logged['lost']}"
+    )
     return {"changes": [], "or_by": []}
 
 

@@ -79,6 +79,17 @@ async def outcome_of(job):
     return await within(job.result()), list((await job.status()).warnings)
 
 
+async def difference_of(job):
+    """Wait until the job is blocked, and return why."""
+
+    async def poll():
+        while not (error := (await job.status()).last_error or "").startswith("blocked: "):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        return error
+
+    return await within(poll())
+
+
 def failing_once(error=ValueError):
     """A function that raises at its first call."""
     errors = [error("only once")]

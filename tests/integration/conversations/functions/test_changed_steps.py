@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import pytest
 
@@ -209,6 +210,18 @@ async def test_step_that_asks_does_not_get_the_approval_with_other_arguments(des
     await desk.pause(lambda: step("pay", pay, "old"), lambda: step("pay", pay, "new"))
     await desk.stopped_answer("step 'pay' has other arguments")
     assert desk.done == []
+
+
+async def test_step_whose_result_was_not_stored_does_not_run_again(desk):
+    def book():
+        desk.done.append("book")
+        return asyncio.Lock()
+
+    before = partial(step, "book", book)
+    await desk.pause(before, before, "send")
+    with pytest.raises(JobError, match="its result can't be stored"):
+        await approve(desk.chat, "send")
+    assert desk.done.count("book") == 1
 
 
 async def test_concurrent_steps_may_begin_in_another_order(desk):

@@ -8,7 +8,7 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from autogen_core.models import UserMessage
 
-from tests.integration.conversations.functions.clerks import Clerk, failing_once, outcome_of, submitted
+from tests.integration.conversations.functions.clerks import Clerk, difference_of, failing_once, outcome_of, submitted
 from tests.integration.conversations.functions.replays import signal_when_suspended
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
 from tests.support.clusters import eventually, within
@@ -273,19 +273,26 @@ async def test_memory_that_survives_an_attempt_gets_a_warning(run, clerk, task):
     assert "create the agent in the handler" in warning
 
 
-async def test_loop_whose_items_have_shifted_gets_a_warning(run, clerk):
+async def test_loop_whose_items_have_shifted_blocks_the_job_until_they_are_back(runtime, clerk):
     tickets, fail = ["a", "b"], failing_once()
 
     async def triage():
         return [await clerk.run(ticket) for ticket in list(tickets)]
 
     async def handle():
-        await recorded("triage", triage)
+        answers = await recorded("triage", triage)
         tickets.insert(0, "c")
         fail()
+        return answers
 
-    _, warnings = await run(handle)
-    assert len([warning for warning in warnings if "have got the answers to other prompts" in warning]) == 1
+    job = await submitted(runtime, handle)
+    for _ in range(2):  # the first stop must not have stored the shifted prompts
+        assert "have got the answers to other prompts" in await difference_of(job)
+        await job.resume()
+    await difference_of(job)
+    tickets.remove("c")
+    await job.resume()
+    assert await outcome_of(job) == ("['a 1', 'b 1']", [])
 
 
 async def numbers():

@@ -285,7 +285,7 @@ async def test_timer_of_a_slow_store_gets_no_warning(host, data):
 async def test_different_losses_of_tools_do_not_hide_each_other(host):
     async def replaying(_):
         for text in ("a hook was skipped", "a state was lost", "a hook was skipped"):
-            warn_of_tool_change(text)
+            warn_of_tool_change("tool-change-lost", text)
 
     assert await warnings_of(await host.submit(script(replaying), ACTOR)) == ("a hook was skipped", "a state was lost")
 
