@@ -19,15 +19,15 @@ from enum import Enum
 from fractions import Fraction
 from functools import partial
 from pathlib import PurePath
-from types import FunctionType, NoneType
+from types import FunctionType, MethodType, NoneType
 from typing import Any
 from uuid import UUID
 
 import msgspec
 from autogen_core import AgentId, TopicId
-from pydantic import BaseModel
 
 from zmqagents.runtime.durable.introspection import closure_of, job_variables
+from zmqagents.runtime.durable.replay.layouts import Kind, layouts
 from zmqagents.runtime.serialization.iterators import is_lazy, make_rereadable
 from zmqagents.runtime.serialization.shape import is_ndarray
 from zmqagents.runtime.serialization.upgrades.forms import current_form
@@ -56,6 +56,11 @@ class ArgumentLabels:
 def add_run_contexts(*classes: type) -> None:
     """Exclude frameworks' context classes from digests, since they hold ids that differ in every attempt."""
     _run_contexts.extend(classes)
+
+
+def is_run_context(cls: type) -> bool:
+    """Return whether it is a class from ``add_run_contexts``."""
+    return issubclass(cls, tuple(_run_contexts))
 
 
 def digest_of(data: bytes) -> bytes:
@@ -109,6 +114,11 @@ class Digester:
         self.has_foreign_closure = False
         self.has_large_array = False
         self.opaque: list[Any] = []
+        self.objects: list[Any] = []
+        """The opaque objects among the arguments themselves. A bound method is represented by its object."""
+        self.has_unordered_objects = False
+        self.expanded: dict[int, tuple[Any, Any]] = {}
+        """Each object that msgspec can't encode, except for models, and its ``members_of``; by id."""
         self.encoded = b""
         """The latest value as MessagePack; empty if it can't be encoded."""
         self.digest_without_iterators = b""
@@ -116,21 +126,42 @@ class Digester:
 
     def digest(self, value: Any, prepare: Callable[[Any], Any] | None = None) -> bytes:
         """Hash a value. ``prepare`` is applied to it first, and to the members of each model and closure in it."""
-        count = len(self.opaque)
-        hook = self.members_of if prepare is None else lambda inner: prepare(self.members_of(inner))
+        count, objects = len(self.opaque), self.objects[:]
+        hook = self._expand if prepare is None else lambda inner: prepare(self._expand(inner))
         try:
             self.encoded = _encode(value if prepare is None else prepare(value), enc_hook=hook, order="deterministic")
             digest = digest_of_encoded(current_form(self.encoded, msgspec.msgpack))
         except Exception:  # noqa: BLE001 - keys that can't be sorted, a huge integer, a cycle, a property that raises
             del self.opaque[count:]
+            self.objects = objects
             self.encoded = b""
             return self._walk(value, set())
         # A step that sends the value turns these into lists, and a replay skips that.
         if self.opaque and prepare is None and any(map(is_lazy, self.opaque[count:])):
             del self.opaque[count:]
+            self.objects = objects
             self.digest_without_iterators = digest
             return self.digest(value, make_rereadable)
         return digest
+
+    def fresh(self) -> Digester:
+        """Return a digester with the same settings."""
+        return Digester(self.owner, covers_closures=self.covers_closures)
+
+    def _expand(self, value: Any) -> Any:
+        layout = layouts[type(value)]
+        if layout is not None and layout.kind is Kind.MODEL:
+            return layout.members(value)
+        members = self.members_of(value)
+        self.expanded[id(value)] = value, members
+        return members
+
+    def without_contexts(self, call: partial[Any]) -> tuple[list[Any], dict[str, Any]]:
+        """Return a call's arguments and keywords, each as ``unless_context`` does."""
+        if not _run_contexts:
+            return [*call.args], call.keywords
+        keywords = {name: self.unless_context(argument) for name, argument in call.keywords.items()}
+        return list(map(self.unless_context, call.args)), keywords
 
     def unless_context(self, value: Any) -> Any:
         """Return ``value``, or None for a framework's context object, which is added to ``opaque``."""
@@ -149,9 +180,12 @@ class Digester:
             return NOTHING
         enclosing.add(id(value))
         try:
-            members = _items_of(value)
-            digests = [self._walk(member, enclosing) for member in members or [self.members_of(value)]]
-            return digest_of(b"".join(sorted(digests) if isinstance(value, (dict, set, frozenset)) else digests))
+            count = len(self.objects)
+            digests = [self._walk(member, enclosing) for member in _items_of(value) or [self._expand(value)]]
+            if isinstance(value, (dict, set, frozenset)):
+                self.has_unordered_objects |= len(self.objects) > count + 1
+                digests.sort()
+            return digest_of(b"".join(digests))
         except Exception:  # noqa: BLE001 - an application's object may raise anything, or be nested too deeply
             self.opaque.append(value)
             return NOTHING
@@ -162,9 +196,9 @@ class Digester:
         """Convert a value to plain data for msgspec, or add it to ``opaque`` and return None."""
         if isinstance(value, _TEXTUAL):
             return str(value)
-        # Leave out cached properties, which the same model lacks when it comes from a replayed step.
-        if isinstance(value, BaseModel):
-            return [*(vars(value).get(name) for name in type(value).model_fields), value.model_extra]
+        layout = layouts[type(value)]
+        if layout is not None and layout.kind is Kind.MODEL:
+            return layout.members(value)
         if isinstance(value, (Mapping, deque)):
             return dict(value) if isinstance(value, Mapping) else list(value)
         if isinstance(value, partial):
@@ -184,6 +218,7 @@ class Digester:
         if hasattr(type(value), "tolist"):
             return self._members_of_array(value)
         self.opaque += identity_of(value)
+        self.objects += [value.__self__ if type(value) is MethodType else value]
         return None
 
     def _members_of_array(self, array: Any) -> Any:

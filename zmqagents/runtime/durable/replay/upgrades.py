@@ -6,6 +6,7 @@ A journal holds only the hash of a step's arguments, so the replay has to hash t
 - Up to 0.7.0, our own dataclasses had other forms; see ``serialization/upgrades/forms.py``.
 - Up to 0.9.0, large arrays were hashed as lists, pydantic's iterators as None, and a row's fields as JSON has them; see
   ``serialization/upgrades/conversions.py``.
+- Up to 0.13.0, no sparse digest was stored; see ``sparse.py``. So a replay must guess which fields a class has gained.
 
 Up to 0.10.0, entries had no replay scope, and nothing shows which one has made them. ``identities.py`` lets such an
 entry join the replay scope that takes it.
@@ -16,13 +17,14 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import inspect
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import chain, combinations, islice
 from types import FunctionType
-from typing import Any
+from typing import Any, TypeAlias
 
+from msgspec import Struct
 from pydantic import BaseModel
 
 from zmqagents.runtime.durable.core.entries import Entry
@@ -36,9 +38,16 @@ from zmqagents.runtime.durable.replay.digester import (
     digest_of_encoded,
     plain_digest,
 )
+from zmqagents.runtime.durable.replay.layouts import Default, Kind, layouts, stand_in
+from zmqagents.runtime.durable.replay.sparse import SparseForm
 from zmqagents.runtime.serialization.upgrades.conversions import has_conversions, original_of, unconverted
 from zmqagents.runtime.serialization.upgrades.forms import earlier_forms
 
+Field: TypeAlias = tuple[type, str]
+
+MAX_GUESSES = 1024  # at the fields that were added: all choices among ten, or any two among forty
+_MAX_GUESSED_BYTES = 4 << 20  # that are encoded for the guesses at one value, which takes up to a second
+_MIN_GUESSES = 16
 _MAX_SHORT_VALUES = 256
 
 
@@ -72,6 +81,126 @@ class _ListingDigester(Digester):
 
     def _members_of_array(self, array: Any) -> Any:
         return array.tolist()
+
+
+# -- added fields ----------------------------------------------------------------------------------------------------
+
+
+class AddedFields:
+    """Hashes a value as it was before its classes gained fields. ``digester`` has just hashed it."""
+
+    def __init__(self, value: Any, digester: Digester) -> None:
+        self._value = value
+        self._digester = digester
+        self._at_default: dict[Field, bool] = {}
+        """Whether each optional field has its default in all instances, in the order of their definitions."""
+        self.computed: list[Field] = []
+        """The fields whose default a function makes. Any value may be that default."""
+        with suppress(Exception):  # a field that isn't set, or an application's ``==``
+            self._find_fields()
+
+    def _find_fields(self) -> None:
+        form = SparseForm(self._digester)
+        pending, seen = [self._value, self._digester.expanded], set()
+        for value in pending:
+            layout = layouts[type(value)]
+            if layout is None or id(value) in seen:
+                continue
+            seen.add(id(value))
+            members = list(layout.members(value))
+            pending += members
+            for name, member, default in zip(layout.fields, members, layout.defaults, strict=False):
+                field = type(value), name
+                if default is Default.COMPUTED and field not in self._at_default:
+                    self.computed.append(field)
+                if default is not Default.REQUIRED and self._at_default.get(field, True):
+                    self._at_default[field] = default is Default.COMPUTED or form.is_default(member, default)
+
+    def guesses(self) -> Iterator[Collection[Field]]:
+        """Yield the sets of fields that a deploy may have added, the likeliest first."""
+        fields = [field for field, is_default in self._at_default.items() if is_default]
+        classes = dict.fromkeys(cls for cls, _ in fields)
+        by_class = [[field for field in fields if field[0] is cls] for cls in classes]
+        runs = [(own, start) for own in by_class for start in reversed(range(len(own)))]
+        last_fields = (own[start:] for own, start in runs)
+        adjacent = (own[start:end] for own, start in runs for end in range(start + 1, min(start + 5, len(own))))
+        any_fields = (group for size in range(1, len(fields)) for group in combinations(reversed(fields), size))
+        seen = set()
+        for group in map(frozenset, chain([fields], last_fields, adjacent, any_fields)):
+            if group and group not in seen:
+                seen.add(group)
+                yield group
+
+    def full_digests(self, max_guesses: int = MAX_GUESSES) -> Iterator[bytes]:
+        """Yield the digests of the value without each of the ``guesses``."""
+        size_bytes = len(self._digester.encoded) or 1 << 14  # a value that msgspec can't encode is slow to hash
+        affordable = max(_MIN_GUESSES, _MAX_GUESSED_BYTES // size_bytes)
+        for added in islice(self.guesses(), min(max_guesses, affordable)):
+            digester = _WithoutFields(self._digester, added)
+            with suppress(Exception):  # as above, or a cycle
+                yield digester.digest(digester.without(self._value))
+                yield from map(digest_of_encoded, earlier_forms(digester.encoded))
+
+    def sparse_digests(self, encode_opaque: Callable[[Any], Any] | None) -> Iterator[bytes]:
+        """Yield the sparse digests of the value without some of its ``computed`` fields."""
+        fields = self.computed[::-1]
+        groups = (group for size in range(1, len(fields) + 1) for group in combinations(fields, size))
+        for added in islice(groups, _MIN_GUESSES):
+            with suppress(Exception):  # as in ``sparse_digest``
+                yield SparseForm(self._digester, encode_opaque=encode_opaque, omitted=added).digest(self._value)
+
+
+class _WithoutFields(Digester):
+    """Hashes values as if their classes lacked some fields."""
+
+    def __init__(self, original: Digester, fields: Collection[Field]) -> None:
+        super().__init__(original.owner, covers_closures=original.covers_closures)
+        self._original = original
+        self._fields = fields
+
+    def without(self, value: Any) -> Any:
+        """Return a copy of the containers and instances in a value, without the fields."""
+        cls = type(value)
+        layout = layouts[cls]
+        if layout is None:
+            return value
+        if layout.kind is Kind.DICT:
+            return {self.without(key): self.without(item) for key, item in value.items()}
+        members = [self.without(member) for member in layout.members(value)]
+        if layout.kind in (Kind.SEQUENCE, Kind.SET):
+            return frozenset(members) if layout.kind is Kind.SET else tuple(members)
+        named = zip(layout.fields, members, layout.defaults, strict=False)
+        kept = {
+            name: member
+            for name, member, default in named
+            if (cls, name) not in self._fields and not _is_skipped(value, name, default)
+        }
+        earlier = stand_in(value, kept, members[-1] if members else None)
+        return _Model(earlier) if layout.kind is Kind.MODEL else earlier
+
+    def members_of(self, value: Any) -> Any:
+        if type(value) is _Model:
+            return value.members
+        expanded = self._original.expanded
+        return self.without(expanded[id(value)][1] if id(value) in expanded else super().members_of(value))
+
+
+class _Model:
+    """Stands for a model, which ``Digester._walk`` hashes in other ways than a list of its members."""
+
+    def __init__(self, members: list[Any]) -> None:
+        self.members = members
+
+
+def _is_skipped(instance: Any, name: str, default: Any) -> bool:
+    """Return whether msgspec doesn't encode a field of a struct or a dataclass."""
+    if isinstance(instance, Struct):
+        value = getattr(instance, name)
+        is_empty = type(value) is type(default) and type(value) in (list, dict, set) and not value
+        return instance.__struct_config__.omit_defaults and (value is default or is_empty)
+    # A field with ``init=False`` and a default may exist only in the class.
+    is_in_class = getattr(type(instance), name, Default.REQUIRED) is default
+    return dataclasses.is_dataclass(instance) and is_in_class and name not in getattr(instance, "__dict__", (name,))
 
 
 # -- release 0.4.0 -------------------------------------------------------------------------------------------------
