@@ -8,6 +8,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from tests.support.clusters import endpoint_of, eventually, new_cluster
+from tests.support.deploys import stopped_order
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, reach, script
 from zmqagents import wait_for_signal
 from zmqagents.admin.inspection import InspectingRuntime
@@ -127,3 +128,13 @@ async def test_requests_are_read_through_a_host_and_hidden_like_payloads(connect
         view = await client.get("inspect", params={"token": "secret", "agent": "actor/1"})
     assert request["approvers"] == "managers"
     assert ("9,000" in str(request)) == ("9,000" in view.text) == bool(options)
+
+
+async def test_decision_applies_only_to_the_difference_that_was_shown(connect, host):
+    status = await (job := await stopped_order(host)).status()
+    async with connect(allow_actions=True) as client:
+        action = await cancellation(client) | {"change": "resume", "changed": "keep", "difference": status.difference}
+        for other, refusal in [({"difference": "step 'x'"}, "another difference"), ({"change": "cancel"}, "resumed")]:
+            assert refusal in (await client.post("actions", json=action | other, headers=OWN)).text
+        assert await job.status() == status
+        assert "keeping its stored results" in (await client.post("actions", json=action, headers=OWN)).text
