@@ -62,6 +62,8 @@ class PartQueue:
         """The function that decodes a part."""
         self.left: Callable[[], None] = lambda: None
         """The callback for when the reader leaves."""
+        self.watch: Callable[[Any], None] | None = None
+        """A function that gets each part that the reader takes, as for a job's record of the call."""
 
     def add(self, part: Any) -> None:
         """Queue a part that has arrived."""
@@ -71,7 +73,10 @@ class PartQueue:
 
     def take(self) -> Any:
         """Remove the next part, and return it decoded."""
-        return self.read(self.drop())
+        part = self.read(self.drop())
+        if self.watch is not None:
+            self.watch(part)
+        return part
 
     def drop(self) -> Any:
         """Remove the next part, and return it undecoded."""

@@ -1,4 +1,4 @@
-"""Inspects stack frames, source code, closures and asyncio's private fields for the rest of ``durable/``.
+"""Inspects stack frames, closures and asyncio's private fields for the rest of ``durable/``.
 
 A new Python version can silently change these internals, so no other module in ``durable/`` may use them. A ruff rule
 and ``test_introspection.py`` enforce this restriction. That test file also checks what each function here returns.
@@ -8,9 +8,7 @@ The *application's* frames are those outside zmqagents, asyncio, AutoGen Core an
 
 from __future__ import annotations
 
-import ast
 import asyncio
-import linecache
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -18,11 +16,8 @@ from contextvars import Context
 from functools import lru_cache
 from traceback import walk_tb
 from types import CodeType, CoroutineType, FrameType, FunctionType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
-
-Stack: TypeAlias = tuple[tuple[CodeType, int], ...]
-"""The application's frames in a call stack, as (code object, line number) pairs, innermost first."""
 
 SCAN_S = 0.05  # for which one scan of a loop's timers serves all jobs; a job is suspended after 0.1 s of idleness
 
@@ -64,12 +59,6 @@ def is_application(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES
 
 
-def stack_of(task: asyncio.Task[Any] | None) -> Stack:
-    """Return the current call stack, followed by that of ``task`` if it is another task."""
-    frames = [*own_frames(), *(() if task is asyncio.current_task() else suspended_frames(task))]
-    return tuple((frame.f_code, frame.f_lineno) for frame in frames)
-
-
 def traceback_frames(error: BaseException) -> Iterator[FrameType]:
     """Return the frames that an exception has passed through."""
     return (frame for frame, _ in walk_tb(error.__traceback__))
@@ -85,48 +74,6 @@ class Site(NamedTuple):
     def of(cls, frames: Iterable[FrameType]) -> Site | None:
         """Return the file and current line of the first frame, or None if there are no frames."""
         return next((cls(frame.f_code.co_filename, frame.f_lineno) for frame in frames), None)
-
-
-# -- source --------------------------------------------------------------------------------------------------------
-
-
-def share_a_loop(stack: Stack, other: Stack) -> bool | None:
-    """Return whether both stacks are inside the same loop or comprehension, or None if the source is unavailable."""
-    verdict: bool | None = False
-    for (code, line), (other_code, other_line) in zip(reversed(stack), reversed(other), strict=False):
-        if code is not other_code:
-            break
-        loops = _loops_in(code.co_filename, code.co_name, code.co_firstlineno)
-        if loops is None:  # it may be a generated wrapper, around a function that has the loop
-            verdict = None
-        elif any(line in lines and other_line in lines for lines in loops):
-            return True
-        if line != other_line:
-            break
-    return verdict
-
-
-@lru_cache(maxsize=256)
-def _loops_in(file: str, function: str, first_line: int) -> list[range] | None:
-    """Return the line ranges of the loops from ``first_line`` on, without their ``else`` clauses.
-
-    Returns None if ``function`` no longer starts at that line, or the file can't be parsed.
-    """
-    try:
-        tree = ast.parse("".join(linecache.getlines(file)))
-    except SyntaxError, ValueError:  # the file has changed since its import
-        return None
-    loops = []
-    is_found = function.startswith("<")  # a lambda or a comprehension has no name to look for
-    for node in ast.walk(tree):
-        if isinstance(node, ast.For | ast.AsyncFor | ast.While):
-            loops.append(range(node.lineno, (node.body[-1].end_lineno or node.lineno) + 1))
-        elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
-            loops.append(range(node.lineno, (node.end_lineno or node.lineno) + 1))
-        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == function:
-            # A deploy may have replaced the file since its import. A code object starts at its first decorator.
-            is_found |= first_line == (node.decorator_list[0] if node.decorator_list else node).lineno
-    return [lines for lines in loops if lines.start >= first_line] if is_found else None
 
 
 # -- closures ------------------------------------------------------------------------------------------------------

@@ -187,9 +187,7 @@ class Dormancy:
         if not is_worthwhile or self._steps.journal.now_ms() >= self._replay_due_ms:
             return False
         # A poison candidate must pass the quarantine, and a closing job reopen its mailbox. Only a new attempt does so.
-        must_end = (
-            handler.replays_always or handler.is_turn or handler.reason_to_halt() or job.crashes or job.is_closing
-        )
+        must_end = handler.replays_always or handler.is_turn or job.crashes or job.is_closing
         if must_end:
             return False
         return self._jobs.has_capacity(self._size_bytes()) and self._is_alone() and self._has_no_changes()
@@ -207,7 +205,7 @@ class Dormancy:
         """Return whether the agent has no uncommitted state changes."""
         state = self._handler.state
         is_unchanged = state is None or state.is_unchanged()
-        return is_unchanged and self._steps.audit.changing_step is None and self._handler.can_roll_back_alone()
+        return is_unchanged and not self._steps.changes.uncommitted and self._handler.can_roll_back_alone()
 
     def _stay_s(self) -> float:
         job = self._steps.journal.job
@@ -244,6 +242,8 @@ class Dormancy:
         journal, control = self._steps.journal, self._steps.control
         latest: DurableMessage | None = None
         try:
+            if self._handler.effects is not None:
+                self._handler.effects.store()
             await journal.settle()
             self._record.message = journal.job
             latest = await journal.suspend(control.suspended_on, self._has_finished_job)

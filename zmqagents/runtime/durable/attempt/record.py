@@ -53,7 +53,6 @@ class AttemptServices(Struct, frozen=True):
     class_of: Callable[[AgentKey], type[Any] | None]
     warnings: WarningLog
     timers: Timers
-    is_strict: bool
     replays_always: bool
     failed_retention_ms: int
 

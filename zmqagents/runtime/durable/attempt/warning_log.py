@@ -37,14 +37,18 @@ class WarningLog:
         ``log_name`` replaces the name that the kind gives the record.
         """
         agent_type = without_uuids(agent_type_of(job.agent))
-        if self._log.is_due(kind.log_name, (agent_type, job.type_name)):
-            self._log.warning(
-                log_name or kind.log_name, "%s: %s. This is logged once for each handler", job.label, text
-            )
+        log_name = log_name or kind.log_name
+        if self._log.is_due(log_name, (agent_type, job.type_name)):
+            self._log.warning(log_name, "%s: %s. This is logged once for each handler", job.label, text)
         if is_stored:
             self._counts[agent_type] += 1
             if self.listener is not None:
                 self.listener(f"{job.label}: {text}", site)
+
+    def add_stop(self, job: DurableMessage, text: str, site: Site | None) -> None:
+        """Report to tests that a job has stopped. Its transition logs that."""
+        if self.listener is not None:
+            self.listener(f"{job.label}: {text}", site)
 
     def add_varying_fields(self, job: DurableMessage, names: list[str]) -> None:
         """Log, once per class, that each attempt computes these fields of the job's message anew.
@@ -62,10 +66,7 @@ class WarningLog:
         )
 
     def add_unread_signals(self, job: DurableMessage, names: list[str]) -> None:
-        """Log and count the signals that a finished job has not read.
-
-        This is not a replay warning, or a double click would fail a job under ``strict_replay``.
-        """
+        """Log and count the signals that a finished job has not read."""
         self._unread_signals[without_uuids(agent_type_of(job.agent))] += len(names)
         self._log.warning(
             "signals-unread",

@@ -1,15 +1,10 @@
-"""Commits a persisted agent's state with a step, and detects state changes that a replay would lose or repeat.
+"""Finds, commits and undoes the changes that one attempt makes to a persisted agent's state.
 
-With ``per_agent=1``, an unfinished attempt's changes are rolled back. A replay skips finished steps, so changes made
-inside those steps are lost. Without ``per_agent=1``, the changes are committed, so a replay applies the changes made
-outside steps a second time. Both problems are detected by comparing snapshots of the state. To avoid false warnings, a
-difference is ignored if another handler could have caused it.
+Changes are found by comparing snapshots of the state, key by key. A difference is ignored if another handler could have
+caused it. ``step_changes.py`` decides what becomes of them.
 
 While a step with ``commit=True`` runs, other writes of the journal and of the agent's state are blocked. The step's
 entry and the new state are then stored in one transaction.
-
-Without ``per_agent=1``, a change in an ordinary step can be lost in a crash. With it, a change outside steps is undone
-during a wait, and the replay then makes it on the newer state.
 """
 
 from __future__ import annotations
@@ -18,7 +13,8 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple
+from itertools import islice
+from typing import Any, NamedTuple, TypeAlias
 
 from autogen_core import Agent
 
@@ -32,7 +28,20 @@ from zmqagents.runtime.serialization.state import decode_state
 from zmqagents.state.records import Write
 
 MAX_RESUMPTIONS = 16  # that are observed one by one, since each costs two snapshots
-MAX_KEYS = 4  # that a warning names
+MAX_KEYS = 4  # that an error names
+
+Changes: TypeAlias = dict[Any, tuple[bytes | None, bytes | None]]
+"""The encoded (original, latest) values of each changed key of a state; None if the key was absent."""
+
+
+def names_of(changes: Changes) -> str:
+    """Return up to ``MAX_KEYS`` of the changed keys, separated by commas."""
+    return ", ".join(map(repr, islice(changes, MAX_KEYS)))
+
+
+def _changes_between(before: bytes, after: bytes) -> Changes:
+    old, new = members_of_state(before), members_of_state(after)
+    return {key: (old.get(key), new.get(key)) for key in old | new if old.get(key) != new.get(key)}
 
 
 class _Snapshots:
@@ -71,12 +80,12 @@ class ChangeWatch:
         self._activation = activation
         self._snapshots = snapshots
         self._is_undisturbed = is_undisturbed
-        self._last = self._snapshots.take()
+        self.last = self._snapshots.take()
+        """The latest snapshot; None if there is none."""
         self._solitude = activation.solitude
         self._resumptions = 0
         self._is_running = False
-        self._changes: dict[Any, tuple[bytes | None, bytes | None]] = {}
-        """The encoded (original, latest) values of each changed key; None if the key was absent."""
+        self._changes: Changes = {}
 
     @property
     def is_alone(self) -> bool:
@@ -98,32 +107,34 @@ class ChangeWatch:
         return self._end_resumption
 
     def _end_resumption(self) -> None:
-        if self._last is not None:
+        if self.last is not None:
             self.compare()
         self._is_running = False
 
     def compare(self) -> None:
         """Take a snapshot and note the changed keys, unless other code may have changed them."""
-        before, is_own = self._last, self._is_running or self.is_alone
+        before, is_own = self.last, self._is_running or self.is_alone
         self.skip()
-        # A difference that another handler may have made is dropped, so that it can't cause a false warning.
-        if is_own and before is not None and self._last not in (None, before):
-            old, new = members_of_state(before), members_of_state(self._last or b"")
-            for key in old | new:
-                if old.get(key) != new.get(key):
-                    self._changes[key] = self._changes.get(key, (old.get(key),))[0], new.get(key)
+        # A difference that another handler may have made is dropped, so that it can't stop the job.
+        if is_own and before is not None and self.last not in (None, before):
+            for key, (old, new) in _changes_between(before, self.last or b"").items():
+                self._changes[key] = self._changes.get(key, (old,))[0], new
 
     def skip(self) -> None:
         """Take a new baseline snapshot, ignoring any changes since the last one."""
-        self._last = self._snapshots.take()
+        self.last = self._snapshots.take()
         self._solitude = self._activation.solitude
 
-    def close(self) -> str:
-        """Stop watching, and return up to ``MAX_KEYS`` state keys whose values have changed, separated by commas."""
+    def close(self) -> Changes:
+        """Stop watching, and return the changes."""
         self.compare()
         self._resumptions = MAX_RESUMPTIONS
-        self._last = None
-        return ", ".join([repr(key) for key, (old, new) in self._changes.items() if old != new][:MAX_KEYS])
+        last, self.last = self.last, None
+        changes = {key: (old, new) for key, (old, new) in self._changes.items() if old != new}
+        if changes and last is not None and (again := self._snapshots.take()) not in (None, last):
+            for key in _changes_between(last, again or b""):  # ``save_state`` computes it anew, as with the time
+                changes.pop(key, None)
+        return changes
 
 
 class _Mark(NamedTuple):
@@ -177,6 +188,11 @@ class AgentState:
             return not self.may_have_changed()
         return others.state is None and self._snapshots.take() == others.base
 
+    def is_committed(self, state: bytes | None) -> bool:
+        """Return whether a snapshot is known to have none of this attempt's uncommitted changes."""
+        others = self._activation.other_changes if self.is_exclusive else None
+        return state is not None and (hash(state) == self._base or (others is not None and state == others.base))
+
     def has_changed(self) -> bool:
         """Return whether the ended handler, rather than another one, is known to have changed the state."""
         was_alone = self._solitude is not None and self._solitude == self._activation.handlers_begun
@@ -188,14 +204,30 @@ class AgentState:
         if not self.is_exclusive:
             self._mark = _Mark(self._snapshots.take(), self._activation.solitude, _set_at_next_yield())
 
-    def changes_since_mark(self) -> str:
-        """Return the comma-separated keys that the handler has changed since ``mark``. Call this as it ends."""
+    def changes_since_mark(self) -> Changes:
+        """Return what the handler has changed since ``mark``. Call this as it ends."""
         mark, self._mark = self._mark, None
         # If another handler may have run since the mark, the changes can't be attributed to this one.
         if mark is None or (mark.has_yielded.is_set() and mark.solitude != self._activation.handlers_begun):
-            return ""
+            return {}
         state = self._snapshots.take()
-        return "" if state == mark.state else ", ".join((changed_keys(mark.state, state) or [])[:MAX_KEYS])
+        return {} if mark.state is None or state in (None, mark.state) else _changes_between(mark.state, state or b"")
+
+    async def undo(self, changes: Changes) -> None:
+        """Give the changed keys their original values, unless other handlers have changed them since."""
+        present = self._snapshots.take() if changes and not self._activation.ended else None
+        if present is None:
+            return
+        members, state = members_of_state(present), decode_state(present)
+        for key, (old, new) in changes.items():
+            if members.get(key) == new and old is None:
+                del state[key]
+            elif members.get(key) == new and old is not None:
+                state[key] = decode_state(old)["value"]
+        try:
+            await self._activation.agent.load_state(state)
+        except Exception:  # noqa: BLE001 - the agent continues from the state in the store
+            self._states.discard(self._activation, "the changes of a job that is replayed could not be undone")
 
     @contextmanager
     def still_running(self) -> Iterator[None]:
@@ -211,18 +243,18 @@ class AgentState:
         watch = self.replay_watch = self.begin_watch(lambda: True)
         return Stepwise(handler, watch.begin_resumption)
 
-    def end_replay(self) -> str:
-        """Stop watching the replay, and return the comma-separated state keys that it changed."""
+    def end_replay(self) -> Changes:
+        """Stop watching the replay, if that is watched, and return its changes."""
         watch, self.replay_watch = self.replay_watch, None
-        return "" if watch is None else self.end_watch(watch)
+        return {} if watch is None else self.end_watch(watch)
 
     def begin_watch(self, is_undisturbed: Callable[[], bool]) -> ChangeWatch:
         """Start tracking changes to the agent's state, and return a watch to pass to ``end_watch``."""
         self._watches.append(ChangeWatch(self._activation, self._snapshots, is_undisturbed))
         return self._watches[-1]
 
-    def end_watch(self, watch: ChangeWatch) -> str:
-        """Stop a watch, and return the comma-separated state keys that the watched code changed."""
+    def end_watch(self, watch: ChangeWatch) -> Changes:
+        """Stop a watch, and return the changes of the watched code."""
         self._watches.remove(watch)
         return watch.close()
 
@@ -288,11 +320,24 @@ class AgentState:
             finally:
                 for watch in self._watches:
                     watch.skip()
-        if hash(before) == self._base:
-            self._base = hash(after)
-        if activation.other_changes is not None:
-            activation.other_changes.start_from(after)
+        self.note_commit(after, has_other_changes=hash(before) != self._base)
         return result, encoded, after
+
+    async def snapshot_for_commit(self) -> bytes:
+        """Return the present state. Pass it to ``commit`` before yielding to the event loop. Raises StateError."""
+        await self._until_no_snapshot()
+        with self._states.snapshots_held(self._activation):
+            try:
+                return await self._storable_state()
+            except Exception as error:
+                raise StateError(f"save_state() of {self._activation.key} failed: {error!r}") from error
+
+    def note_commit(self, state: bytes, *, has_other_changes: bool) -> None:
+        """Make a state that is about to be committed the one that a rollback returns to."""
+        if not has_other_changes:
+            self._base = hash(state)
+        if self._activation.other_changes is not None:
+            self._activation.other_changes.start_from(state)
 
     async def _storable_state(self) -> bytes:
         state = await state_of(self._activation.agent)

@@ -102,8 +102,6 @@ class Order:
         self._has_lost_timeout = False
         """Whether the handler has failed to cancel an entry again, so that its code must have changed."""
         self.is_sequential = True
-        self._has_diverged = False
-        """Whether a retried step has delivered a new outcome, after which the handler may take other branches."""
         self.seen = -1
         """The highest journal index among the outcomes that the handler has received; -1 before the first outcome."""
         self.seen_ms = 0
@@ -117,12 +115,26 @@ class Order:
     def undelivered_steps(self) -> list[Entry]:
         """Return the successful steps of earlier attempts that the handler has not reached in this attempt."""
         unasked = (slot.entry for slot in self._unasked.values())
-        return [entry for entry in unasked if entry.kind == "step" and entry.outcome == "done"]
+        return [
+            entry for entry in unasked if entry.kind == "step" and entry.outcome == "done" and not entry.is_optional
+        ]
 
-    def is_out_of_order(self, stored: Entry) -> bool:
-        """Return whether ``stored`` is from a branch that a retry has not taken, since its predecessor was skipped."""
-        is_owner = asyncio.current_task() is self._owner
-        return self._has_diverged and is_owner and bool(stored.seen) and stored.seen[-1] in self._unasked
+    @property
+    def is_only_task(self) -> bool:
+        """Whether the caller is the owner, and no other task has begun a step, a wait or a call."""
+        return self.is_sequential and asyncio.current_task() is self._owner
+
+    @property
+    def is_pausing(self) -> bool:
+        """Whether the next outcome is withheld while the handler gets time to ask for it or to cancel it."""
+        return self._pause is not None and not self._is_pause_over
+
+    def drop(self, entry: Entry) -> None:
+        """Deliver a stored outcome to nobody, because its step runs again."""
+        if (slot := self._unasked.pop(entry.index, None)) is not None:
+            slot.delivery = self._loop.create_future()
+            slot.delivery.set_result(None)
+            self._settle()
 
     def timed_wait(self) -> TimedWait | None:
         """Return the timed asyncio wait that blocks the owner task, if other tasks have begun steps or waits."""
@@ -202,9 +214,10 @@ class Order:
 
     def saw(self, entry: Entry) -> None:
         """Advance ``seen`` and ``seen_ms`` to an entry that the handler has received or cancelled."""
+        if entry.effect:  # it had no index when the handler first received it
+            return
         self.seen = max(self.seen, entry.index)
         self.seen_ms = max(self.seen_ms, entry.ended_ms)
-        self._has_diverged |= entry.replaces is not None
 
     def close(self) -> None:
         """Unblock every task that awaits an outcome, because the enclosing step or the handler has ended."""
@@ -310,7 +323,7 @@ class Order:
         if not may_overtake:
             # Another task may still be on its way to the step. Halve each pause, or many removed steps stall the job.
             missing = next(slot.entry for slot in self._batch_at(head) if slot.delivery is None)
-            self._pause_for(min(self._time_to_reach_s(missing) + PAUSE_S, MAX_PAUSE_S) / 2 ** min(self._pauses, 30))
+            self._pause_for(min(self.time_to_reach_s(missing) + PAUSE_S, MAX_PAUSE_S) / 2 ** min(self._pauses, 30))
             return False
         # Store that the pause was in vain, so that later replays don't repeat it.
         if self._is_pause_over and waiter.entry.path:
@@ -347,7 +360,7 @@ class Order:
         if not is_alone or is_next_asked:
             self._settle()
 
-    def _time_to_reach_s(self, entry: Entry) -> float:
+    def time_to_reach_s(self, entry: Entry) -> float:
         """Estimate the seconds until the handler reaches ``entry``, based on the original attempt's timing."""
         elapsed_ms = self._journal.now_ms() - self._journal.job.started_ms
         return max(entry.elapsed_ms - elapsed_ms, 0) / 1_000
@@ -356,7 +369,7 @@ class Order:
         """Return how many seconds the handler may need to cancel ``entry`` again, now that it has requested it."""
         # If a deploy has removed many timeouts, their full waits must not add up.
         if self._has_lost_timeout:
-            return self._time_to_reach_s(entry)
+            return self.time_to_reach_s(entry)
         # A slow replay may have started the timer only now, so the time that it has used doesn't count.
         return entry.elapsed_ms / 1_000
 
@@ -387,7 +400,7 @@ async def _absorbing_cancellation(delivery: asyncio.Future[None], may_absorb: Ca
 
 def _has_position(entry: Entry) -> bool:
     """Return whether a stored entry belongs in the queue of outcomes that a replay delivers in journal order."""
-    return entry.has_ended and entry.is_ordered and entry.kind not in ("job", "note")
+    return entry.has_ended and entry.is_ordered and (entry.kind not in ("job", "note") or entry.effect == "call")
 
 
 def _batch_of(entry: Entry) -> int:

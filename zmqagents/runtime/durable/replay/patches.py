@@ -1,7 +1,7 @@
 """Implements ``patched(name)``, which tells a job whether to take the new or the old code path of a changed handler.
 
 The decision is stored as a journal entry of the kind "note". Unlike a step, a note is not replayed in order, and a
-replay may skip it without a warning.
+replay may skip it.
 
 The note is persisted with the journal's next write, which ``patched`` doesn't await. This is safe because the decision
 depends only on the journal: after a crash before that write, a replay decides the same. Awaiting the write would make
@@ -78,6 +78,8 @@ def _is_ahead(steps: StepRunner, entry: Entry, position: int) -> bool:
         # Not ``position``, which would count the children of replayed steps, whose submits are never reached.
         was_submitted_later = not entry.seen or entry.seen[0] >= steps.control.order.seen
         return was_submitted_later and entry.name not in steps.reached_children
+    if entry.effect:
+        return not entry.reset_at and steps.root.unreached is not None and steps.root.unreached.lacks(entry)
     was_cut_off = entry.kind == "step" and not entry.outcome
     is_bookkeeping = entry.kind in ("note", "cancel") and not entry.is_operation
     if was_cut_off or is_bookkeeping or entry.is_set_aside:

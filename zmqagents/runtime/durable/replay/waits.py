@@ -18,6 +18,7 @@ from zmqagents.runtime.durable.core.entries import (
     MAX_STEPS,
     Ending,
     Entry,
+    label_of,
 )
 from zmqagents.runtime.durable.core.handler_life import (
     CANCEL_DELIVERED,
@@ -37,14 +38,15 @@ from zmqagents.runtime.serialization.failures import is_failure
 from zmqagents.state.records import Write
 
 
-def final_timeouts(journal: Journal) -> list[Entry]:
+def final_timeouts(journal: Journal, acted_on: int) -> list[Entry]:
     """Return the timed-out signal waits at the end of the journal, which a late signal can still end.
 
-    Approvals are left out, because a late approval is not valid.
+    Approvals are left out, because a late approval is not valid. So are the outcomes up to the index ``acted_on``.
     """
     if journal.mailbox is None:
         return []
-    return [entry for entry in journal.entries.final_timeouts() if entry.path not in journal.guarded]
+    timeouts = journal.entries.final_timeouts()
+    return [entry for entry in timeouts if entry.path not in journal.guarded and entry.index > acted_on]
 
 
 class WaitRunner:
@@ -108,6 +110,11 @@ class WaitRunner:
 
     async def _open(self, entry: Entry, stored: Entry | None, deadline_of: Callable[[int], int]) -> Entry:
         """Begin a wait, or resume the ``stored`` one with its original deadline, and return its entry."""
+        steps = self._steps
+        if steps.root.unreached is not None:
+            await steps.comparison.catch_up(
+                steps.root, f"the job would wait for {label_of(entry).removeprefix('wait ')}"
+            )
         await self._control.admit()
         # A job that is cleaning up, or whose handler has ended, can't suspend for a wait.
         if self._control.phase in CANCEL_DELIVERED or self._control.phase in WINDING_DOWN:
@@ -120,7 +127,13 @@ class WaitRunner:
         else:
             self._journal.check_capacity(entry)
             entry.deadline_ms = deadline_of(entry.started_ms)
+        entry.is_sequential = self._control.order.is_sequential
+        # The job goes on from a failed step that has changed the state, so no replay runs that step again.
+        state = await steps.changes.hold() if steps.changes.uncommitted else None
         self._journal.append(entry)
+        if state is not None:
+            steps.changes.commit(state, entry)
+            await steps.flush()
         return entry
 
     async def _until_end(self, wait: Wait, entry: Entry) -> WaitEnd:
@@ -185,6 +198,7 @@ class WaitRunner:
             entry, stored = await self._steps.begin(scope, "result", key)
             if stored is not None and stored.has_ended and await self._steps.has_replayed(scope, stored):
                 return cast("Payload", self._steps.outcome_of(scope, stored))
+            entry.is_durable_wait = True
             if self._control.phase in CANCEL_DELIVERED:  # it can't suspend, so ``read`` has to wait
                 return await self._fetch(scope, entry, partial(read, WaitEnd(0)))
             entry = await self._open(entry, stored, deadline_of)
